@@ -51,6 +51,7 @@ class Program:
         there = {node.url for node in known.all}
         for url in {_url(node) for node in self._nodes.values()} - there:  # it replaced one that is gone for good
             known.all.append(known._node(url))
+            known._read_token()  # which also gives the node its Host header
         if self._choice.random() < 0.3:
             with suppress(ClientError):
                 self.look(self._choice.choice(TIMEOUTS_S))
