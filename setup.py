@@ -68,7 +68,7 @@ class Wheel(bdist_wheel):
     def _add_client(self, built: Path) -> None:
         """Add the client's modules in a folder that `raftkv-client` does not have; see tools/client_module.py."""
         folder = f"{CLIENT}-stubs"
-        self.distribution.packages = [folder if name == CLIENT else name for name in self.distribution.packages]
+        self.distribution.packages = [name.replace(CLIENT, folder) for name in self.distribution.packages]
         self.distribution.package_dir[folder] = CLIENT
         Path(built, folder).mkdir(parents=True)
         shutil.copy(ROOT / CLIENT / "__init__.py", built / folder / "__init__.pyi")  # else mypy reads the module

@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from raftkv_client import batches, holding
+from raftkv_client.async_pool import AsyncPool
 from raftkv_client.attempts import Steps
 from raftkv_client.batches import Batches
 from raftkv_client.bulk import batch, delete_range, put_many
@@ -19,7 +20,6 @@ from raftkv_client.keeping import Keepers, Keeping
 from raftkv_client.methods import showing
 from raftkv_client.nodes import Nodes
 from raftkv_client.operations import Operations
-from raftkv_client.streams import Streams
 
 __all__ = ["AsyncClient", "AsyncFlag", "AsyncLease", "AsyncLock", "AsyncStream"]
 
@@ -35,7 +35,7 @@ def _awaited(
 ) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
     @showing(operation)
     async def method(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:  # async def: mocks check for it
-        return await self._streams.run(operation(self._operations, *args, **kwargs))
+        return await self._pool.run(operation(self._operations, *args, **kwargs))
 
     return method
 
@@ -45,14 +45,14 @@ def _iterated(
 ) -> Callable[Concatenate[AsyncClient, P], AsyncStream[T]]:
     @showing(source, AsyncStream)
     def method(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> AsyncStream[T]:
-        streams = self._waiting if source is batches.watch else self._streams
-        return AsyncStream(streams, source(self._operations, *args, **kwargs))
+        pool = self._waiting if source is batches.watch else self._pool
+        return AsyncStream(pool, source(self._operations, *args, **kwargs))
 
     return method
 
 
 def _held(
-    kind: Callable[[Streams, Keepers, H], L], hold: Callable[Concatenate[Operations, P], H]
+    kind: Callable[[AsyncPool, Keepers, H], L], hold: Callable[Concatenate[Operations, P], H]
 ) -> Callable[Concatenate[AsyncClient, P], L]:
     """Make a method of AsyncClient that returns a lease or a lock for an `async with` block."""
 
@@ -67,14 +67,14 @@ def _held(
 class AsyncStream(Generic[T]):
     """An iterator that fetches more from a node when it needs to. Only one task at a time may use it."""
 
-    def __init__(self, streams: Streams, source: Batches[T]) -> None:
-        self._streams = streams
+    def __init__(self, pool: AsyncPool, source: Batches[T]) -> None:
+        self._pool = pool
         self._source = source
         self._ready: deque[T] = deque()
 
     async def begin(self: S) -> S:
         """Ask a node now rather than when the first entry is awaited: `changes = await db.watch("jobs/").begin()`."""
-        await self._streams.run(self._source.begin())
+        await self._pool.run(self._source.begin())
         return self
 
     @property
@@ -89,7 +89,7 @@ class AsyncStream(Generic[T]):
 
     async def __anext__(self) -> T:
         while not self._ready:
-            batch = await self._streams.run(self._source.following())
+            batch = await self._pool.run(self._source.following())
             if batch is None:
                 raise StopAsyncIteration
             self._ready.extend(batch)
@@ -107,8 +107,8 @@ class AsyncFlag(Raised[asyncio.Event]):
 class AsyncLease(Handle):
     """A lease that a task keeps alive while the `async with` block runs."""
 
-    def __init__(self, streams: Streams, keepers: Keepers, hold: Hold) -> None:
-        self._streams = streams
+    def __init__(self, pool: AsyncPool, keepers: Keepers, hold: Hold) -> None:
+        self._pool = pool
         self._keepers = keepers
         self._hold = hold
         self._keeping: Keeping | None = None
@@ -118,7 +118,7 @@ class AsyncLease(Handle):
         """Take the lease or lock. Raises RequestError."""
         self._begin()
         try:
-            await self._streams.run(self._hold.take())
+            await self._pool.run(self._hold.take())
             self.lost = AsyncFlag(self._hold, asyncio.Event())
             home = (os.getpid(), asyncio.get_running_loop())
             self._keeping = self._keepers.keep(home, self._hold, self.lost)
@@ -150,7 +150,7 @@ class AsyncLease(Handle):
             self._keeping.leave(self._hold)
         self.lost.set()
         try:
-            return await asyncio.shield(self._streams.run(self._hold.give_back()))
+            return await asyncio.shield(self._pool.run(self._hold.give_back()))
         finally:
             self._hold.in_use.release()
 
@@ -159,9 +159,9 @@ class AsyncLock(FencedHandle, AsyncLease):
     """A lock or the leadership of an election, with one holder at a time."""
 
 
-def _start(streams: Streams, keeping: Keeping) -> Callable[[], object]:
+def _start(pool: AsyncPool, keeping: Keeping) -> Callable[[], object]:
     """Start a task that keeps leases alive, and return the function that stops it."""
-    task = asyncio.ensure_future(streams.run(keeping.rounds()))
+    task = asyncio.ensure_future(pool.run(keeping.rounds()))
     task.add_done_callback(lambda _task: keeping.end())
     return task.cancel
 
@@ -189,10 +189,10 @@ class AsyncClient:
         credentials = partial(type(self), token=token, token_file=token_file, ca_file=ca_file)
         self._same = partial(credentials, urls, timeout=timeout, connections=connections)
         self._operations = Operations(Nodes(urls, token, token_file, ca_file), timeout)
-        self._streams = Streams(connections)
-        self._renewing = Streams(connections)
+        self._pool = AsyncPool(connections)
+        self._renewing = AsyncPool(connections)
         """Renewals have their own connections: behind a queue of other calls, they would come too late."""
-        self._waiting = Streams()
+        self._waiting = AsyncPool()
         self._keepers = Keepers(self._operations, partial(_start, self._renewing))
 
     def __repr__(self) -> str:
@@ -210,8 +210,8 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Close the idle connections of this event loop. The client remains usable."""
-        for streams in (self._streams, self._renewing, self._waiting):
-            streams.close()
+        for pool in (self._pool, self._renewing, self._waiting):
+            pool.close()
         await asyncio.sleep(0)  # the loop closes them in its next iteration
 
     get = _awaited(Operations.get)

@@ -1,8 +1,7 @@
 """The retry rules of a call: which node to ask, when to ask again, and what a failure means.
 
 A call is a generator of steps (`Exchange`, `Pause`). A driver carries them out, and sends the answer back or throws
-an
-OSError: `sockets.py` does that for threads, `aio.py` for asyncio. So both clients follow the same rules:
+an OSError: `sockets.py` does that for threads, `async_pool.py` for asyncio. So both clients follow the same rules:
 
 - After a failure, the next node is asked. Once all have failed, there is a pause, longer each time and partly random.
 - A request that was certainly not applied is sent again if the server says that it may succeed.

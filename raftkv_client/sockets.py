@@ -15,7 +15,7 @@ from raftkv_client.attempts import Pause, Steps
 from raftkv_client.nodes import Node, Nodes
 from raftkv_client.wire import Incoming, NotSent, SpeaksTls
 
-__all__ = ["IDLE_S", "Connection", "Sockets", "Stopped", "keep_watch"]
+__all__ = ["IDLE_S", "BlockingConnection", "Connection", "Sockets", "Stopped", "keep_watch"]
 
 T = TypeVar("T")
 IDLE_S: Final = 10.0
@@ -33,19 +33,19 @@ def keep_watch(sock: socket.socket) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), number)
 
 
-def connect(node: Node, timeout: float) -> Connection:
+def connect(node: Node, timeout: float) -> BlockingConnection:
     """Connect to a node. Raises NotSent."""
     host = node.host.encode() if node.host.isascii() else node.host  # for text, Python would import a codec
     try:
         sock = socket.create_connection((host, node.port), timeout)  # type: ignore[arg-type]
         keep_watch(sock)
-        return Connection(node.tls.wrap_socket(sock, server_hostname=node.host) if node.tls else sock)
+        return BlockingConnection(node.tls.wrap_socket(sock, server_hostname=node.host) if node.tls else sock)
     except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
         raise NotSent(str(error) or type(error).__name__) from error
 
 
-class Connection:
-    """A connection to one node."""
+class BlockingConnection:
+    """A connection to one node, for one thread at a time."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
@@ -90,6 +90,10 @@ class Connection:
         self.sock.close()
 
 
+Connection = BlockingConnection
+"""Its name in release 0.1.1."""
+
+
 class Stopped(Exception):
     """Another thread called `Sockets.stop`."""
 
@@ -99,8 +103,8 @@ class Sockets:
 
     def __init__(self) -> None:
         self._process = os.getpid()
-        self._idle: defaultdict[Node, deque[Connection]] = defaultdict(deque)
-        self._used: set[Connection] = set()
+        self._idle: defaultdict[Node, deque[BlockingConnection]] = defaultdict(deque)
+        self._used: set[BlockingConnection] = set()
         self._is_stopped = False
 
     def run(self, steps: Steps[T], sleep: Callable[[float], object] = time.sleep) -> T:
@@ -166,7 +170,9 @@ class Sockets:
             connection.close()
         return answer
 
-    def converse(self, connection: Connection, data: bytes, answer: Incoming, timeout: float, until: float) -> None:
+    def converse(
+        self, connection: BlockingConnection, data: bytes, answer: Incoming, timeout: float, until: float
+    ) -> None:
         """Send a request and read until the answer is complete. Raises OSError."""
         if abs(connection.timeout - timeout) >= 0.001:  # saves a system call
             connection.limit(timeout)
@@ -177,7 +183,7 @@ class Sockets:
                 raise TimeoutError("timed out")
             connection.limit(left)
 
-    def _take(self, node: Node) -> Connection | None:
+    def _take(self, node: Node) -> BlockingConnection | None:
         if self._process != os.getpid():
             self._process = os.getpid()
             self._idle = defaultdict(deque)
@@ -193,7 +199,7 @@ class Sockets:
                 return connection
             connection.close()
 
-    def _keep(self, node: Node, connection: Connection) -> None:
+    def _keep(self, node: Node, connection: BlockingConnection) -> None:
         connection.since = time.monotonic()
         idle = self._idle[node]
         idle.append(connection)

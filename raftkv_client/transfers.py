@@ -15,7 +15,7 @@ from typing import Final
 from raftkv_client.diagnosis import stranger
 from raftkv_client.errors import OutcomeUnknown, Unavailable, error_of
 from raftkv_client.nodes import Node
-from raftkv_client.sockets import PART_BYTES, Connection, Sockets
+from raftkv_client.sockets import PART_BYTES, BlockingConnection, Sockets
 from raftkv_client.wire import Incoming, Request
 
 __all__ = ["Transfer"]
@@ -67,7 +67,7 @@ class Transfer(Sockets):
 
     def converse(
         self,
-        connection: Connection,
+        connection: BlockingConnection,
         data: bytes,
         answer: Incoming,
         timeout: float,
@@ -86,7 +86,7 @@ class Transfer(Sockets):
                 self._sink(bytes(answer.body))
                 answer.body.clear()
 
-    def _send(self, connection: Connection, parts: Iterable[bytes]) -> None:
+    def _send(self, connection: BlockingConnection, parts: Iterable[bytes]) -> None:
         """Send the parts, but stop as soon as an answer arrives: a node that refuses a part may soon stop reading.
         With TLS this cannot be checked, as the socket also becomes readable for other records."""
         is_plain = not hasattr(connection.sock, "pending")

@@ -74,7 +74,7 @@ def test_the_wheel_holds_every_file_of_the_packages(wheels: dict[str, Path]) -> 
         files = {path for path in folder.rglob("*") if path.is_file() and "__pycache__" not in path.parts}
         if package in CLIENT.packages:
             files = {path for path in files if path.suffix in (".py", ".typed")}
-            expected |= {f"{package}-stubs/{path.name}" for path in files}
+            expected |= {f"{package}-stubs/{path.relative_to(folder)}" for path in files}
         else:
             expected |= {Path(package, path.relative_to(folder)).as_posix() for path in files}
     assert {name for name in files_of(wheels[PRODUCT.name]) if ".dist-info/" not in name} == expected
@@ -98,7 +98,8 @@ def test_no_file_has_two_owners(wheels: dict[str, Path]) -> None:
 def test_a_build_leaves_nothing_among_the_clients_modules(tree: Path, wheels: dict[str, Path]) -> None:
     """The folder that is built is the package, so a copy there would be type checked and packed as a part of it."""
     assert CLIENT.name in wheels
-    assert {path.parent for path in (tree / "raftkv_client").rglob("*.py")} == {tree / "raftkv_client"}
+    folders = {path.parent.relative_to(tree) for path in (tree / "raftkv_client").rglob("*.py")}
+    assert folders == {Path("raftkv_client"), Path("raftkv_client/cli")}
 
 
 USES_THE_CLIENT = """

@@ -155,7 +155,7 @@ def test_what_cannot_be_a_lock_is_told(db: Client) -> None:
 def test_who_gives_up_waits_no_longer(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """After Ctrl-C while waiting for a lock, the claim is gone, and the client still works."""
 
-    send = sockets.Connection.send
+    send = sockets.BlockingConnection.send
 
     def interrupted(connection: Any, data: bytes) -> None:
         monkeypatch.undo()
@@ -164,7 +164,7 @@ def test_who_gives_up_waits_no_longer(db: Client, served: Any, monkeypatch: pyte
         raise KeyboardInterrupt
 
     with db.lock("a", ttl=TTL_S):
-        monkeypatch.setattr(sockets.Connection, "send", interrupted)
+        monkeypatch.setattr(sockets.BlockingConnection, "send", interrupted)
         with pytest.raises(KeyboardInterrupt), db.lock("a", ttl=TTL_S):
             pass
         wait_for(lambda: claims(served) == (1, 0), "it waits no longer")

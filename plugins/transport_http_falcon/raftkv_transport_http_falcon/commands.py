@@ -1,33 +1,20 @@
-"""The commands that talk to a node: name, the function to import, and a one-line summary.
+"""The commands that this plugin registers: those of `raftkv_client.cli`, which all ask a node over HTTP.
 
-`plugin` registers them. When one is run, `raftkv` reads them from here, so that it imports nothing else.
+When one is run, `raftkv` reads them from here, so that it imports nothing else.
 """
 
 from __future__ import annotations
 
-from typing import Final
+import warnings
 
 __all__ = ["COMMANDS"]
 
-_PACKAGE: Final = __name__.rpartition(".")[0]
-
-COMMANDS: Final = tuple(
-    (name, f"{_PACKAGE}.cli.{load}", summary)
-    for name, load, summary in (
-        ("get", "keys:get", "Print the value of a key."),
-        ("put", "keys:put", "Set a key."),
-        ("delete", "delete:delete", "Remove a key, or many."),
-        ("incr", "keys:incr", "Add to the number in a key."),
-        ("txn", "keys:txn", "Change several keys at once, if conditions hold."),
-        ("ls", "ls:ls", "List keys."),
-        ("watch", "watch:watch", "Print changes, or run a command for each."),
-        ("lock", "hold:lock", "Run a command on one machine at a time."),
-        ("elect", "hold:elect", "Run a command on one machine, and on another if that one fails."),
-        ("lease", "lease:lease", "Keep a key while a command runs."),
-        ("export", "bulk:export_lines", "Print keys and values, one JSON object per line."),
-        ("import", "bulk:import_lines", "Set many keys from JSON lines."),
-        ("status", "status:status", "Show a node's status."),
-        ("members", "members:app", "Show the members of a cluster, and change them."),
-        ("settings", "settings:settings", "Show the replicated settings, or change them."),
+try:
+    from raftkv_client.cli import COMMANDS
+except ModuleNotFoundError:  # a node must start whichever client is installed beside it
+    warnings.warn(
+        "`raftkv get` and the other client commands are missing, because the installed raftkv-client is older than "
+        "raftkv; upgrade or uninstall raftkv-client",
+        stacklevel=1,
     )
-)
+    COMMANDS = ()  # type: ignore[misc]

@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 from raftkv_transport_http_falcon.api import export
-from raftkv_transport_http_falcon.cli import ls as cli_ls
 
 from plugins.transport_http_falcon.tests.conftest import CERTIFICATE, Run, run_at
+from raftkv_client.cli import ls as cli_ls
 from raftkv_core.cli import main
 from raftkv_core.cli.errors import ExitCode
 from raftkv_core.errors import OutcomeUnknown, Overloaded, Unavailable

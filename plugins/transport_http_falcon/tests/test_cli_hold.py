@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftkv_transport_http_falcon.cli import lease as cli_lease
-from raftkv_transport_http_falcon.cli import running as cli_running
 
 from plugins.transport_http_falcon.tests.conftest import Run
+from raftkv_client.cli import lease as cli_lease
+from raftkv_client.cli import running as cli_running
 from raftkv_client.client import Flag
 from raftkv_client.errors import Lost
 from raftkv_client.holding import Hold, clock

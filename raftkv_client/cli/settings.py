@@ -8,9 +8,7 @@ from typing import Annotated
 
 import typer
 
-from raftkv_core.errors import InvalidRequest
-from raftkv_core.machine.settings import SETTINGS, check_settings
-from raftkv_transport_http_falcon.cli.asking import (
+from raftkv_client.cli.asking import (
     MOVED_URL,
     TIMEOUT_S,
     Connect,
@@ -19,7 +17,8 @@ from raftkv_transport_http_falcon.cli.asking import (
     document,
     managing,
 )
-from raftkv_transport_http_falcon.cli.printing import print_table
+from raftkv_client.cli.printing import print_table
+from raftkv_client.errors import InvalidRequest
 
 __all__ = ["settings"]
 
@@ -49,17 +48,27 @@ def settings(
     if as_json:
         typer.echo(json.dumps(found, indent=2))
         return
-    rows = [(name, str(value), SETTINGS[name].doc if name in SETTINGS else "") for name, value in found.items()]
-    print_table(rows, ("setting", "value", "meaning"))
+    found.pop("format", None)  # it has only one value
+    meanings = _meanings()
+    rows = [(name, str(value), meanings.get(name, "")) for name, value in found.items()]
+    print_table(rows, ("setting", "value", "meaning" if meanings else ""))
+
+
+def _meanings() -> dict[str, str]:
+    """The descriptions of the settings, if the server is installed."""
+    try:
+        from raftkv_core.machine.settings import SETTINGS  # noqa: PLC0415
+    except ModuleNotFoundError:
+        return {}
+    return {name: setting.doc for name, setting in SETTINGS.items()}
 
 
 def _parse(changes: Sequence[str]) -> dict[str, int]:
-    """Parse NAME=VALUE. Raises InvalidRequest for an unknown name or a wrong value."""
+    """Parse NAME=VALUE. Raises InvalidRequest if a change has another form; the node checks names and ranges."""
     wanted = {}
     for change in changes:
         name, _, value = change.partition("=")
         if not (value.isascii() and value.isdigit()):
             raise InvalidRequest(f"expected NAME=VALUE, as in history_revisions=100000, not {change!r}")
         wanted[name] = int(value)
-    check_settings(wanted)
     return wanted

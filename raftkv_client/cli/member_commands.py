@@ -14,14 +14,17 @@ from urllib.parse import urlencode
 
 import typer
 
-from raftkv_core.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable
-from raftkv_core.progress import progress
-from raftkv_transport_http_falcon.cli.asking import MANAGEMENT_URL, MOVED_URL, Connect, Json, document, managing
-from raftkv_transport_http_falcon.cli.printing import print_table, tell
-from raftkv_transport_http_falcon.membership import ADD_S, CHANGE_S, Members, voters
+from raftkv_client.cli.asking import MANAGEMENT_URL, MOVED_URL, Connect, Json, document, managing
+from raftkv_client.cli.printing import print_table, progress, tell
+from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, Unavailable
 
 __all__ = ["app"]
 
+Members = list[dict[str, Any]]
+
+ADD_S: Final = 600.0
+"""Default timeout for adding a member, which first gets a copy of the whole store."""
+CHANGE_S: Final = 30.0
 _LOOK_EVERY_S: Final = 0.3
 _AGAIN_S: Final = 2.0
 _GRACE_S: Final = 5.0
@@ -163,7 +166,7 @@ def replace_member(
 def _check_newcomer(old: str, new: str, address: str, found: Members) -> None:
     """Raise InvalidRequest if NEW is already a member, unless the same replacement was interrupted: then it is at
     ADDRESS, or at OLD's by default."""
-    known = voters(found)
+    known = {each["node_id"]: each["address"] for each in found if each["role"] != "learner"}
     if new not in known or known[new] == (address or known.get(old)):
         return
     again = f"if this replacement was interrupted, add the address: replace {old} {new} {known[new]}"
@@ -227,7 +230,7 @@ def _progress(node_id: str, connect: Connect) -> Iterator[Callable[[str], None]]
         while not done.wait(_LOOK_EVERY_S):
             try:
                 say(_how_far(node_id, _look(connect)))
-            except RequestError:
+            except ClientError:
                 continue  # the change reports its own errors
 
     with progress(f"adding {node_id}") as show:

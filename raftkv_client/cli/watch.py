@@ -9,9 +9,9 @@ from typing import Annotated
 
 import typer
 
+from raftkv_client.cli.asking import Connect, JsonLines, asking
+from raftkv_client.cli.printing import one_line, write
 from raftkv_client.values import Change, octets, put_octets
-from raftkv_transport_http_falcon.cli.asking import Connect, JsonLines, asking
-from raftkv_transport_http_falcon.cli.printing import one_line, write
 
 __all__ = ["watch"]
 
@@ -69,7 +69,7 @@ def _text(change: Change) -> bytes:
 
 def _run(command: list[str], change: Change) -> None:
     """Run the command for one change. If it fails, raises Exit with its status."""
-    from raftkv_transport_http_falcon.cli.running import run  # noqa: PLC0415 - not needed to print changes, and slow to import
+    from raftkv_client.cli.running import run  # noqa: PLC0415 - not needed to print changes, and slow to import
 
     about = {"RAFTKV_TYPE": change.type, "RAFTKV_REVISION": str(change.revision)}
     if "\0" in change.key:  # not allowed in environment variables

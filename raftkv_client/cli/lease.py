@@ -8,9 +8,9 @@ from typing import Annotated, Final
 
 import typer
 
+from raftkv_client.cli.asking import Cluster, Connect, asking
+from raftkv_client.cli.running import run
 from raftkv_client.errors import ClientError
-from raftkv_transport_http_falcon.cli.asking import Cluster, Connect, asking
-from raftkv_transport_http_falcon.cli.running import run
 
 __all__ = ["lease"]
 

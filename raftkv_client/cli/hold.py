@@ -9,14 +9,13 @@ from typing import Annotated
 
 import typer
 
+from raftkv_client.cli.asking import Cluster, Connect, asking, document
+from raftkv_client.cli.failures import HELD
+from raftkv_client.cli.printing import printable
+from raftkv_client.cli.running import run
 from raftkv_client.client import Lock
-from raftkv_client.errors import Held, Lost
+from raftkv_client.errors import ClientError, Held, Lost
 from raftkv_client.operations import quoted
-from raftkv_core.cli.errors import ExitCode
-from raftkv_core.errors import RaftkvError, Refused
-from raftkv_transport_http_falcon.cli.asking import Cluster, Connect, asking, document
-from raftkv_transport_http_falcon.cli.printing import printable
-from raftkv_transport_http_falcon.cli.running import run
 
 __all__ = ["elect", "lock"]
 
@@ -97,11 +96,11 @@ def _tell(db: Cluster, kind: str, name: str, *, as_json: bool) -> None:
         for each in state["holders"]:
             typer.echo(printable(each["holder"]))
     if not state["holders"]:
-        raise Refused(f"{name!r} has no holder")
+        raise ClientError(f"{name!r} has no holder")
 
 
 def _run_while(held: Lock, name: str, ttl: float, command: list[str], *, keep: bool = False) -> None:
-    """Raises Exit with the command's status, and RaftkvError if the lock was lost."""
+    """Raises Exit with the command's status, and Lost if the lock was lost."""
     try:
         with held:
             status = run(command, {"RAFTKV_LOCK_TOKEN": str(held.token)}, lost=held.lost, ttl=ttl)
@@ -109,8 +108,8 @@ def _run_while(held: Lock, name: str, ttl: float, command: list[str], *, keep: b
                 held.keep_taken()
     except Held as error:
         if sys.stderr.isatty():  # cron would send a mail for each message
-            typer.echo(f"raftkv: {error}", err=True)
-        raise typer.Exit(ExitCode.HELD) from None
+            typer.echo(f"raftkv: {printable(str(error))}", err=True)
+        raise typer.Exit(HELD) from None
     except Lost as error:
-        raise RaftkvError(f"{name!r} was lost while the command ran: others may have held it since") from error
+        raise Lost(f"{name!r} was lost while the command ran: others may have held it since") from error
     raise typer.Exit(status)

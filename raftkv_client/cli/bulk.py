@@ -13,12 +13,11 @@ from typing import Annotated, Final, cast
 
 import typer
 
+from raftkv_client.cli.asking import AlwaysJson, Connect, Json, asking, document
+from raftkv_client.cli.printing import progress, tell, write
+from raftkv_client.errors import ClientError, InvalidRequest, Unavailable
 from raftkv_client.operations import query
 from raftkv_client.transfers import Transfer
-from raftkv_core.errors import ConfigError, RaftkvError, Unavailable
-from raftkv_core.progress import progress
-from raftkv_transport_http_falcon.cli.asking import AlwaysJson, Connect, Json, asking, document
-from raftkv_transport_http_falcon.cli.printing import tell, write
 
 __all__ = ["export_lines", "import_lines"]
 
@@ -103,7 +102,7 @@ def import_lines(
                 lines = stack.enter_context(Path(file).open("rb"))
                 size = os.fstat(lines.fileno()).st_size
             except OSError as error:
-                raise ConfigError(f"{file} cannot be read: {error.strerror}") from error
+                raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
         say = stack.enter_context(progress("importing"))
         db = stack.enter_context(connect())
         last = _LastLine()
@@ -111,7 +110,7 @@ def import_lines(
         answer = db.transfer(transfer, "/v1/import", {"content-type": "application/x-ndjson"}, document)
     tell(answer, f"{answer['written']:,} keys written, revision {answer['revision']}", as_json=as_json)
     if _ROW.search(bytes(last)):
-        raise RaftkvError(
+        raise ClientError(
             "keys may be missing: the file is an export without its end line, so it broke off. Export again; or, if "
             'you selected the lines yourself, add {"end":true} as the last line'
         )

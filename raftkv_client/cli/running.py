@@ -15,10 +15,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import IO, Final
 
+from raftkv_client.cli import reaper
 from raftkv_client.client import Flag
-from raftkv_client.errors import Lost
-from raftkv_core.errors import ConfigError
-from raftkv_transport_http_falcon.cli import reaper
+from raftkv_client.errors import InvalidRequest, Lost
 
 __all__ = ["run"]
 
@@ -43,8 +42,8 @@ def run(
     """Run a command. Returns its exit status, or 128 plus the number of the signal that ended it.
 
     By then, all processes that it started have ended. Only a command that ends by itself may leave processes behind,
-    in sessions of their own, as daemons do. Raises ConfigError if it cannot be run, and Lost if it was ended because
-    of `lost`.
+    in sessions of their own, as daemons do. Raises InvalidRequest if it cannot be run, and Lost if it was ended
+    because of `lost`.
 
     about: variables to add to its environment.
     given: its standard input; by default, ours.
@@ -65,7 +64,7 @@ def run(
                     start_new_session=not has_terminal,  # so that signals reach all of it; not possible at a terminal
                 )
             except (OSError, ValueError) as error:  # ValueError: a zero byte in an argument
-                raise ConfigError(f"{command[0]} cannot be run: {error}") from error
+                raise InvalidRequest(f"{command[0]} cannot be run: {error}") from error
             finally:
                 signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         try:
@@ -77,7 +76,7 @@ def run(
             ours.close()  # makes the reaper end all processes, if there was an error
             status = process.wait()
     if complaint:
-        raise ConfigError(f"{command[0]} cannot be run: {complaint.decode()}")
+        raise InvalidRequest(f"{command[0]} cannot be run: {complaint.decode()}")
     if was_lost:
         raise Lost("the command was ended because its lock could not be renewed")
     return 128 - status if status < 0 else status

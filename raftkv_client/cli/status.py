@@ -7,8 +7,8 @@ from typing import Annotated, Any
 
 import typer
 
-from raftkv_transport_http_falcon.cli.asking import Connect, asking, document
-from raftkv_transport_http_falcon.cli.printing import print_table
+from raftkv_client.cli.asking import Connect, asking, document
+from raftkv_client.cli.printing import print_table
 
 __all__ = ["status"]
 

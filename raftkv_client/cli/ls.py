@@ -9,11 +9,11 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from raftkv_client.cli.asking import Connect, JsonLines, asking, document
+from raftkv_client.cli.printing import one_line, write
+from raftkv_client.errors import InvalidRequest
 from raftkv_client.operations import query
 from raftkv_client.values import field_of
-from raftkv_core.errors import InvalidRequest
-from raftkv_transport_http_falcon.cli.asking import Connect, JsonLines, asking, document
-from raftkv_transport_http_falcon.cli.printing import one_line, write
 
 __all__ = ["ls"]
 

@@ -1,4 +1,4 @@
-"""Output of the commands: results, tables and raw bytes, safe for terminals.
+"""Output of the commands: results, tables, progress and raw bytes, safe for terminals.
 
 Tables are made here, because importing rich would take as long as the rest of a command.
 """
@@ -8,17 +8,31 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import typer
 
-__all__ = ["one_line", "print_table", "printable", "shown", "tell", "write"]
+__all__ = ["one_line", "print_table", "printable", "progress", "shown", "tell", "write"]
 
 
 def tell(found: Any, text: str, *, as_json: bool) -> None:
     """Print a command's result, as JSON or as text."""
     typer.echo(json.dumps(found) if as_json else text)
+
+
+@contextmanager
+def progress(text: str, *, is_shown: bool = True) -> Iterator[Callable[[str], None]]:
+    """Show a line on standard error that the caller can change. Does nothing without a terminal or `is_shown`."""
+    if not (is_shown and sys.stderr.isatty()):
+        yield lambda _text: None
+        return
+    from rich.console import Console  # noqa: PLC0415 - slow to import, and scripts do not need it
+    from rich.text import Text  # noqa: PLC0415
+
+    with Console(stderr=True).status(Text(printable(text))) as status:
+        yield lambda text: status.update(Text(printable(text)))
 
 
 def print_table(rows: Sequence[Sequence[str]], headings: Sequence[str] = ()) -> None:

@@ -1,4 +1,4 @@
-"""Shared by all commands that talk to a node: their options, the client, and the conversion of its errors.
+"""Shared by all commands that talk to a node: their options, the client, and remedies for its errors.
 
 @asking
 def get(connect: Connect, key: Key) -> None:
@@ -21,11 +21,11 @@ import typer
 from raftkv_client import errors as client
 from raftkv_client.attempts import ATTEMPT_MOST_S, Call, attempts, settle, silence
 from raftkv_client.bulk import in_parts
+from raftkv_client.cli.failures import reported
 from raftkv_client.client import Client
 from raftkv_client.nodes import DEFAULT_URL
 from raftkv_client.transactions import Operation
 from raftkv_client.wire import Incoming, NotSent, Request, document
-from raftkv_core import errors as core
 
 if TYPE_CHECKING:
     from raftkv_client.transfers import Transfer
@@ -78,12 +78,13 @@ def _with_options(
     @wraps(command)
     def run(*arguments: P.args, **given: P.kwargs) -> None:
         where: dict[str, Any] = {option.name: given.pop(option.name, option.default) for option in options}
-        try:
-            command(partial(Cluster, **where), *arguments, **given)
-        except core.Refused as error:
-            if not (key := given.get("key")) or repr(key) in str(error):
+        with reported():
+            try:
+                command(partial(Cluster, **where), *arguments, **given)
+            except (client.Conflict, client.PreconditionFailed) as error:
+                if (key := given.get("key")) and repr(key) not in str(error):
+                    error.args = (f"{key!r}: {error}",)
                 raise
-            raise core.Refused(f"{key!r}: {error}", code=error.code) from error
 
     own = list(signature.parameters.values())[1:]
     run.__signature__ = signature.replace(parameters=[*own, *options])  # type: ignore[attr-defined]
@@ -101,7 +102,7 @@ def managing(command: Callable[Concatenate[Connect, P], None]) -> Callable[P, No
 
 
 class Cluster(Client):
-    """The client for commands. It fails at once if no node is reachable, and raises the core's errors."""
+    """The client for commands. It fails at once if no node is reachable, and its errors name options."""
 
     def __init__(
         self,
@@ -111,17 +112,17 @@ class Cluster(Client):
         timeout: float = TIMEOUT_S,
         example: str = "raftkv ls --url http://127.0.0.1:8180",
     ) -> None:
-        """`example`: a command with --url, for the error if no node is reachable. Raises ConfigError."""
+        """`example`: a command with --url, for the error if no node is reachable. Raises InvalidRequest."""
         tokens, authorities = (str(file) if file else None for file in (token_file, ca_file))
         timeout = min(ATTEMPT_MOST_S, timeout)
         try:
             super().__init__(url, token_file=tokens, ca_file=authorities, timeout=timeout)
         except (OSError, ValueError) as error:
-            raise core.ConfigError(str(error)) from error
+            raise client.InvalidRequest(str(error)) from error
         self._example = example
 
     def __enter__(self) -> Cluster:
-        """Connect to a node. Raises ConfigError or Unavailable if none accepts."""
+        """Connect to a node. Raises InvalidRequest or Unavailable if none accepts."""
         nodes = self._operations.nodes
         try:
             self._sockets.reach(nodes, self._operations.timeout)
@@ -129,25 +130,25 @@ class Cluster(Client):
             from raftkv_client.diagnosis import stranger  # noqa: PLC0415 - only failures pay for the import
 
             if why := stranger(nodes.current, error):
-                raise core.ConfigError(why) from error
+                raise client.InvalidRequest(why) from error
             where = " or ".join(node.url for node in nodes.all)
-            raise core.Unavailable(
+            raise client.Unavailable(
                 f"nothing answers at {where} ({error}); start a node with `raftkv up`, or give the address of one: "
                 f"`{self._example}`"
             ) from error
         return self
 
     def __exit__(self, *raised: object) -> None:
-        """Convert the client's error to the core's. First, try to make sure that abandoned writes are not applied
-        after the command has ended."""
+        """Add a remedy to an error. First, try to make sure that abandoned writes are not applied after the command
+        has ended."""
         nodes = self._operations.nodes
         if nodes.turns.given_up:
             with suppress(client.RequestError):
                 self._sockets.run(settle(nodes, SETTLE_S))
         self.close()
         error = raised[1]
-        if isinstance(error, client.ClientError):
-            raise as_the_cores(error, nodes.current.url) from error
+        if isinstance(error, client.RequestError) and (better := _with_remedy(error, nodes.current.url)):
+            raise better from error
 
     def ask(
         self,
@@ -206,28 +207,14 @@ Connect = Callable[..., Cluster]
 """Makes the client. Takes `timeout` and `example`."""
 
 
-def as_the_cores(error: client.ClientError, url: str) -> core.RaftkvError:
-    """Convert an error of the client to the core's, which determines the exit code (`raftkv_core.cli.errors`)."""
-    text = str(error)
-    if not isinstance(error, client.RequestError):
-        return core.RaftkvError(text)
+def _with_remedy(error: client.RequestError, url: str) -> client.ClientError | None:
+    """Return the error as a command reports it, or None if it needs no change. Its class sets the exit code."""
     if error.code == "wrong_address":
-        return core.ConfigError(text)
-    if error.code == "foreign_answer" and error.outcome != "unknown":
-        return core.RaftkvError(f"{url}: {text}")
+        return client.InvalidRequest(str(error), code=error.code)
+    if error.code == "foreign_answer" and not error.retryable:
+        return client.ClientError(f"{url}: {error}")
     if error.code == "not_found":
-        text = f"{url}: {text}; give the right address with --url"
+        return client.InvalidRequest(f"{url}: {error}; give the right address with --url", code=error.code)
     if error.code == "unauthorized":
-        text = f"{url}: {text}; pass a file with the token with --token-file"
-    kind = next((kind for theirs, kind in _KINDS if isinstance(error, theirs)), core.Refused)
-    return kind(text, code=error.code, retryable=error.retryable)
-
-
-_KINDS: Final[tuple[tuple[type[client.RequestError], type[core.RequestError]], ...]] = (
-    (client.OutcomeUnknown, core.OutcomeUnknown),
-    (client.InvalidRequest, core.InvalidRequest),
-    (client.Overloaded, core.Overloaded),
-    (client.NoSpace, core.NoSpace),
-    (client.Unavailable, core.Unavailable),
-    (client.Compacted, core.Compacted),
-)
+        return client.Unauthorized(f"{url}: {error}; pass a file with the token with --token-file", code=error.code)
+    return None

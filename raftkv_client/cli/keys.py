@@ -1,7 +1,7 @@
 """`raftkv get`, `put`, `incr` and `txn`: read and write keys from a shell.
 
 Keys and values are bytes: arguments are used as the shell passes them, and `-` reads standard input. Pipes and files
-get exactly the stored bytes. `raftkv_core.cli.errors` defines the exit codes; that of a key that does not exist is 1.
+get exactly the stored bytes. `failures.py` defines the exit codes; that of a key that does not exist is 1.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from typing import Annotated, cast
 
 import typer
 
+from raftkv_client.cli.asking import AlwaysJson, Connect, Json, asking, document
+from raftkv_client.cli.printing import shown, tell, write
+from raftkv_client.errors import ClientError, InvalidRequest
 from raftkv_client.operations import Level, conditions, query, quoted
 from raftkv_client.values import put_octets
-from raftkv_core.errors import ConfigError, Refused
-from raftkv_transport_http_falcon.cli.asking import AlwaysJson, Connect, Json, asking, document
-from raftkv_transport_http_falcon.cli.printing import shown, tell, write
 
 __all__ = ["IdempotencyKey", "IfRevision", "get", "incr", "put", "txn", "write_headers"]
 
@@ -65,7 +65,7 @@ def get(
     with connect() as db:
         entry = db.get(os.fsencode(key), level=cast("Level", level), revision=revision)
     if entry is None:
-        raise Refused("the key does not exist", code="key_not_found")
+        raise ClientError(f"{key!r}: the key does not exist")
     if as_json:
         row: dict[str, object] = {}
         put_octets(row, "key", entry.key)
@@ -146,7 +146,7 @@ def txn(
     try:
         body = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
     except OSError as error:
-        raise ConfigError(f"{file} cannot be read: {error.strerror}") from error
+        raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
     headers = {"content-type": "application/json", **write_headers(None, idempotency_key)}
     with connect() as db:
         done = db.write("POST", "/v1/txn", body, headers, read=document)

@@ -9,15 +9,13 @@ from typing import Annotated, Final
 import typer
 
 from raftkv_client import transactions
-from raftkv_client.errors import RequestError
+from raftkv_client.cli.asking import Cluster, Connect, Json, asking
+from raftkv_client.cli.keys import IdempotencyKey, IfRevision, write_headers
+from raftkv_client.cli.printing import progress, tell
+from raftkv_client.errors import InvalidRequest, RequestError
 from raftkv_client.operations import quoted
 from raftkv_client.transactions import Operation
 from raftkv_client.wire import Incoming
-from raftkv_core.errors import InvalidRequest
-from raftkv_core.progress import progress
-from raftkv_transport_http_falcon.cli.asking import Cluster, Connect, Json, asking
-from raftkv_transport_http_falcon.cli.keys import IdempotencyKey, IfRevision, write_headers
-from raftkv_transport_http_falcon.cli.printing import tell
 
 __all__ = ["delete"]
 

@@ -1,0 +1,32 @@
+"""The commands that only ask a node. They come with the client and with the server, and need typer.
+
+This module lists them and imports none of them: the server's `raftkv` reads the list at every start.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+__all__ = ["COMMANDS"]
+
+COMMANDS: Final = tuple(
+    (name, f"{__name__}.{load}", summary)
+    for name, load, summary in (
+        ("get", "keys:get", "Print the value of a key."),
+        ("put", "keys:put", "Set a key."),
+        ("delete", "delete:delete", "Remove a key, or many."),
+        ("incr", "keys:incr", "Add to the number in a key."),
+        ("txn", "keys:txn", "Change several keys at once, if conditions hold."),
+        ("ls", "ls:ls", "List keys."),
+        ("watch", "watch:watch", "Print changes, or run a command for each."),
+        ("lock", "hold:lock", "Run a command on one machine at a time."),
+        ("elect", "hold:elect", "Run a command on one machine, and on another if that one fails."),
+        ("lease", "lease:lease", "Keep a key while a command runs."),
+        ("export", "bulk:export_lines", "Print keys and values, one JSON object per line."),
+        ("import", "bulk:import_lines", "Set many keys from JSON lines."),
+        ("status", "status:status", "Show a node's status."),
+        ("members", "member_commands:app", "Show the members of a cluster, and change them."),
+        ("settings", "settings:settings", "Show the replicated settings, or change them."),
+    )
+)
+"""Each command's name, the function to import, and a one-line summary."""

@@ -1,0 +1,48 @@
+"""The program `raftkv` of the client's distribution, also `python -m raftkv_client.cli`.
+
+The server's distribution installs a program of the same name. If the server is there, this one hands over to it, so
+the order of installation does not matter.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from importlib.util import find_spec
+
+from raftkv_client.cli import COMMANDS
+
+__all__ = ["main"]
+
+
+def main() -> int:
+    """Run the command in the process's arguments, and return the exit code or exit with it."""
+    if find_spec("raftkv_core"):
+        return int(import_module("raftkv_core.cli").main())
+    try:
+        import typer  # noqa: PLC0415 - an optional dependency
+    except ModuleNotFoundError:
+        sys.stderr.write("raftkv: the commands need typer; run `pip install 'raftkv-client[cli]'`\n")
+        return 2
+
+    app = typer.Typer(
+        help="Commands that ask a RaftKV node. To run nodes too, install the distribution `raftkv`.",
+        no_args_is_help=True,
+        pretty_exceptions_enable=False,
+        context_settings={"help_option_names": ["-h", "--help"]},
+    )
+    app.callback()(lambda: None)  # keeps `raftkv` a group when only one command is loaded
+    named = [command for command in COMMANDS if [command[0]] == sys.argv[1:2]]
+    for name, load, summary in named or COMMANDS:
+        module, _, attribute = load.partition(":")
+        command = getattr(import_module(module), attribute)
+        if isinstance(command, typer.Typer):
+            app.add_typer(command, name=name, short_help=summary)
+        else:
+            app.command(name, short_help=summary)(command)
+    app(prog_name="raftkv")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
