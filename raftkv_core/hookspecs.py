@@ -11,7 +11,7 @@ only when the plugin is selected:
     @hookimpl
     def raftkv_register_storage(register):
         register(StoragePlugin(name="lmdb", settings=LmdbSettings, capabilities=lambda settings: {...},
-                               load="raftkv_storage_lmdb.engine:LmdbStorage"))
+                               load="raftkv_storage_lmdb.lmdb_storage:LmdbStorage"))
 
 Hooks are called once, at start; they never run on the data path.
 """

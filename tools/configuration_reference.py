@@ -175,4 +175,5 @@ def _settings_table() -> Iterator[str]:
     yield "| setting | default | least | most | meaning |"
     yield "|---|---|---|---|---|"
     for name, setting in SETTINGS.items():
-        yield f"| `{name}` | {setting.default} | {setting.least} | {setting.most} | {setting.doc} |"
+        if setting.least < setting.most:  # `format` has one value and no effect; stores and old files still name it
+            yield f"| `{name}` | {setting.default} | {setting.least} | {setting.most} | {setting.doc} |"

@@ -182,7 +182,7 @@ def joins(newcomer: Node, made: list[Node], before: dict[str, Any], round_: str)
 
 def check_directories(made: list[Node]) -> None:
     """Which data directory is whose was handed on from engine to engine: a lost disk is still recognised."""
-    from raftkv_consensus_pysyncobj.members import decode_members
+    from raftkv_consensus_pysyncobj.membership import decode_members
 
     theirs = {node.node_id: json.loads((node.data / "identity.json").read_text())["directory_id"] for node in made}
     for node in made:

@@ -18,12 +18,12 @@ from typing import Any
 
 import msgspec
 from raftkv_consensus_pysyncobj.changes import Changes
-from raftkv_consensus_pysyncobj.engine import PySyncObjConsensus
 from raftkv_consensus_pysyncobj.guard import Guard
-from raftkv_consensus_pysyncobj.members import encode_members
+from raftkv_consensus_pysyncobj.membership import encode_members
+from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 from raftkv_consensus_pysyncobj.raft import Raft
 from raftkv_consensus_pysyncobj.rounds import Rounds
-from raftkv_consensus_pysyncobj.streams import Streams
+from raftkv_consensus_pysyncobj.snapshot_transfer import Streams
 from raftkv_consensus_pysyncobj.votes import Votes
 
 from raftkv_client import attempts

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftkv_consensus_pysyncobj.members import decode_members
+from raftkv_consensus_pysyncobj.membership import decode_members
 
 from raftkv_core.interfaces.consensus import Entry, EntryKind
 from raftkv_core.log.format import FRAME_ALIGN

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from raftkv_consensus_pysyncobj.engine import PySyncObjConsensus
+from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 
 from raftkv_core.testing.linearizability import linearizable
 from tests.simulation import clients

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import msgpack
-from raftkv_storage_sqlite.engine import Database, SqliteReader, SqliteRestore, SqliteStorage, Write, create
+from raftkv_storage_sqlite.sqlite_storage import Database, SqliteReader, SqliteRestore, SqliteStorage, Write, create
 
 from raftkv_core.builtin.memory import MemoryStorage, _MemoryWrite
 from raftkv_core.builtin.memory_tables import MemoryTables

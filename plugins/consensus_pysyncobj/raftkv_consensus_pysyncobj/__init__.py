@@ -1,6 +1,7 @@
 """Consensus `pysyncobj`: a member of a cluster whose Raft is PySyncObj's. README.md lists the repairs to it.
 
-PySyncObj elects the leader; entries bypass it. A write, at the leader and at a peer:
+PySyncObj elects the leader; entries bypass it. A write, at the leader and at a peer
+(`engine` is `pysyncobj_consensus`):
 
     engine.place ─► guard.append ─► log                          once on disk, this member counts it
                     guard.begin_round ─► wire ─► guard._on_append ─► log
@@ -14,7 +15,7 @@ waits until a majority has answered a round that began later:
 
 Read the modules in this order:
 
-    engine, node                     start and stop, turns, applying entries; shared: waits, requests to peers
+    pysyncobj_consensus, node        start and stop, turns, applying entries; shared: waits, requests to peers
     guard, follower                  replication of entries; the leader's view of a peer
     reads, rounds, forwards          reads, answered rounds; entries for the leader
 
@@ -22,7 +23,7 @@ and then as needed:
 
     raft, votes                      PySyncObj and the parts replaced in it; elections
     wire, greeting, messages         links to peers, their handshake and their messages
-    streams, pace                    snapshots for members that are far behind, and their rate limit
-    beginning, changes, members      checks before bootstrap; membership changes and leadership transfer
+    snapshot_transfer, pace          snapshots for members that are far behind, and their rate limit
+    beginning, changes, membership   checks before bootstrap; membership changes and leadership transfer
     statuses                         status of the members
 """

@@ -13,9 +13,9 @@ from typing import Final
 
 import msgspec
 
-from raftkv_consensus_pysyncobj.connection import BROKEN, WireError
 from raftkv_consensus_pysyncobj.greeting import replacement
 from raftkv_consensus_pysyncobj.node import RaftNode
+from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
 from raftkv_consensus_pysyncobj.wire import GREETING_S, RETRY_S
 from raftkv_core.errors import IdentityMismatch
 from raftkv_core.interfaces.consensus import Member

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
-from raftkv_consensus_pysyncobj.members import encode_members
+from raftkv_consensus_pysyncobj.membership import encode_members
 from raftkv_consensus_pysyncobj.messages import Answer, Change, Takeover
 from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_consensus_pysyncobj.wire import Link

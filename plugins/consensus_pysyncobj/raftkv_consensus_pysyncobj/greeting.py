@@ -18,7 +18,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from raftkv_consensus_pysyncobj.connection import Connection, WireError
+from raftkv_consensus_pysyncobj.peer_connection import PeerConnection, WireError
 from raftkv_core.interfaces.consensus import ConsensusContext
 
 __all__ = ["Greeting", "Hello", "Kind", "OtherDirectory", "replacement"]
@@ -98,7 +98,7 @@ class Greeting:
         each other."""
         return hmac.digest(self.secret, _encode([PROTOCOL_NAME, PROTOCOL, *parts]), hashlib.sha256)
 
-    async def greet(self, connection: Connection, node_id: str, kind: Kind) -> str:
+    async def greet(self, connection: PeerConnection, node_id: str, kind: Kind) -> str:
         """Run the handshake as the connecting side; return the other end's data directory id. Raises WireError."""
         me = self.context.identity
         challenge = _NONCE.decode(await connection.receive_bytes(GREETING_BYTES_MAX))
@@ -129,7 +129,7 @@ class Greeting:
         mine = self.history_id()
         return bool(history_id) and (history_id != mine if mine else self.is_alone())
 
-    async def receive(self, connection: Connection) -> Hello:
+    async def receive(self, connection: PeerConnection) -> Hello:
         """Run the handshake as the listening side. Raises WireError."""
         me = self.context.identity
         challenge = self.context.random.randbytes(NONCE_BYTES)

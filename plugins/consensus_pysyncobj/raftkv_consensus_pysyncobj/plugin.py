@@ -6,7 +6,7 @@
     [consensus.pysyncobj]
     heartbeat_ms = 50
 
-The core imports `engine` when the configuration says `use = "pysyncobj"`.
+The core imports `pysyncobj_consensus` when the configuration says `use = "pysyncobj"`.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def _capabilities(_settings: PySyncObjSettings) -> frozenset[ConsensusCapability
 
 PYSYNCOBJ: Final = ConsensusPlugin(
     name="pysyncobj",
-    load="raftkv_consensus_pysyncobj.engine:PySyncObjConsensus",
+    load="raftkv_consensus_pysyncobj.pysyncobj_consensus:PySyncObjConsensus",
     capabilities=_capabilities,
     settings=PySyncObjSettings,
     summary="Raft in the node process, by PySyncObj",

@@ -13,9 +13,15 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from raftkv_consensus_pysyncobj.connection import BROKEN, FRAME_BYTES_MAX, LENGTH_BYTES, Connection, WireError
 from raftkv_consensus_pysyncobj.greeting import Greeting, Hello, Kind, OtherDirectory, replacement
 from raftkv_consensus_pysyncobj.messages import DECODER, Message
+from raftkv_consensus_pysyncobj.peer_connection import (
+    BROKEN,
+    FRAME_BYTES_MAX,
+    LENGTH_BYTES,
+    PeerConnection,
+    WireError,
+)
 from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import ConsensusContext
 from raftkv_core.node_socket.frames import FrameProtocol
@@ -101,7 +107,7 @@ class Link:
             self._lost()
             await self._wire.context.clock.sleep(delay)
 
-    async def _connect(self) -> Connection:
+    async def _connect(self) -> PeerConnection:
         """Try all addresses, `address` first. Raises the first error, but prefers the one that says that the peer
         lost its disk."""
         errors: list[Exception] = []
@@ -168,7 +174,7 @@ class Wire:
         self._silence_s = silence_s
         self.on_connected: Callable[[str, bool], None] = lambda _node_id, _connected: None
         self.on_message: Callable[[str, Message], None] = lambda _node_id, _message: None
-        self.on_stream: Callable[[str, Connection], Awaitable[None]]
+        self.on_stream: Callable[[str, PeerConnection], Awaitable[None]]
         self.on_known: Callable[[str, str], None] = lambda _node_id, _address: None
         """Called when a node connects, with the address that it gives for itself."""
         self.standing: Callable[[], bytes] = lambda: b""
@@ -178,7 +184,7 @@ class Wire:
         self.links: dict[str, Link] = {}
         self.greeting = Greeting(context, secret)
         self._server: Any = None
-        self._accepted: dict[Connection, asyncio.Task[Any] | None] = {}
+        self._accepted: dict[PeerConnection, asyncio.Task[Any] | None] = {}
         self._inboxes: list[_Inbox] = []
         self._said_at: dict[str, float] = {}
 
@@ -242,13 +248,13 @@ class Wire:
             if self.greeting.is_other(inbox.hello.node_id, inbox.hello.directory_id):
                 inbox.end(WireError(replacement(inbox.hello.node_id)))
 
-    async def connect(self, node_id: str, address: str, kind: Kind) -> Connection:
+    async def connect(self, node_id: str, address: str, kind: Kind) -> PeerConnection:
         """Open a connection and run the handshake. Raises WireError or an error in BROKEN."""
         try:
             reader, writer = await self.context.network.connect(address, CONNECT_S)
         except (ValueError, ConfigError) as error:  # the name cannot be looked up
             raise WireError(f"{address!r} is not a valid address ({error}); correct it") from error
-        connection = Connection(reader, writer)
+        connection = PeerConnection(reader, writer)
         if kind == "messages":  # on a stream, both ends show signs of life themselves
             connection.end_when_silent(self._silence_s)
         try:
@@ -262,7 +268,7 @@ class Wire:
         return connection
 
     async def _accept(self, reader: Any, writer: Any) -> None:
-        connection = Connection(reader, writer)
+        connection = PeerConnection(reader, writer)
         self._accepted[connection] = asyncio.current_task()
         try:
             if len(self._accepted) > ACCEPTED_MAX:
@@ -289,7 +295,7 @@ class Wire:
             del self._accepted[connection]
             connection.close()
 
-    async def _receive(self, connection: Connection, hello: Hello) -> None:
+    async def _receive(self, connection: PeerConnection, hello: Hello) -> None:
         inbox = _Inbox(self, hello)
         self._inboxes.append(inbox)
         try:

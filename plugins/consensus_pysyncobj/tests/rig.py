@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from raftkv_consensus_pysyncobj.engine import PySyncObjConsensus
 from raftkv_consensus_pysyncobj.messages import Ack, Append, Message, PreVoted, Vote, VoteRequest
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
+from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Member, Position
 from raftkv_core.machine.entries import ProposalId, encode_entry

@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv_consensus_pysyncobj.engine import PySyncObjConsensus
 from raftkv_consensus_pysyncobj.plugin import PYSYNCOBJ
+from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 
 from raftkv_core.errors import NotApplied
 from raftkv_core.interfaces.consensus import Position

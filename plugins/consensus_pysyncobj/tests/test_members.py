@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv_consensus_pysyncobj.members import Membership, encode_members
+from raftkv_consensus_pysyncobj.membership import Membership, encode_members
 
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Position
 

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 from unittest import mock
 
 import pytest
-from raftkv_consensus_pysyncobj.engine import PySyncObjConsensus
 from raftkv_consensus_pysyncobj.plugin import PYSYNCOBJ
+from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 from raftkv_consensus_pysyncobj.wire import Wire
 
 from raftkv_core.errors import IdentityMismatch, InvalidRequest, OutcomeUnknown, Unavailable

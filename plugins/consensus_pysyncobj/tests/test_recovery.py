@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftkv_consensus_pysyncobj.engine import PySyncObjConsensus
+from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 
 from raftkv_core.directories.datadir import DataDirectory
 from raftkv_core.errors import ConfigError, DataDirectoryError, DirectoryLocked

@@ -843,7 +843,7 @@ def test_import_breaks_a_function_of_the_standard_library() -> None:
         subprocess.run(
             [sys.executable, "-c", NAMED.format(module=module)], check=False, capture_output=True, text=True
         )
-        for module in ("pysyncobj", "raftkv_consensus_pysyncobj.engine")
+        for module in ("pysyncobj", "raftkv_consensus_pysyncobj.pysyncobj_consensus")
     )
     assert "TypeError: not_windows()" in stock.stderr
     assert ours.stdout == "127.0.0.1\n", ours.stderr

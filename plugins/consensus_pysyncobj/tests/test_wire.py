@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 import pytest
 import uvloop
-from raftkv_consensus_pysyncobj.connection import Connection, WireError
 from raftkv_consensus_pysyncobj.greeting import GREETING_BYTES_MAX, Greeting, OtherDirectory
 from raftkv_consensus_pysyncobj.messages import Append, Beat, Newer
+from raftkv_consensus_pysyncobj.peer_connection import PeerConnection, WireError
 from raftkv_consensus_pysyncobj.wire import Wire
 
 from raftkv_core.node.environment import SystemNetwork
@@ -45,14 +45,14 @@ class Rig:
             self.lines = life.log_lines if node.node_id == "node1" else self.lines
         self.network = simulation.network
         self.address = nodes["node1"].member.address
-        self.opened: list[Connection] = []
+        self.opened: list[PeerConnection] = []
 
-    async def stream_came(self, peer: str, _connection: Connection) -> None:
+    async def stream_came(self, peer: str, _connection: PeerConnection) -> None:
         self.heard.append(f"a stream of {peer}")
 
-    async def raw(self) -> Connection:
+    async def raw(self) -> PeerConnection:
         """Connect to node1 as a stranger."""
-        connection = Connection(*await self.wires[1].context.network.connect(self.address, 1.0))
+        connection = PeerConnection(*await self.wires[1].context.network.connect(self.address, 1.0))
         self.opened.append(connection)
         return connection
 
@@ -131,7 +131,7 @@ async def test_a_recorded_proof_is_of_no_use(rig: Rig) -> None:
 
     def record(data: bytes) -> None:
         sent.append(data)
-        Connection.send_bytes(member, data)
+        PeerConnection.send_bytes(member, data)
 
     member.send_bytes = record  # type: ignore[method-assign]
     await rig.wires[1].greeting.greet(member, "node1", "messages")
@@ -155,7 +155,7 @@ async def test_what_is_no_member_is_told_as_that(rig: Rig) -> None:
     """Another server at a member's address causes an ordinary connection error, for streams too."""
 
     async def accept(reader: Any, writer: Any) -> None:
-        connection = Connection(reader, writer)
+        connection = PeerConnection(reader, writer)
         connection.send_bytes(b"\xff220 mail.example ready")
         await connection.until_closed()
         connection.close()
@@ -188,7 +188,7 @@ async def test_an_impostor_is_not_sent_anything(rig: Rig) -> None:
     """A node that answers in a member's place must also prove that it knows the secret."""
 
     async def accept(reader: Any, writer: Any) -> None:
-        connection = Connection(reader, writer)
+        connection = PeerConnection(reader, writer)
         connection.send_bytes(msgspec.msgpack.encode(b"n" * 16))
         await connection.receive_bytes(GREETING_BYTES_MAX)
         connection.send_bytes(msgspec.msgpack.encode(["", "", b"p" * 32]))
@@ -227,7 +227,7 @@ async def test_a_link_that_was_replaced_leaves_its_successor_alone(rig: Rig) -> 
 async def test_frames_come_as_the_network_cuts_them(rig: Rig) -> None:
     """Several frames may arrive at once, or one in parts: each is returned once it is complete."""
     reader = asyncio.StreamReader()
-    connection = Connection(reader, None)
+    connection = PeerConnection(reader, None)
     reader.feed_data(b"\0\0\0\1a\0\0\0\0\0\0\0\3bc")
     assert [await connection.receive_bytes(8), await connection.receive_bytes(8)] == [b"a", b""]
     waiting = asyncio.ensure_future(connection.receive_bytes(8))
@@ -280,7 +280,7 @@ async def test_who_is_greeted_while_the_members_change_is_judged_again(rig: Rig)
     there.greeting.context = replace(there.context, identity=replace(there.context.identity, directory_id="new"))
     greeted = here.greeting.receive
 
-    async def receive(connection: Connection) -> Any:
+    async def receive(connection: PeerConnection) -> Any:
         hello = await greeted(connection)
         here.greeting.directory_of = lambda _node_id: "old"
         here.check_directories()
@@ -320,7 +320,7 @@ async def test_both_ends_of_a_link_watch_the_other_machine(rig: Rig) -> None:
     signs of life."""
     watched: list[float] = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Connection, "end_when_silent", lambda _connection, seconds: watched.append(seconds))
+        patch.setattr(PeerConnection, "end_when_silent", lambda _connection, seconds: watched.append(seconds))
         rig.wires[1].link("node1", rig.address)
         await asyncio.sleep(0.1)
         assert watched == [SILENCE_S, SILENCE_S]
@@ -336,7 +336,7 @@ async def test_a_lost_disk_is_told_wherever_the_peer_is_found(rig: Rig) -> None:
     """The error is reported even if nothing answers at the configured address."""
     [wire] = rig.wires
 
-    async def connect(_node_id: str, address: str, _kind: str) -> Connection:
+    async def connect(_node_id: str, address: str, _kind: str) -> PeerConnection:
         raise OtherDirectory("replace it") if address == "there:1" else ConnectionRefusedError
 
     wire.connect = connect  # type: ignore[assignment, method-assign]
@@ -399,7 +399,7 @@ def test_the_system_ends_a_connection_whose_other_machine_is_silent() -> None:
         server = await network.listen("127.0.0.1:0", accept)
         port = server.sockets[0].getsockname()[1]  # type: ignore[attr-defined]
         reader, writer = await network.connect(f"127.0.0.1:{port}", 5.0)
-        connection = Connection(reader, writer)
+        connection = PeerConnection(reader, writer)
         connection.end_when_silent(SILENCE_S)
         its_socket = writer.get_extra_info("socket")
         found = (

@@ -6,7 +6,7 @@
     [consensus.sidecar]
     heartbeat_timeout_ms = 500
 
-The core imports `engine` when the configuration says `use = "sidecar"`.
+The core imports `sidecar_consensus` when the configuration says `use = "sidecar"`.
 """
 
 from __future__ import annotations
@@ -203,7 +203,7 @@ def _prepare(settings: SidecarSettings) -> None:
 
 SIDECAR: Final = ConsensusPlugin(
     name="sidecar",
-    load="raftkv_consensus_sidecar_grpc.engine:SidecarConsensus",
+    load="raftkv_consensus_sidecar_grpc.sidecar_consensus:SidecarConsensus",
     capabilities=_capabilities,
     settings=SidecarSettings,
     protected=lambda settings: bool(settings.tls_certificate_file),

@@ -11,8 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from raftkv_consensus_sidecar_grpc.engine import SidecarConsensus
 from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
+from raftkv_consensus_sidecar_grpc.sidecar_consensus import SidecarConsensus
 
 from raftkv_core.interfaces.consensus import Position
 from raftkv_core.machine.entries import ProposalId, encode_entry

@@ -9,8 +9,8 @@ from pathlib import Path
 import msgspec
 import pytest
 import raftkv_consensus_sidecar_grpc
-from raftkv_consensus_sidecar_grpc.engine import SidecarConsensus
 from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
+from raftkv_consensus_sidecar_grpc.sidecar_consensus import SidecarConsensus
 
 from plugins.consensus_sidecar_grpc.tests.one_node import OneNode
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import psutil
 import pytest
-from raftkv_consensus_sidecar_grpc import engine, keeper
+from raftkv_consensus_sidecar_grpc import keeper, sidecar_consensus
 from raftkv_consensus_sidecar_grpc.keeper import PAUSE_LEAST_S
 from raftkv_consensus_sidecar_grpc.process import Child
 
@@ -75,7 +75,7 @@ def test_one_that_was_killed_is_replaced(place: OneNode) -> None:
 
 def test_one_that_stands_still_is_noticed(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node lets it run; it leads again once it reports that."""
-    monkeypatch.setattr(engine, "STATUS_EVERY_S", 0.5)
+    monkeypatch.setattr(sidecar_consensus, "STATUS_EVERY_S", 0.5)
 
     async def scenario() -> None:
         async with place.running():

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftkv_consensus_sidecar_grpc.engine import SidecarConsensus
+from raftkv_consensus_sidecar_grpc.sidecar_consensus import SidecarConsensus
 
 from raftkv_core.errors import DataDirectoryError
 from raftkv_core.interfaces.consensus import Entry, Position, SurvivingLog

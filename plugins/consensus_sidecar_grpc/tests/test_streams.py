@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from raftkv_consensus_sidecar_grpc.boundary import Boundary
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
-from raftkv_consensus_sidecar_grpc.streams import AHEAD_CHUNKS, CHUNK_BYTES_MAX, install, parts
+from raftkv_consensus_sidecar_grpc.snapshot_chunks import AHEAD_CHUNKS, CHUNK_BYTES_MAX, install, parts
 
 from raftkv_core.errors import StorageError, StreamInvalid
 from raftkv_core.interfaces.consensus import Position

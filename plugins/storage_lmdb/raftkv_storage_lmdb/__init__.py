@@ -1,1 +1,1 @@
-"""LMDB storage for RaftKV. The core first imports `plugin`; `engine` is the storage itself."""
+"""LMDB storage for RaftKV. The core first imports `plugin`; `lmdb_storage` is the storage itself."""

@@ -7,7 +7,7 @@
     metasync = true
     size_max = 10_737_418_240
 
-The core only imports `engine` if the configuration has `use = "lmdb"`.
+The core only imports `lmdb_storage` if the configuration has `use = "lmdb"`.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def raftkv_register_storage(register: Register) -> None:
     register(
         StoragePlugin(
             name="lmdb",
-            load="raftkv_storage_lmdb.engine:LmdbStorage",
+            load="raftkv_storage_lmdb.lmdb_storage:LmdbStorage",
             capabilities=_capabilities,
             settings=LmdbSettings,
             summary="a memory-mapped B+tree on disk that other processes read directly",

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from raftkv_storage_lmdb.engine import LmdbReader, LmdbStorage
+from raftkv_storage_lmdb.lmdb_storage import LmdbReader, LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings
 
 from raftkv_core.errors import StorageDamaged, StorageError

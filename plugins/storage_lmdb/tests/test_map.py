@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from raftkv_storage_lmdb.engine import LmdbStorage
+from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.consensus import Entry, EntryKind
@@ -167,7 +167,7 @@ def test_readers_elsewhere_follow_the_map(opens: Opens, directory: Path) -> None
     storage = opens(map_size=MIB)
     _grow(storage, 1)
     spec = Spec(
-        "raftkv_storage_lmdb.engine:LmdbStorage", "raftkv_storage_lmdb.plugin:LmdbSettings", {}, str(directory)
+        "raftkv_storage_lmdb.lmdb_storage:LmdbStorage", "raftkv_storage_lmdb.plugin:LmdbSettings", {}, str(directory)
     )
     program = (
         "import sys, msgspec; from raftkv_core.testing import storage_child as child;"
@@ -190,7 +190,7 @@ def test_readers_elsewhere_follow_the_map(opens: Opens, directory: Path) -> None
 SMALL_ADDRESS_SPACE = """
 import pathlib, resource, sys
 from raftkv_core.testing.storage import contents, fill
-from raftkv_storage_lmdb.engine import LmdbStorage
+from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings
 
 resource.setrlimit(resource.RLIMIT_AS, (1 << 32, 1 << 32))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pkgutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -10,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from raftkv_storage_lmdb import plugin as lmdb_plugin
-from raftkv_storage_lmdb.engine import LmdbStorage
+from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings
 
 from raftkv_core.errors import StorageError
@@ -28,7 +29,7 @@ def test_it_is_known_without_importing_lmdb() -> None:
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     imported = set(done.stdout.split())
     assert "raftkv_storage_lmdb.plugin" in imported
-    assert not imported & {"lmdb", "raftkv_storage_lmdb.engine", "raftkv_storage_lmdb.store"}
+    assert not imported & {"lmdb", "raftkv_storage_lmdb.lmdb_storage", "raftkv_storage_lmdb.store"}
 
 
 @pytest.mark.parametrize("metasync", [False, True])
@@ -77,7 +78,7 @@ def test_the_slot_of_a_dead_reader_is_freed(opens: Opens, directory: Path) -> No
     storage = opens()
     fill(storage, {"kv": {b"k": b"v"}})
     spec = Spec(
-        "raftkv_storage_lmdb.engine:LmdbStorage", "raftkv_storage_lmdb.plugin:LmdbSettings", {}, str(directory)
+        "raftkv_storage_lmdb.lmdb_storage:LmdbStorage", "raftkv_storage_lmdb.plugin:LmdbSettings", {}, str(directory)
     )
     before = storage.figures()["readers"]
     with Child("reader", spec) as reader:
@@ -101,3 +102,8 @@ def test_figures_add_up(opens: Opens) -> None:
     assert figures["generation"] == 1
     with storage.read():
         assert storage.figures()["snapshots_open"] == 1
+
+
+def test_the_released_import_path_works() -> None:
+    """A plugin that copied the released example still loads the storage."""
+    assert pkgutil.resolve_name("raftkv_storage_lmdb.engine:LmdbStorage") is LmdbStorage

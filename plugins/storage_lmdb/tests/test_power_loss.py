@@ -19,7 +19,7 @@ import pathlib, random, sys
 from raftkv_core.testing.mounts import Image
 from raftkv_core.testing.storage_child import NEW, OLD, Rows, commit_number, numbered_rows
 from raftkv_core.testing.storage import contents, fill
-from raftkv_storage_lmdb.engine import LmdbStorage
+from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings
 
 folder, mode, metasync = pathlib.Path(sys.argv[1]), sys.argv[2], sys.argv[3] == "True"

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from raftkv_storage_lmdb.engine import LmdbStorage
+from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.pieces import cut
 
 from raftkv_core.errors import StorageError, StorageFull
@@ -169,7 +169,7 @@ FULL_DISK = """
 import itertools, os, pathlib, sys
 from raftkv_core.errors import StorageFull
 from raftkv_core.testing.storage_child import Spec
-from raftkv_storage_lmdb.engine import LmdbStorage
+from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings
 
 directory = pathlib.Path(sys.argv[1]) / "storage"

@@ -2,7 +2,7 @@ from raftkv_core.hookspecs import ConsensusPlugin, Register, hookimpl
 
 MINE = ConsensusPlugin(
     name="mine",
-    load="raftkv_consensus_mine.engine:SoloConsensus",
+    load="raftkv_consensus_mine.my_consensus:SoloConsensus",
     capabilities=lambda _settings: frozenset({"linearizable_reads", "lease_reads", "simulatable"}),
 )
 

@@ -1,1 +1,1 @@
-"""SQLite storage for RaftKV: `plugin` says what there is, `engine` does the work."""
+"""SQLite storage for RaftKV: `plugin` says what there is, `sqlite_storage` does the work."""

@@ -15,7 +15,7 @@ class SqliteSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
 
 SQLITE = StoragePlugin(
     name="sqlite",
-    load="raftkv_storage_sqlite.engine:SqliteStorage",
+    load="raftkv_storage_sqlite.sqlite_storage:SqliteStorage",
     capabilities=lambda _settings: frozenset({"durable", "shared_readers"}),
     settings=SqliteSettings,
     summary="one SQLite database, which other processes read directly",

@@ -11,15 +11,15 @@ from raftkv_consensus_pysyncobj.beginning import Beginning
 from raftkv_consensus_pysyncobj.changes import ADD, REMOVE, TRANSFER, Changes
 from raftkv_consensus_pysyncobj.forwards import forward, forwarded
 from raftkv_consensus_pysyncobj.guard import Guard
-from raftkv_consensus_pysyncobj.members import decode_members, encode_members
+from raftkv_consensus_pysyncobj.membership import decode_members, encode_members
 from raftkv_consensus_pysyncobj.messages import Answer, Change, Forward, MembersAsked, Message, ReadIndex
 from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
 from raftkv_consensus_pysyncobj.reads import answer_read, read_index
 from raftkv_consensus_pysyncobj.rounds import Rounds
+from raftkv_consensus_pysyncobj.snapshot_transfer import Streams
 from raftkv_consensus_pysyncobj.statuses import Statuses
-from raftkv_consensus_pysyncobj.streams import Streams
 from raftkv_core.errors import MachineFault, NotApplied, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import (
     Consensus,

@@ -10,8 +10,8 @@ from typing import Final
 
 import msgspec
 
-from raftkv_consensus_pysyncobj.connection import BROKEN, FRAME_BYTES_MAX, Connection, WireError
 from raftkv_consensus_pysyncobj.node import RaftNode
+from raftkv_consensus_pysyncobj.peer_connection import BROKEN, FRAME_BYTES_MAX, PeerConnection, WireError
 from raftkv_core.errors import DataDirectoryError, RaftkvError
 from raftkv_core.interfaces.consensus import Position
 
@@ -51,7 +51,7 @@ class Streams:
         self._sending: set[str] = set()
         self._labels: dict[str, int] = {}
         """Index of the store last sent to each member that has not caught up yet."""
-        self._source: tuple[str, Connection] | None = None
+        self._source: tuple[str, PeerConnection] | None = None
         """The sender of the store that is being received, and its connection."""
 
     # ---------------------------------------------------------------- the leader
@@ -87,7 +87,7 @@ class Streams:
                 await engine.context.clock.sleep(PAUSE_S)
             self._sending.discard(peer)
 
-    async def _send_store(self, connection: Connection, term: int, peer: str) -> None:
+    async def _send_store(self, connection: PeerConnection, term: int, peer: str) -> None:
         """Send the store. The receiver shows signs of life meanwhile, and closes the connection when it has installed
         it."""
         engine = self._engine
@@ -134,7 +134,7 @@ class Streams:
 
     # ---------------------------------------------------------------- the follower
 
-    async def receive(self, peer: str, connection: Connection) -> None:
+    async def receive(self, peer: str, connection: PeerConnection) -> None:
         living = asyncio.ensure_future(self._show_life(connection))
         try:
             await self._receive(peer, connection)
@@ -147,12 +147,12 @@ class Streams:
         if self._source is not None and leader not in (None, self._source[0]):
             self._source[1].abort()
 
-    async def _show_life(self, connection: Connection) -> None:
+    async def _show_life(self, connection: PeerConnection) -> None:
         while not connection.closing:
             connection.show_life()
             await self._engine.context.clock.sleep(LIFE_S)
 
-    async def _receive(self, peer: str, connection: Connection) -> None:
+    async def _receive(self, peer: str, connection: PeerConnection) -> None:
         engine = self._engine
         header = _header.decode(await engine.wire.in_time(connection.receive_bytes(HEADER_BYTES_MAX), MAKING_S))
         guard, machine = engine.guard, engine.machine
@@ -191,7 +191,7 @@ class Streams:
             engine.use_members()
         engine.raft.commit = max(engine.raft.commit, position.index)
 
-    async def _chunks(self, connection: Connection) -> AsyncIterator[bytes]:
+    async def _chunks(self, connection: PeerConnection) -> AsyncIterator[bytes]:
         wire = self._engine.wire
         while chunk := await wire.in_time(connection.receive_bytes(FRAME_BYTES_MAX), SILENCE_S):
             yield chunk

@@ -2,17 +2,17 @@
 
 Modules:
 
-    plugin.py         settings
-    configuration.py  the sidecar's line of configuration
-    program.py        where the sidecar's program is; sockets.py: where the two processes serve each other
-    process.py        the sidecar's process and its log
-    life.py           one sidecar process and the calls to it
-    frames.py         the socket for calls made with every batch
-    keeper.py         restarts of the sidecar
-    boundary.py       the calls that the node serves; also streams.py, first_version.py
-    proposals.py      entries on their way to the leader
-    translate.py      conversion between messages and the core's types
-    engine.py         the interface to the core
+    plugin.py             settings
+    configuration.py      the sidecar's line of configuration
+    program.py            where the sidecar's program is; sockets.py: where the two processes serve each other
+    process.py            the sidecar's process and its log
+    life.py               one sidecar process and the calls to it
+    frames.py             the socket for calls made with every batch
+    keeper.py             restarts of the sidecar
+    boundary.py           the calls that the node serves; also snapshot_chunks.py, first_version.py
+    proposals.py          entries on their way to the leader
+    translate.py          conversion between messages and the core's types
+    sidecar_consensus.py  the interface to the core
 
 The sidecar has its own log, so this engine never opens the core's (`ConsensusContext.open_log`).
 """

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from raftkv_core.limits import ENTRY_BYTES_MAX
 
-__all__ = ["BROKEN", "FRAME_BYTES_MAX", "LENGTH_BYTES", "Connection", "WireError"]
+__all__ = ["BROKEN", "FRAME_BYTES_MAX", "LENGTH_BYTES", "PeerConnection", "WireError"]
 
 LENGTH_BYTES: Final = 4
 READ_BYTES: Final = 1 << 20
@@ -39,7 +39,7 @@ def _take_frame(unread: bytearray, bytes_max: int) -> bytes | None:
     return frame
 
 
-class Connection:
+class PeerConnection:
     """Reads and writes frames on a stream."""
 
     def __init__(self, reader: Any, writer: Any) -> None:

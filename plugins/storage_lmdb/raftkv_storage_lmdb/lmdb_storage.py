@@ -1,0 +1,203 @@
+"""The storage engine `lmdb`: `LmdbStorage` for the node, `LmdbReader` for other processes.
+
+After a crash
+- If the process dies (kill -9, out of memory), every commit that returned is kept by the operating system.
+- If the power fails with `metasync = true`, the same holds. A commit is one sync of the data, and one synced write of
+  the page that points to the newest commit.
+- If the power fails with `metasync = false` (the default), the newest commit that returned may be missing. The page
+  that points to it is written without a sync, and reaches the disk at the latest with the next commit's sync. Until
+  then, pages that the previous commit needs are not reused, so the store is intact either way. The log replays what
+  is missing, because it is never trimmed past what the storage holds durably.
+- After `sync()`, no earlier commit can be lost, in either mode.
+- A commit that fails halfway has no effect, because the page that would point to it was not written.
+
+Only one thread writes. Any number of threads and processes may read. Each read transaction keeps the pages of its
+snapshot, so the file grows if one stays open during writes.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from raftkv_core.errors import StorageError, StorageFull
+from raftkv_core.files import free_bytes
+from raftkv_core.generations import Generations
+from raftkv_core.interfaces.storage import (
+    ReadTransaction,
+    Restore,
+    Space,
+    Storage,
+    WriteTransaction,
+)
+from raftkv_storage_lmdb.environment import guarded
+from raftkv_storage_lmdb.plugin import LmdbSettings
+from raftkv_storage_lmdb.reader import LmdbReader
+from raftkv_storage_lmdb.space import (
+    FOR_OTHERS_BYTES,
+    Pages,
+    Reserve,
+    Room,
+)
+from raftkv_storage_lmdb.store import Store
+
+__all__ = ["LmdbReader", "LmdbStorage"]
+
+
+class LmdbStorage(Storage):
+    """The writer's engine. The module's docstring describes the state after a crash."""
+
+    def __init__(self, directory: Path, settings: LmdbSettings) -> None:
+        self.commits_at_risk = 0 if settings.metasync else 1
+        self._directory = directory
+        self._settings = settings
+        self._restore: _LmdbRestore | None = None
+        self._retired: list[Store] = []
+        self._synced = False
+        with guarded(f"opening {directory}"):
+            self._generations = Generations(directory, name="lmdb", engine=settings.engine)
+            self._store = Store(self._generations.open(self._create), settings)
+            self._reserve = Reserve(directory / "reserve", settings.reserve_bytes)
+            self._reserve.hold()
+
+    def _create(self, folder: Path) -> None:
+        Store(folder, self._settings, create=True, sync=False).close()
+
+    @classmethod
+    def open_reader(cls, directory: Path, settings: LmdbSettings) -> LmdbReader:
+        return LmdbReader(directory, settings)
+
+    @property
+    def generation(self) -> int:
+        return self._generations.number
+
+    # ---------------------------------------------------------------- transactions
+
+    def read(self) -> ReadTransaction:
+        while True:
+            store = self._store
+            try:
+                return store.read()
+            except StorageError:
+                if store is self._store:  # otherwise another thread has just activated a new one
+                    raise
+
+    def write(self) -> WriteTransaction:
+        self._close_retired()
+        return self._store.write(self._room)
+
+    def sync(self) -> None:
+        """Make all commits durable. The first call commits once more: pages that an earlier process failed to sync
+        may count as written for the system, so a sync alone might not write them to the disk."""
+        if not self._synced:
+            with suppress(StorageFull):  # the next commit does the same, and nothing relies on it before
+                self._store.commit_anew()
+            self._synced = True
+        self._store.sync()
+
+    # ---------------------------------------------------------------- restore
+
+    def begin_restore(self) -> Restore:
+        if self._restore is not None:
+            self._restore.discard()
+        self._restore = _LmdbRestore(self)
+        return self._restore
+
+    # ---------------------------------------------------------------- space
+
+    def space(self) -> Space:
+        """Return used and free bytes. The reserve's file already reduces the free space of the file system; here it
+        is also subtracted from the store's own limit."""
+        pages = self._store.pages()
+        free, limit = pages.free_bytes + self._growth_bytes(pages), self._store.limit_bytes or 0
+        held = self._reserve.size_bytes if self._reserve.held else 0
+        if limit:
+            free = min(free, max(0, limit - pages.used * pages.size_bytes - held))
+        return Space(pages.used * pages.size_bytes, free, held, limit)
+
+    def release_reserve(self) -> None:
+        """Free the reserve. Then commit once more, because LMDB only reuses pages freed by earlier commits."""
+        with guarded("releasing the reserve"):
+            self._reserve.release()
+        with suppress(StorageFull):
+            self._store.commit_anew()
+
+    def restore_reserve(self) -> None:
+        with guarded("holding the reserve"):
+            self._reserve.hold()
+
+    def _growth_bytes(self, pages: Pages, for_others_bytes: int = 0) -> int:
+        """How much the file can grow, if `for_others_bytes` of the file system stay free."""
+        growth = max(0, free_bytes(self._directory) - for_others_bytes)
+        limit = self._store.limit_bytes
+        return growth if limit is None else min(growth, max(0, limit - pages.end_bytes))
+
+    def _room(self, pages: Pages) -> Room:
+        free = pages.free_bytes + self._growth_bytes(pages)
+        put_bytes = free - self._reserve.size_bytes if self._reserve.held else None
+        return pages.room(put_bytes, self._growth_bytes(pages, FOR_OTHERS_BYTES))
+
+    # ---------------------------------------------------------------- life
+
+    def maintain(self) -> None:
+        self._close_retired()
+        self._generations.tidy()
+        self._store.check_readers()
+
+    def figures(self) -> dict[str, int | float]:
+        return {
+            **self._store.figures(),
+            "generation": self.generation,
+            "generations_retired": len(self._retired),
+            "reserve_bytes": self._reserve.size_bytes if self._reserve.held else 0,
+        }
+
+    def close(self) -> None:
+        if self._restore is not None:
+            self._restore.discard()
+        for store in [*self._retired, self._store]:
+            store.close()
+        self._retired.clear()
+
+    def _close_retired(self) -> None:
+        """Close old stores without readers. The writer does this, because freeing a large file takes time."""
+        for store in self._retired:
+            if not store.reads_open:
+                store.close()
+        self._retired = [store for store in self._retired if store.reads_open]
+
+
+class _LmdbRestore(Restore):
+    """A restore in progress. Its commits are not synced, because nothing uses it until `activate` syncs it once."""
+
+    def __init__(self, storage: LmdbStorage) -> None:
+        self._storage = storage
+        folder = storage._generations.begin()
+        self._store: Store | None = Store(folder, storage._settings, create=True, sync=False)
+
+    def write(self) -> WriteTransaction:
+        return self._filling().write(self._storage._room)
+
+    def read(self) -> ReadTransaction:
+        return self._filling().read()
+
+    def activate(self) -> None:
+        storage = self._storage
+        self._filling().close()
+        live = Store(storage._generations.finish(), storage._settings)
+        storage._generations.switch()
+        storage._retired.append(storage._store)
+        storage._store, storage._restore, self._store = live, None, None
+        storage._generations.tidy()
+        storage._close_retired()
+
+    def discard(self) -> None:
+        if self._store is not None:
+            self._store.close()
+            self._store = self._storage._restore = None
+            self._storage._generations.discard()
+
+    def _filling(self) -> Store:
+        if self._store is None:
+            raise StorageError("lmdb: this restore was activated or discarded; begin a new one")
+        return self._store
