@@ -268,10 +268,8 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self.pause_reading(not self.writable)
         if self.writable and self._news_due:
             self.push_news()
-        stretch = self._stretch_due
-        if self.writable and stretch is not None:
-            self._stretch_due = None
-            self.changed(stretch)
+        if self.writable:
+            self._send_stretch_due()
 
     def refuse(self, reason: str) -> None:
         self._services.logger.warning("a connection to the node socket was ended", reason=reason)
@@ -350,8 +348,14 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self._services.watched.subscribe(self, message.begin, message.end)
 
     def watching(self, revision: int) -> None:
-        """Implement `Watcher`."""
+        """Implement `Watcher`. The worker concludes that it knows all changes up to `revision`, so these go first."""
+        self._send_stretch_due()
         self.send(Watching(revision))
+
+    def _send_stretch_due(self) -> None:
+        stretch, self._stretch_due = self._stretch_due, None
+        if stretch is not None:
+            self.send(Changed(*stretch))
 
     def changed(self, stretch: Stretch) -> None:
         """Implement `Watcher`. A worker that does not read gets all its changes later, joined into one range."""

@@ -40,7 +40,7 @@ class Watched:
         self._show_soon = show_soon
         self.ranges: Ranges[Watcher] = Ranges()
         self._watchers: dict[Watcher, list[Stretch]] = {}
-        """Pending changes of each watcher, oldest first."""
+        """Changes not yet reported to each watcher."""
         self._telling: asyncio.TimerHandle | None = None
 
     def subscribe(self, watcher: Watcher, begin: Sequence[Range], end: Sequence[Range]) -> None:
@@ -78,13 +78,13 @@ class Watched:
         """Notify the watchers that storage shows `revision`. In another store, any key may have changed."""
         before, self._shown = self._shown, revision
         for watcher, due in list(self._watchers.items()):
-            count = 0
             stretch = Stretch(revision, before, b"", None) if is_other_store else None
-            while count < len(due) and due[count].revision <= revision:
-                stretch = due[count].joined(stretch)
-                count += 1
+            for each in due:
+                if each.after < revision:
+                    stretch = each.joined(stretch)
             if stretch is not None:
-                del due[:count]
+                # A commit that began before a subscription shows only the first part of that subscription's stretch.
+                due[:] = [each._replace(after=max(each.after, revision)) for each in due if each.revision > revision]
                 watcher.changed(stretch._replace(revision=revision))
         if self._watchers and self._telling is None and revision != before:
             self._telling = asyncio.get_running_loop().call_later(QUIET_S, self._tell_all)

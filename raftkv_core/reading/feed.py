@@ -224,10 +224,12 @@ class Feed:
         self._told = stretch.revision
         if stretch.after < stretch.revision:
             self._due = stretch.joined(self._due)
-            if self._reading is None:
-                self._reading = asyncio.get_running_loop().create_task(self._read())
-        elif self._reading is None:
+        if self._reading is not None:
+            return
+        if self._due is None:
             self._revision = stretch.revision
+        else:  # also changes that could not be read while the node was down
+            self._reading = asyncio.get_running_loop().create_task(self._read())
 
     def fail(self, error: Exception, *, also_patient: bool = True) -> None:
         """End all waits with the error."""
@@ -298,7 +300,7 @@ class Feed:
         if watch.is_live and watch.pages:
             watch.after = max(watch.after, watch.pages[0][1].changes[0].revision - 1)
         if watch.since is not None:
-            watch.since = revision
+            watch.since = max(watch.since, revision)
         watch.pages.clear()
         self._untaken.pop(watch, None)
         watch.wake()

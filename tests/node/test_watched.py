@@ -146,3 +146,26 @@ def test_storage_commits_soon_only_what_is_watched(run: Run, start_node: Any) ->
             await watch.aclose()
 
     run(work())
+
+
+def test_a_new_subscription_does_not_overtake_changes_held_back(run: Run, connected: Any, eventually: Any) -> None:
+    """A worker that was slow to read its socket must not take the confirmation for "nothing has changed"."""
+
+    async def work() -> None:
+        async with connected() as (node, store):
+            first = store.watch(0, start=b"a", end=b"b", heartbeat_s=0.01)
+            await anext(first)
+            await eventually(lambda: node.parts.watched.ranges)
+            [connection] = node.parts.server.connections
+            connection.writable = False
+            await node.store.propose(commands.put(b"a", b"1"))
+            await node.store.get(b"a")
+            second = store.watch(0, start=b"b", end=b"c", heartbeat_s=0.01)
+            await anext(second)
+            while not (page := await anext(first)).revision:
+                await anext(second)
+            assert [change.key for change in page.changes] == [b"a"]
+            await first.aclose()
+            await second.aclose()
+
+    run(work())

@@ -1,0 +1,130 @@
+"""The node's `Watched` and a worker's `Feed` in simulated time, with slow commits and reads, and lost connections."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from random import Random
+
+import pytest
+
+from raftkv_core.errors import Unavailable
+from raftkv_core.node.watched import Watched
+from raftkv_core.reading import feed
+from raftkv_core.reading.ranges import Range, Stretch
+from raftkv_core.testing.virtual import run_virtual
+from raftkv_core.values import Change, ChangesPage
+
+KEYS = [b"a/0", b"a/1", b"b/0", b"b/1", b"c/0"]
+RANGES = [(b"a/0", b"a/0\0"), (b"a/", b"a0"), (b"b/", b"b0"), (b"a/1", b"b/1"), (b"", None)]
+
+
+class Link:
+    """One connection between the worker and the node: messages arrive late but in order, until it is cut."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._last_s = 0.0
+
+    def send(self, deliver: Callable[[], None]) -> None:
+        loop = asyncio.get_running_loop()
+        self._last_s = max(self._last_s + 1e-6, loop.time() + self._world.delay_s() / 10)
+        loop.call_at(self._last_s, lambda: self._world.link is self and deliver())
+
+    def watching(self, revision: int) -> None:
+        self.send(partial(self._world.feed.watching, revision))
+
+    def changed(self, stretch: Stretch) -> None:
+        self.send(partial(self._world.feed.changed, stretch))
+
+
+class World:
+    """A node that applies and commits changes, and one worker that reads them."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = Random(seed)
+        self.history: list[Change] = []
+        self.shown = 0
+        self.watched = Watched(0, lambda: len(self.history), lambda: None)
+        self.link: Link | None = Link(self)
+        self.feed = feed.Feed(self._subscribe, self._check)
+        self.feed.changes = self._changes
+
+    def delay_s(self) -> float:
+        return self.random.choice((0.001, 0.01, 0.1, 1.0)) * self.random.random()
+
+    def _subscribe(self, begin: Sequence[Range], end: Sequence[Range]) -> None:
+        if self.link is not None:
+            self.link.send(partial(self.watched.subscribe, self.link, begin, end))
+
+    def _check(self) -> None:
+        if self.link is None:
+            raise Unavailable("the node is down")
+
+    async def _changes(self, after: int, *, start: bytes, end: bytes | None, limit: int) -> ChangesPage:
+        revision = max(after, min(self.shown, after + self.random.randint(1, 8)))
+        await asyncio.sleep(self.delay_s() / 5)
+        self._check()
+        return ChangesPage(self.between(after, revision, (start, end)), revision)
+
+    def between(self, after: int, revision: int, wanted: Range) -> list[Change]:
+        start, end = wanted
+        return [each for each in self.history[after:revision] if start <= each.key and (not end or each.key < end)]
+
+    async def write(self, count: int) -> None:
+        for revision in range(1, count + 1):
+            self.history.append(Change(revision, 0, self.random.choice(KEYS), None, None))
+            self.watched.changed([(revision, self.history[-1].key)])
+            await asyncio.sleep(self.delay_s())
+
+    async def commit(self) -> None:
+        """Show what was applied when the commit began; more is applied meanwhile."""
+        while True:
+            revision = len(self.history)
+            await asyncio.sleep(self.delay_s())
+            self.shown = revision
+            self.watched.shown(revision)
+
+    async def cut(self, times: int) -> None:
+        for _ in range(times):
+            await asyncio.sleep(10 * self.delay_s())
+            self.watched.leave(self.link)
+            self.link = None
+            self.feed.fail(Unavailable("the node is down"), also_patient=False)
+            await asyncio.sleep(self.delay_s())
+            self.link = Link(self)
+            self.feed.connected()
+
+    async def follow(self, wanted: Range, until: int) -> None:
+        """Follow a range as long polls and streams do, and compare each page with the history."""
+        random, after = self.random, 0
+        while after < until:
+            pages = self.feed.follow(after, *wanted, is_patient=random.random() < 0.5, heartbeat_s=self.delay_s())
+            with suppress(Unavailable):
+                async with aclosing(pages):
+                    async for page in pages:
+                        assert page.changes == self.between(after, page.revision, wanted)
+                        after = page.revision
+                        if after == until or random.random() < 0.1:
+                            break
+                        await asyncio.sleep(self.delay_s())
+            await asyncio.sleep(3 * self.delay_s())
+
+
+async def follow_all(seed: int) -> None:
+    world, count = World(seed), 60
+    others = [asyncio.ensure_future(each) for each in (world.write(count), world.commit(), world.cut(8))]
+    await asyncio.gather(*[world.follow(wanted, count) for wanted in world.random.choices(RANGES, k=4)])
+    for task in others:
+        task.cancel()
+
+
+@pytest.mark.parametrize("seeds", [range(450, 600), pytest.param(range(5_000), marks=pytest.mark.long)], ids=str)
+def test_no_page_skips_a_change(monkeypatch: pytest.MonkeyPatch, seeds: range) -> None:
+    """Each page, also an empty one, has all changes up to its revision, and every watch reaches the last change."""
+    monkeypatch.setattr(feed, "HELD_BYTES", 3 * feed.CHANGE_BYTES)
+    monkeypatch.setattr(feed, "LINGER_S", 0.1)
+    for seed in seeds:
+        run_virtual(follow_all(seed))
