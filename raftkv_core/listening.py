@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -33,7 +33,16 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
     """Keys of every `[transport.<name>]`."""
 
     bind: Annotated[str, Meta(description="address for clients, host:port")]
-    insecure: Annotated[bool, Meta(description="allow bind beyond loopback without token_file or TLS")] = False
+    insecure: Annotated[
+        bool, Meta(description="allow bind beyond loopback without token_file, access = names or TLS")
+    ] = False
+    access: Annotated[
+        Literal["auto", "names"],
+        Meta(
+            description="names: clients need a name's token or certificate, or a token of token_file; auto: only if "
+            "token_file is set"
+        ),
+    ] = "auto"
     token_file: Annotated[
         str, Meta(description="file with accepted tokens, one per line; empty: clients need no token")
     ] = ""
