@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import secrets
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -30,6 +31,9 @@ AGAIN_S: Final = 0.5
 CLAIMS_MOST: Final = 10_000
 """Limit on claims for one name."""
 
+Guarding = Callable[[Literal["read", "write"], bytes, bytes], contextlib.AbstractContextManager[None]]
+"""Makes a context that raises an error when the caller lacks, or loses, a right on a range of keys."""
+
 
 class Held(NotApplied):
     """Other claims held the name during the whole wait."""
@@ -46,15 +50,24 @@ class Claims:
     thread."""
 
     def __init__(self, store: Store, kind: bytes) -> None:
-        self._store = store
+        self._store = self._whole_store = store
+        self._guard: Guarding = lambda _right, _start, _end: contextlib.nullcontext()
         self._kind = kind
         self._changes = Changes(store, kind + b"/", kind + b"0")
         self._tasks: set[asyncio.Task[None]] = set()
         self._looking: dict[bytes, asyncio.Future[tuple[list[Claim], int]]] = {}
 
+    def of_caller(self, store: Store, guard: Guarding) -> Claims:
+        """Return claims that act through a caller's limited store. They share the watch with all other callers."""
+        limited = copy.copy(self)
+        limited._store, limited._guard = store, guard
+        return limited
+
     async def standing(self, name: str) -> list[Claim]:
         """Return all claims on a name, oldest first. Raises Refused if a key among them is not a claim."""
-        claims, _revision = await self._look(prefix_of(self._kind, name))
+        prefix = prefix_of(self._kind, name)
+        with self._guard("read", prefix, _end(prefix)):
+            claims, _revision = await self._look(prefix)
         return claims
 
     async def claim(
@@ -79,11 +92,13 @@ class Claims:
         """
         prefix = prefix_of(self._kind, name)
         until = asyncio.get_running_loop().time() + wait_s
-        if not wait_s:
-            claims, _revision = await self._look(prefix)
-            _check_places(who, claims)
-            if len(claims) >= who.holders and lease not in [claim.lease for claim in claims]:
-                raise _held(name, claims[: who.holders])
+        guard = self._guard("write", prefix, _end(prefix))
+        with guard:
+            if not wait_s:
+                claims, _revision = await self._look(prefix)
+                _check_places(who, claims)
+                if len(claims) >= who.holders and lease not in [claim.lease for claim in claims]:
+                    raise _held(name, claims[: who.holders])
         lease = lease or Drawing()()
         key = prefix + b"%x" % lease
         mine = msgspec.structs.replace(who, since=round(time.time(), 3), request=f"{secrets.randbits(64):016x}")
@@ -101,7 +116,8 @@ class Claims:
                 claim = Claim(key, lease, outcome.revision, mine)
             keeping = asyncio.ensure_future(self._keep_alive(lease, ttl_ms))
             try:
-                return await self._hold(name, prefix, claim, until, keeping)
+                with guard:
+                    return await self._hold(name, prefix, claim, until, keeping)
             finally:
                 keeping.cancel()
         except BaseException as error:
@@ -120,14 +136,15 @@ class Claims:
         on the name."""
         prefix = prefix_of(self._kind, name)
         until = asyncio.get_running_loop().time() + wait_s
-        claims, revision = await self._look(prefix)
-        if _holding(claims) != token:
-            return claims
-        with self._changes.of(prefix, token + 1 if token else 0, revision) as waiter:
-            while True:
-                claims, revision = await self._look_together(prefix, revision)
-                if _holding(claims) != token or not await _in_time(until, waiter.changes(revision)):
-                    return claims
+        with self._guard("read", prefix, _end(prefix)):
+            claims, revision = await self._look(prefix)
+            if _holding(claims) != token:
+                return claims
+            with self._changes.of(prefix, token + 1 if token else 0, revision) as waiter:
+                while True:
+                    claims, revision = await self._look_together(prefix, revision)
+                    if _holding(claims) != token or not await _in_time(until, waiter.changes(revision)):
+                        return claims
 
     # ---------------------------------------------------------------- steps
 
@@ -162,8 +179,9 @@ class Claims:
     async def _look(
         self, prefix: bytes, *, level: Level = "linearizable", min_revision: int | None = None
     ) -> tuple[list[Claim], int]:
-        found = await self._store.range(
-            prefix, prefix[:-1] + b"0", level=level, min_revision=min_revision, limit=CLAIMS_MOST
+        """Read the claims on a name. The caller's right is checked by a guard, because callers share reads."""
+        found = await self._whole_store.range(
+            prefix, _end(prefix), level=level, min_revision=min_revision, limit=CLAIMS_MOST
         )
         if found.more:
             raise Overloaded(f"this name has more than {CLAIMS_MOST} claims; retry later")
@@ -200,7 +218,7 @@ class Claims:
                 missed = 0 if carried_out(outcome).payload[0] else ALIVE_PART
 
     async def _remove(self, key: bytes, request: str, ttl_ms: int, put: asyncio.Future[Outcome]) -> None:
-        """Remove a claim that was given up.
+        """Remove a claim that was given up, also if its caller has lost the right to.
 
         If the outcome of its put is unknown, this continues for the claim's time to live, because the put may still
         be applied. A claim that was taken over by a later request, perhaps at another node, stays.
@@ -211,10 +229,10 @@ class Claims:
         until = clock() + ttl_ms / 1_000
         while clock() < until:
             with contextlib.suppress(RaftkvError):
-                record, _info = await self._store.get(key)
+                record, _info = await self._whole_store.get(key)
                 if record is not None and request.encode() in record.value:
                     is_same = commands.compare(key, Target.MOD, Operator.EQUAL, record.mod_revision)
-                    outcome = await self._store.propose(commands.txn([is_same], [commands.op_delete(key)]))
+                    outcome = await self._whole_store.propose(commands.txn([is_same], [commands.op_delete(key)]))
                     if carried_out(outcome).payload[0]:
                         return
                 elif is_known:
@@ -233,6 +251,11 @@ async def _in_time(until: float, *awaited: asyncio.Future[None]) -> bool:
     if left_s > 0:
         await asyncio.wait(awaited, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
     return any(each.done() for each in awaited)
+
+
+def _end(prefix: bytes) -> bytes:
+    """Return the end of the keys below a prefix that ends in `/`."""
+    return prefix[:-1] + b"0"
 
 
 def _holding(claims: list[Claim]) -> int:
