@@ -22,7 +22,7 @@ _HTTP: Final = "raftkv_transport_http_falcon."
 _RAFT: Final = "raftkv_consensus_pysyncobj."
 
 MARKS: Final[dict[str, list[tuple[str, str]]]] = {
-    _HTTP + "connections.connection": [("Connection.data_received", "request read")],
+    _HTTP + "connections.connection": [("ServerConnection.data_received", "request read")],
     "raftkv_core.node_socket.client": [("NodeClient.flush", "to the node"), ("NodeClient.received", "from the node")],
     "raftkv_core.node.server": [("_Connection._propose", "command read"), ("_Connection.resolved", "outcome known")],
     "raftkv_core.node.proposer": [("Proposer._launch", "entry packed")],

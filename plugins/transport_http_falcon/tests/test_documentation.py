@@ -6,7 +6,8 @@ import re
 from pathlib import Path
 
 import raftkv_transport_http_falcon
-from raftkv_transport_http_falcon.api import listing, operations, requests, watch
+from raftkv_transport_http_falcon.api import operations
+from raftkv_transport_http_falcon.serving.routes import ROUTES
 
 REFERENCE = (Path(__file__).resolve().parents[3] / "docs" / "http-api.md").read_text()
 SOURCES = sorted(Path(str(raftkv_transport_http_falcon.__file__)).parent.rglob("*.py"))
@@ -16,20 +17,24 @@ def section(title: str) -> str:
     return REFERENCE.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
 
 
+def parameters(method: str, path: str) -> set[str]:
+    return set(next(route for route in ROUTES if route.path == path).methods[method].limits)
+
+
 def test_every_parameter_is_described() -> None:
     """The reference has all parameters, and no others."""
     for known, title in (
-        (requests.READ_PARAMETERS, "One key"),
-        (listing._LIST_PARAMETERS, "Ranges"),
-        (listing._DELETE_PARAMETERS, "Ranges"),
-        (watch._WATCH_PARAMETERS | watch._CHANGES_PARAMETERS, "Changes"),
+        (parameters("GET", "/v1/kv/{key}"), "One key"),
+        (parameters("GET", "/v1/kv"), "Ranges"),
+        (parameters("DELETE", "/v1/kv"), "Ranges"),
+        (parameters("GET", "/v1/watch") | parameters("GET", "/v1/changes"), "Changes"),
     ):
         text = section(title)
         for name in known:
             assert re.search(rf"[`?&]{name}[`=]", text), f"{name} in {title!r}"
     table = re.findall(r"^\| ((?:`\w+`(?:, )?)+) \|", section("Ranges"), re.MULTILINE)
     named = {name for cell in table for name in re.findall(r"\w+", cell)}
-    assert named == set(listing._LIST_PARAMETERS)
+    assert named == parameters("GET", "/v1/kv")
 
 
 def test_every_header_is_described() -> None:

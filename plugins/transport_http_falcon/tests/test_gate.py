@@ -134,16 +134,16 @@ class TestBrowsers:
         """A foreign name that points to 127.0.0.1 is refused (DNS rebinding)."""
         gate = Gate("127.0.0.1:8080", hosts=["listed.example"])
         if is_known:
-            gate.check({b"host": host.encode()}, "GET")
-            gate.check({b"host": host.encode()}, "GET")
+            gate.check({b"host": host.encode()})
+            gate.check({b"host": host.encode()})
         else:
             with pytest.raises(Problem) as refused:
-                gate.check({b"host": host.encode()}, "GET")
+                gate.check({b"host": host.encode()})
             assert (refused.value.status, refused.value.code) == (421, "unknown_host")
 
     def test_names_beyond_loopback(self, tmp_path: Path) -> None:
         """Other listeners may have names that we cannot know, and a token protects them."""
-        Gate("0.0.0.0:8080").check({b"host": b"anything.example"}, "GET")
+        Gate("0.0.0.0:8080").check({b"host": b"anything.example"})
         (tmp_path / "token").write_text("t")
         gate = Gate("127.0.0.1:8080", token_file=str(tmp_path / "token"))
-        gate.check({b"host": b"anything.example", b"authorization": b"Bearer t"}, "GET")
+        gate.check({b"host": b"anything.example", b"authorization": b"Bearer t"})

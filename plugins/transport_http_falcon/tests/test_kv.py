@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from raftkv_transport_http_falcon.connections.exchange import SAFE, Exchange
+from raftkv_transport_http_falcon.connections.exchange import Exchange
 from raftkv_transport_http_falcon.serving.routes import ROUTES
 
 from plugins.transport_http_falcon.tests.bad_requests import BAD_READS
@@ -310,7 +310,7 @@ def test_conditions_are_never_passed_over(served: Any) -> None:
         path = route.path.replace("{key}", "a").replace("{lease}", "1").replace("{name}", "a")
         for method in route.methods:
             for condition in ("If-Match", "If-None-Match"):
-                if route.path != "/v1/kv/{key}" and (method not in SAFE or not route.is_safe):
+                if route.path != "/v1/kv/{key}" and route.methods[method].changes:
                     refused = endpoint.request(method, path, b"", {condition: "*"})
                     refused.assert_problem(400, "bad_precondition")
     assert served.store.commands == []

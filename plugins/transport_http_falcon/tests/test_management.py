@@ -139,7 +139,7 @@ def test_the_listeners_do_not_mix(served: Any) -> None:
         other = served if route.listener == "management" else served.management
         if route.path not in ("/health", "/v1/members", "/openapi.json"):
             path = route.path.replace("{key}", "a")
-            answer = other.request(route.methods[0], path)
+            answer = other.request(next(iter(route.methods)), path)
             assert answer.status == 404, route
             assert not path.startswith("/v1/") or b"it is on the listener at" in answer.body, route
     assert served.management.get("/health").body == b"OK"

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import raftkv_transport_http_falcon
-from raftkv_transport_http_falcon.api.description import ERRORS, OPERATIONS
+from raftkv_transport_http_falcon.api.description import ERRORS
 from raftkv_transport_http_falcon.serving.routes import ROUTES
 
 from raftkv_core.testing.deployment import Deployment
@@ -24,11 +24,12 @@ CHECKS = (
 NEVER_SENT = {"connection_closing"}
 
 
-def test_every_route_is_described() -> None:
-    """Each method of each path of each listener, once, and none that does not exist."""
-    described = [(each.listener, each.path, method) for each in OPERATIONS for method in each.methods]
-    assert len(described) == len(set(described))
-    assert set(described) == {(route.listener, route.path, method) for route in ROUTES for method in route.methods}
+OPERATIONS = [(route, method) for route in ROUTES for method in route.methods if method != "HEAD"]
+
+
+def test_every_method_that_may_change_something_says_so() -> None:
+    """The guards against other sites' pages depend on it."""
+    assert all(route.methods[method].changes for route, method in OPERATIONS if method != "GET")
 
 
 def test_each_listener_describes_itself(served: Any) -> None:
@@ -43,18 +44,19 @@ def test_each_listener_describes_itself(served: Any) -> None:
             assert name in document["components"][kind]
 
 
-@pytest.mark.parametrize("operation", OPERATIONS, ids=lambda it: f"{it.listener} {'+'.join(it.methods)} {it.path}")
-def test_parameters_are_those_that_are_taken(served: Any, operation: Any) -> None:
+@pytest.mark.parametrize(("route", "method"), OPERATIONS, ids=lambda it: getattr(it, "path", it))
+def test_parameters_are_those_that_are_taken(served: Any, route: Any, method: str) -> None:
     """A route that refuses a parameter says which it knows: those that are described."""
-    endpoint = served if operation.listener == "http" else served.management
-    path = re.sub(r"\{\w+\}", "a", operation.path) + "?no_such_parameter=1"
+    operation = route.methods[method]
+    endpoint = served if route.listener == "http" else served.management
+    path = re.sub(r"\{\w+\}", "a", route.path) + "?no_such_parameter=1"
     body = None if operation.body is None else b"{}"
-    answer = endpoint.request(operation.methods[0], path, body, {"Content-Type": next(iter(operation.body or {""}))})
+    answer = endpoint.request(method, path, body, {"Content-Type": next(iter(operation.body or {""}))})
     described = {name.partition(".")[0] for name in operation.parameters if "-" not in name}
     if answer.status == 400 and b'"unknown_parameter"' in answer.body:
         assert set(answer.json()["detail"].partition("known: ")[2].split(", ")) - {"none"} == described
     else:
-        assert not described or operation.path in ("/get-val", "/join", "/remove"), answer
+        assert not described or route.path in ("/get-val", "/join", "/remove"), answer
 
 
 def test_every_code_is_described() -> None:

@@ -19,9 +19,11 @@ from falcon.asgi import Response
 from raftkv_core.claims import Claim, Claims, Held, Who
 from raftkv_core.errors import RequestError
 from raftkv_core.machine.drawing import Drawing
+from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import respond
+from raftkv_transport_http_falcon.api.description import NOTHING, document, like, reads, writes
 from raftkv_transport_http_falcon.api.leases import lease_id, read_lease, read_ttl_ms
-from raftkv_transport_http_falcon.api.requests import REVISION_MAX, Query, Request
+from raftkv_transport_http_falcon.api.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.connections.exchange import GIVES_UP, STOPPING
 from raftkv_transport_http_falcon.problems import Problem
@@ -29,8 +31,7 @@ from raftkv_transport_http_falcon.problems import Problem
 __all__ = ["ElectionResource", "LockResource", "SemaphoreResource"]
 
 _TTL_MS: Final = 10_000
-_WAIT_S_MAX: Final = 3_600.0
-_HOLDERS_MAX: Final = 1_000
+_CLAIM: Final = ("ttl_s", "wait_s.long", "holder")
 _HOLDER_BYTES_MAX: Final = 256
 
 
@@ -44,11 +45,17 @@ class LockResource(Resource):
     def _claims(self) -> Claims:
         return Claims(self._service.store, self.KIND)  # the store is connected after the routes are made
 
+    @reads(
+        "[a lock's holder and waiters](#locks-elections-semaphores)",
+        document(shapes.Claims),
+        *("wait_s.long", "after.token"),
+        errors={409},
+    )
     async def on_get(self, req: Request, resp: Response, name: bytes) -> None:
-        query = Query(req.scope["query_string"], frozenset({"after", "wait_s"}))
+        query = req.query()
         text = _name(name)
-        wait_s = query.seconds("wait_s", most=_WAIT_S_MAX)
-        after = query.number("after", most=REVISION_MAX) or 0
+        wait_s = query.seconds("wait_s")
+        after = query.number("after") or 0
         if wait_s is None:
             claims = await self._claims.standing(text)
         else:
@@ -60,12 +67,12 @@ class LockResource(Resource):
 
     on_head = on_get
 
+    @writes("acquire it", document(shapes.Won), *_CLAIM, "Idempotency-Key")
     async def on_post(self, req: Request, resp: Response, name: bytes) -> None:
         req.scope[GIVES_UP] = True
-        known = {"ttl_s", "wait_s", "holder", *(["holders"] if self.HAS_PLACES else [])}
-        query = Query(req.scope["query_string"], frozenset(known))
+        query = req.query()
         text = _name(name)
-        holders = query.number("holders", least=1, most=_HOLDERS_MAX) or 1
+        holders = query.number("holders") or 1
         if self.HAS_PLACES and "holders" not in query:
             raise Problem(400, "bad_parameter", "give the number of holders allowed at a time: ?holders=3")
         client = req.scope.get("client")
@@ -74,12 +81,12 @@ class LockResource(Resource):
             text,
             Who(holder=_holder(query), address=client[0] if client else "", holders=holders),
             ttl_ms=ttl_ms,
-            wait_s=query.seconds("wait_s", most=_WAIT_S_MAX) or 0.0,
+            wait_s=query.seconds("wait_s") or 0.0,
             lease=Drawing(req.fields.get(b"idempotency-key"))(),
             comes_back=partial(_comes_back, req),
         )
         try:
-            self._service.gate.check(req.fields, req.method)
+            self._service.gate.check(req.fields)
         except Problem as refusal:  # the client's token was withdrawn while it waited
             try:
                 await self._claims.release(text, claim.lease)
@@ -88,8 +95,9 @@ class LockResource(Resource):
             raise
         respond(req, resp, {"name": text, **self._row(claim), "ttl_s": ttl_ms / 1_000})
 
+    @writes("release it", NOTHING, "lease")
     async def on_delete(self, req: Request, resp: Response, name: bytes) -> None:
-        query = Query(req.scope["query_string"], frozenset({"lease"}))
+        query = req.query()
         if "lease" not in query:
             raise Problem(400, "bad_parameter", "give the lease of the claim, from the answer to POST: ?lease=5d1c")
         if not await self._claims.release(_name(name), read_lease(query.text("lease"))):
@@ -109,12 +117,19 @@ class ElectionResource(LockResource):
 
     KIND = b"elections"
 
+    on_get = on_head = like(LockResource.on_get, what="the leader, or wait for the next one")
+    on_post = like(LockResource.on_post, what="stand for election")
+    on_delete = like(LockResource.on_delete, what="resign")
+
 
 class SemaphoreResource(LockResource):
     """A semaphore: a lock with several holders, whose number each claim gives."""
 
     KIND = b"semaphores"
     HAS_PLACES = True
+
+    on_get = on_head = like(LockResource.on_get, what="a semaphore's holders and waiters")
+    on_post = like(LockResource.on_post, what="acquire a place", parameters=(*_CLAIM, "holders", "Idempotency-Key"))
 
 
 def _comes_back(req: Request, error: BaseException) -> bool:

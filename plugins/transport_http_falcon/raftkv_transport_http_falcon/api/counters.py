@@ -10,7 +10,8 @@ from falcon.asgi import Response
 from raftkv_core.errors import OutcomeUnknown, RequestError
 from raftkv_core.machine import commands
 from raftkv_transport_http_falcon.api.answers import TEXT
-from raftkv_transport_http_falcon.api.requests import Query, Request
+from raftkv_transport_http_falcon.api.description import text, writes
+from raftkv_transport_http_falcon.api.requests import Request
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem
 
@@ -25,8 +26,13 @@ _LOOK_S: Final = 1.0
 class CounterResource(Resource):
     """POST: add to a number. Use `/v1/kv/{key}` to read, set or remove it."""
 
+    @writes(
+        "[add](#counters) to the number in a key",
+        text(200, "ETag", "Raftkv-Revision", "Raftkv-Replayed"),
+        *("add", "timeout_s", "Idempotency-Key"),
+    )
     async def on_post(self, req: Request, resp: Response, key: bytes) -> None:
-        query = Query(req.scope["query_string"], frozenset({"add", "timeout_s"}))
+        query = req.query()
         said = query.get("add") or b"1"
         if not _NUMBER.fullmatch(said):
             raise Problem(400, "bad_parameter", f"add must be an integer, not {query.text('add')[:40]!r}")

@@ -19,25 +19,27 @@ from falcon.asgi import Response
 from raftkv_core.errors import RequestError, StorageError
 from raftkv_core.interfaces.transport import Range
 from raftkv_transport_http_falcon.api.answers import NDJSON, read_headers, row_of
+from raftkv_transport_http_falcon.api.description import SEEN, Answer, reads
 from raftkv_transport_http_falcon.api.pages import newest, read_page
-from raftkv_transport_http_falcon.api.ranges import RANGE_PARAMETERS, above, continued, read_range
-from raftkv_transport_http_falcon.api.requests import READ_PARAMETERS, Query, Request, read_options
+from raftkv_transport_http_falcon.api.parameters import RANGE, READ
+from raftkv_transport_http_falcon.api.ranges import above, continued, read_range
+from raftkv_transport_http_falcon.api.requests import Request, read_options
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
 __all__ = ["ExportResource"]
 
-_PARAMETERS: Final = READ_PARAMETERS | RANGE_PARAMETERS | {"after"}
 _PAGE_ROWS: Final = 1_000
 
 
 class ExportResource(Resource):
     """GET only."""
 
+    @reads("[export many keys](#many-keys), one per line", Answer(200, {NDJSON: None}, SEEN), *RANGE, "after", *READ)
     async def on_get(self, req: Request, resp: Response) -> None:
         """Begin the answer. Errors are raised before the first page is sent, while the status can still report
         them."""
-        query = Query(req.scope["query_string"], _PARAMETERS)
+        query = req.query()
         options = read_options(query)
         start, end = read_range(query)
         after = query.get("after")
@@ -49,7 +51,7 @@ class ExportResource(Resource):
         options.update(level="stale", min_revision=options["revision"])  # the first page was fresh enough
         resp.set_headers(read_headers(first.info))
         resp.content_type = NDJSON
-        may_go_on = partial(self._service.gate.check, req.fields, "GET")
+        may_go_on = partial(self._service.gate.check, req.fields)
         following = partial(read, limit=_PAGE_ROWS, **options)
         resp.stream = _lines(first, following, end, revision=options["revision"], may_go_on=may_go_on)
 

@@ -1,6 +1,6 @@
 """Access control of a listener: tokens, the Host header, and requests that browsers send for other sites.
 
-    gate.check(fields, "PUT")      # raises Problem 401, 403 or 421
+    gate.check(fields, changes=True)      # raises Problem 401, 403 or 421
 
 - If the listener has tokens, every request except health checks needs one (`Authorization: Bearer …`).
 - Changes that a browser sends for another site (Origin, Sec-Fetch-Site) are refused: a web page must not be able to
@@ -19,7 +19,6 @@ from typing import Final
 
 from raftkv_core.addresses import Address
 from raftkv_core.serving.tokens import UNKNOWN_TOKEN, TokenFile
-from raftkv_transport_http_falcon.connections.exchange import SAFE
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["Gate"]
@@ -42,19 +41,17 @@ class Gate:
     def asks_for_token(self) -> bool:
         return self._tokens is not None
 
-    def check(
-        self, fields: Mapping[bytes, bytes], method: str, *, is_open: bool = False, is_safe: bool = True
-    ) -> None:
+    def check(self, fields: Mapping[bytes, bytes], *, changes: bool = False, is_open: bool = False) -> None:
         """Raise Problem 401, 403 or 421 if the request is not allowed.
 
+        changes: the request may change something.
         is_open: the route needs no token.
-        is_safe: a GET of the route changes nothing.
         """
         if self._checks_host:
             host = fields.get(b"host", b"")
             if host not in self._good_hosts:
                 self._check_host(host)
-        if (method not in SAFE or not is_safe) and (b"origin" in fields or b"sec-fetch-site" in fields):
+        if changes and (b"origin" in fields or b"sec-fetch-site" in fields):
             self._check_site(fields)
         if self._tokens is not None and not is_open:
             self._check_token(self._tokens, fields)

@@ -19,14 +19,15 @@ from raftkv_transport_http_falcon.api.answers import (
     content_type_of,
     is_header_text,
 )
+from raftkv_transport_http_falcon.api.description import CONDITIONS, SEEN, Answer, reads, writes
 from raftkv_transport_http_falcon.api.leases import lease_id, read_lease, read_ttl_ms
-from raftkv_transport_http_falcon.api.requests import Query, Request, key_options
+from raftkv_transport_http_falcon.api.parameters import READ
+from raftkv_transport_http_falcon.api.requests import Request, key_options
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["KeyResource"]
 
-_PUT_PARAMETERS: Final = frozenset({"timeout_s", "ttl_s", "lease"})
 
 _NOBODYS_TYPES: Final = frozenset({OCTETS, "application/x-www-form-urlencoded"})
 """The defaults of curl and urllib, which say nothing about the value and are not stored."""
@@ -42,6 +43,13 @@ _NO_OPTIONS: Final[dict[str, Any]] = {}
 class KeyResource(Resource):
     """GET, HEAD, PUT and DELETE a key."""
 
+    @reads(
+        "[read a key](#one-key)",
+        [Answer(200, {"*/*": None}, ("ETag", *SEEN)), Answer(304, {}, ("ETag", *SEEN))],
+        *READ,
+        *CONDITIONS,
+        errors={404, 412},
+    )
     async def on_get(self, req: Request, resp: Response, key: bytes) -> None:
         query = req.scope["query_string"]
         options = key_options(query) if query else _NO_OPTIONS
@@ -64,10 +72,16 @@ class KeyResource(Resource):
 
     on_head = on_get
 
+    @writes(
+        "set a key",
+        Answer(204, {}, ("ETag", "Raftkv-Revision", "Raftkv-Lease", "Raftkv-Replayed")),
+        *("ttl_s", "lease", "timeout_s", *CONDITIONS, "Idempotency-Key"),
+        body={OCTETS: None},
+        errors={412},
+    )
     async def on_put(self, req: Request, resp: Response, key: bytes) -> None:
         fields = req.fields
-        query = req.scope["query_string"]
-        timeout_s, lease = _put_options(req, query) if query else (None, _NO_OPTIONS)
+        timeout_s, lease = _put_options(req) if req.scope["query_string"] else (None, _NO_OPTIONS)
         value = req.body()
         attributes = _attributes(fields[b"content-type"]) if b"content-type" in fields else None
         idempotency_key = fields.get(b"idempotency-key")
@@ -85,6 +99,12 @@ class KeyResource(Resource):
         if outcome.replayed:
             resp.set_header("raftkv-replayed", "true")
 
+    @writes(
+        "remove a key",
+        Answer(204, {}, ("Raftkv-Revision", "Raftkv-Deleted", "Raftkv-Replayed")),
+        *("timeout_s", *CONDITIONS, "Idempotency-Key"),
+        errors={412},
+    )
     async def on_delete(self, req: Request, resp: Response, key: bytes) -> None:
         timeout_s = req.timeout_s
         if b"if-match" in req.fields or b"if-none-match" in req.fields:
@@ -133,9 +153,9 @@ class KeyResource(Resource):
         return record
 
 
-def _put_options(req: Request, query: bytes) -> tuple[float | None, dict[str, Any]]:
+def _put_options(req: Request) -> tuple[float | None, dict[str, Any]]:
     """Read the timeout and the key's lease: an existing one, or with `ttl_s` a new one."""
-    read = Query(query, _PUT_PARAMETERS)
+    read = req.query()
     timeout_s = read.seconds("timeout_s")
     ttl_ms = read_ttl_ms(read)
     if ttl_ms and "lease" in read:

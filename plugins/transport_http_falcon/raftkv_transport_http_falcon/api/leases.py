@@ -14,29 +14,21 @@ from typing import Any, Final
 from falcon.asgi import Response
 
 from raftkv_core.interfaces.transport import Lease
-from raftkv_core.limits import COMMAND_KEYS_MAX, LEASE_TTL_MS_MAX
+from raftkv_core.limits import COMMAND_KEYS_MAX
 from raftkv_core.machine import commands
 from raftkv_core.machine.drawing import Drawing
 from raftkv_core.values import carried_out
-from raftkv_transport_http_falcon.api.answers import key_row, read_headers, respond, wants_msgpack
+from raftkv_transport_http_falcon.api import shapes
+from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, key_row, read_headers, respond, wants_msgpack
+from raftkv_transport_http_falcon.api.description import SEEN, Answer, document, reads, writes
 from raftkv_transport_http_falcon.api.documents import read_document
 from raftkv_transport_http_falcon.api.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource, Service
 from raftkv_transport_http_falcon.problems import Problem
 
-__all__ = [
-    "TTL_S_MAX",
-    "KeepaliveResource",
-    "LeaseResource",
-    "LeasesResource",
-    "lease_id",
-    "read_lease",
-    "read_ttl_ms",
-]
+__all__ = ["KeepaliveResource", "LeaseResource", "LeasesResource", "lease_id", "read_lease", "read_ttl_ms"]
 
 _ID: Final = re.compile(r"[0-9a-f]{1,16}")
-_LIST_MOST: Final = 1_000
-TTL_S_MAX: Final = LEASE_TTL_MS_MAX / 1_000
 
 
 def lease_id(lease: int) -> str:
@@ -54,29 +46,31 @@ def read_lease(text: str) -> int:
 
 def read_ttl_ms(query: Query) -> int:
     """Read the parameter `ttl_s` in milliseconds; 0 if it is missing."""
-    ttl_s = query.seconds("ttl_s", most=TTL_S_MAX)
+    ttl_s = query.seconds("ttl_s")
     return 0 if ttl_s is None else math.ceil(ttl_s * 1_000)
 
 
 class LeasesResource(Resource):
     """GET: list leases. POST: create one."""
 
+    @reads("[list leases](#leases)", document(shapes.Leases, *SEEN), "after.lease", "limit.some", "timeout_s")
     async def on_get(self, req: Request, resp: Response) -> None:
-        query = Query(req.scope["query_string"], frozenset({"after", "limit", "timeout_s"}))
+        query = req.query()
         after = read_lease(query.text("after")) if "after" in query else 0
-        limit = query.number("limit", least=1, most=_LIST_MOST) or 100
+        limit = query.number("limit") or 100
         timeout_s = query.seconds("timeout_s")
         found, info = await self._service.store.leases(after + 1, limit=limit + 1, timeout_s=timeout_s)
-        document: dict[str, Any] = {"leases": [_row(lease) for lease in found[:limit]]}
+        answer: dict[str, Any] = {"leases": [_row(lease) for lease in found[:limit]]}
         if len(found) > limit:
-            document["next"] = f"/v1/leases?limit={limit}&after={lease_id(found[limit - 1].lease)}"
+            answer["next"] = f"/v1/leases?limit={limit}&after={lease_id(found[limit - 1].lease)}"
         resp.set_headers(read_headers(info))
-        respond(req, resp, document)
+        respond(req, resp, answer)
 
     on_head = on_get
 
+    @writes("create a lease", document(shapes.Granted), "ttl_s", "timeout_s", "Idempotency-Key")
     async def on_post(self, req: Request, resp: Response) -> None:
-        query = Query(req.scope["query_string"], frozenset({"ttl_s", "timeout_s"}))
+        query = req.query()
         ttl_ms = read_ttl_ms(query)
         if not ttl_ms:
             raise Problem(400, "bad_parameter", "give the time to live in seconds: ?ttl_s=30")
@@ -89,6 +83,7 @@ class LeasesResource(Resource):
 class LeaseResource(Resource):
     """One lease. GET: show its time and keys. POST: renew it. DELETE: end it and remove its keys."""
 
+    @reads("show a lease and its keys", document(shapes.Lease, *SEEN), "timeout_s", errors={404})
     async def on_get(self, req: Request, resp: Response, lease: bytes) -> None:
         timeout_s = req.timeout_s
         wanted = read_lease(lease.decode("latin-1"))
@@ -101,6 +96,7 @@ class LeaseResource(Resource):
 
     on_head = on_get
 
+    @writes("renew a lease", document(shapes.Granted), "timeout_s")
     async def on_post(self, req: Request, resp: Response, lease: bytes) -> None:
         timeout_s = req.timeout_s
         wanted = read_lease(lease.decode("latin-1"))
@@ -109,6 +105,7 @@ class LeaseResource(Resource):
             raise _gone(wanted)
         respond(req, resp, {"lease": lease_id(wanted), "ttl_s": ttl_ms / 1_000})
 
+    @writes("end a lease and remove its keys", Answer(204, {}, ("Raftkv-Revision",)), "timeout_s")
     async def on_delete(self, req: Request, resp: Response, lease: bytes) -> None:
         timeout_s = req.timeout_s
         command = commands.lease_revoke(read_lease(lease.decode("latin-1")))
@@ -120,10 +117,11 @@ class LeaseResource(Resource):
 class KeepaliveResource(Resource):
     """POST: renew several leases. For one that no longer exists, the answer has 0 seconds."""
 
+    @writes("renew several leases", document(shapes.Kept), "timeout_s", body={JSON: shapes.Alive, MSGPACK: None})
     async def on_post(self, req: Request, resp: Response) -> None:
         timeout_s = req.timeout_s
-        document = await read_document(req)
-        names = document.get("leases") if isinstance(document, dict) and len(document) == 1 else None
+        body = await read_document(req)
+        names = body.get("leases") if isinstance(body, dict) and len(body) == 1 else None
         if not isinstance(names, list) or not names or not all(isinstance(name, str) for name in names):
             raise Problem(400, "malformed_body", 'the body must list leases: {"leases": ["5d1c", …]}')
         leases = [read_lease(name) for name in names]

@@ -10,38 +10,36 @@ from falcon.asgi import Response
 from raftkv_core.errors import Refused
 from raftkv_core.limits import COMMAND_KEYS_MAX
 from raftkv_core.machine import commands
-from raftkv_transport_http_falcon.api.answers import (
-    key_row,
-    put_bytes,
-    read_headers,
-    respond,
-    row_of,
-    wants_msgpack,
-)
+from raftkv_transport_http_falcon.api import shapes
+from raftkv_transport_http_falcon.api.answers import key_row, put_bytes, read_headers, respond, row_of, wants_msgpack
+from raftkv_transport_http_falcon.api.description import SEEN, document, reads, writes
 from raftkv_transport_http_falcon.api.folders import Folders
 from raftkv_transport_http_falcon.api.pages import newest, read_page
-from raftkv_transport_http_falcon.api.ranges import RANGE_PARAMETERS, above, continued, read_range
-from raftkv_transport_http_falcon.api.requests import READ_PARAMETERS, Query, Request, read_options
+from raftkv_transport_http_falcon.api.parameters import RANGE, READ
+from raftkv_transport_http_falcon.api.ranges import above, continued, read_range
+from raftkv_transport_http_falcon.api.requests import Query, Request, read_options
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["RangeResource"]
 
-_OF_LISTS: Final = {"limit", "after", "keys_only", "count", "reverse", "delimiter"}
-_LIST_PARAMETERS: Final = READ_PARAMETERS | RANGE_PARAMETERS | _OF_LISTS
-_DELETE_PARAMETERS: Final = RANGE_PARAMETERS | {"all", "limit", "timeout_s"}
 _LIMIT: Final = 100
 
 
 class RangeResource(Resource):
     """GET and HEAD: list a range. DELETE: remove it."""
 
+    @reads(
+        "[list a range of keys](#ranges)",
+        document(shapes.Page, *SEEN),
+        *(*RANGE, "limit", "after", "keys_only", "count", "reverse", "delimiter", *READ),
+    )
     async def on_get(self, req: Request, resp: Response) -> None:
         settings = self._service.settings
-        query = Query(req.scope["query_string"], _LIST_PARAMETERS)
+        query = req.query()
         options = read_options(query)
         start, end = read_range(query)
-        limit = query.number("limit", least=0, most=settings.page_rows_max)
+        limit = query.number("limit", most=settings.page_rows_max)
         keys_only, reverse = query.flag("keys_only"), query.flag("reverse")
         limit = _LIMIT if limit is None else limit
         folders = Folders.asked_for(query)
@@ -60,33 +58,39 @@ class RangeResource(Resource):
             page, found = await newest(folders.read, read, start, end, bytes_max=bytes_max, **options)
         binary = wants_msgpack(req)
         as_of = options.get("revision", page.info.revision)
-        document: dict[str, Any] = {
+        answer: dict[str, Any] = {
             "revision": as_of,
             "rows": [row_of(key, record, binary=binary, with_value=not keys_only) for key, record in page.rows],
             "more": page.more,
         }
         if folders is not None:
-            document["folders"] = [key_row(folder, binary=binary) for folder in found]
+            answer["folders"] = [key_row(folder, binary=binary) for folder in found]
         if page.count is not None:
-            document["count"] = page.count
+            answer["count"] = page.count
         ends = [key for key, _record in page.rows[-1:]] + found[-1:]
         if page.more and ends:
             last = min(ends) if reverse else max(ends)
-            put_bytes(document, "after", last, binary=binary)
-            document["next"] = _next_link(query, last, as_of)
+            put_bytes(answer, "after", last, binary=binary)
+            answer["next"] = _next_link(query, last, as_of)
         resp.set_headers(read_headers(page.info))
-        respond(req, resp, document)
+        respond(req, resp, answer)
 
     on_head = on_get
 
+    @writes(
+        "[remove a range of keys](#remove-a-range)",
+        document(shapes.Removed, "Raftkv-Revision"),
+        *(*RANGE, "all", "limit.some", "timeout_s", "Idempotency-Key"),
+        errors={410},
+    )
     async def on_delete(self, req: Request, resp: Response) -> None:
         wants_msgpack(req)  # raises 406 before anything is removed
-        query = Query(req.scope["query_string"], _DELETE_PARAMETERS)
+        query = req.query()
         start, end = read_range(query)
         if not start and end is None and not query.flag("all"):
             raise Problem(400, "whole_store", "this would remove every key; add all=true if you mean that")
         timeout_s = query.seconds("timeout_s")
-        limit = query.number("limit", least=1, most=min(self._service.settings.page_rows_max, COMMAND_KEYS_MAX))
+        limit = query.number("limit", most=min(self._service.settings.page_rows_max, COMMAND_KEYS_MAX))
         idempotency_key = req.fields.get(b"idempotency-key")
         part: dict[str, Any] = {}
         if limit is not None:
@@ -118,12 +122,12 @@ class RangeResource(Resource):
             detail = f"{what}; remove it in parts with limit=1000, and repeat that while the answer has more=true"
             raise Problem(413, "too_large", detail) from None
         resp.set_header("raftkv-revision", str(outcome.revision))
-        document: dict[str, Any] = {"revision": outcome.revision}
+        answer: dict[str, Any] = {"revision": outcome.revision}
         if outcome.payload is not None:
-            document["deleted"] = outcome.payload[0]
+            answer["deleted"] = outcome.payload[0]
         if outcome.replayed:
-            document["replayed"] = True
-        respond(req, resp, {**document, **part})
+            answer["replayed"] = True
+        respond(req, resp, {**answer, **part})
 
 
 def _next_link(query: Query, last: bytes, revision: int) -> str:

@@ -23,7 +23,9 @@ from raftkv_core.limits import TXN_OPERATIONS_MAX
 from raftkv_core.machine import commands
 from raftkv_core.machine.commands import Operation
 from raftkv_core.values import carried_out
+from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import NDJSON, respond, wants_msgpack
+from raftkv_transport_http_falcon.api.description import document, writes
 from raftkv_transport_http_falcon.api.documents import decode_json
 from raftkv_transport_http_falcon.api.requests import Request
 from raftkv_transport_http_falcon.api.service import Resource
@@ -48,6 +50,7 @@ class ImportResource(Resource):
 
     _under_way = 0
 
+    @writes("import such lines", document(shapes.Written, "Raftkv-Revision"), "timeout_s", body={NDJSON: None})
     async def on_post(self, req: Request, resp: Response) -> None:
         """Import the body. Raises Problem with `line` and `written`."""
         if req.text_field(b"content-type").partition(";")[0].strip().lower() != NDJSON:

@@ -1,9 +1,9 @@
-"""`/openapi.json`: the API of a listener as OpenAPI 3.1, generated from `description`."""
+"""`/openapi.json`: the API of a listener as OpenAPI 3.1, generated from the routes' descriptions."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import cached_property
 from typing import Any, Final
 
@@ -12,18 +12,11 @@ from falcon.asgi import Response
 
 import raftkv_core
 from raftkv_transport_http_falcon.api.answers import JSON
-from raftkv_transport_http_falcon.api.description import (
-    ANY_REQUEST,
-    ERRORS,
-    HEADERS,
-    OPERATIONS,
-    PARAMETERS,
-    Answer,
-    Operation,
-)
+from raftkv_transport_http_falcon.api.description import ANY_REQUEST, ERRORS, Answer, Operation, tells
+from raftkv_transport_http_falcon.api.parameters import HEADERS, PARAMETERS
 from raftkv_transport_http_falcon.api.requests import Request
 from raftkv_transport_http_falcon.api.service import Resource
-from raftkv_transport_http_falcon.api.shapes import Problem
+from raftkv_transport_http_falcon.api.shapes import Problem, Status
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, title_of
 
 __all__ = ["ManagementOpenapiResource", "OpenapiResource", "document"]
@@ -39,13 +32,14 @@ class OpenapiResource(Resource):
 
     LISTENER = "http"
 
+    @tells("this API as OpenAPI 3.1", Answer(200, {JSON: Status}), right="any")
     async def on_get(self, _req: Request, resp: Response) -> None:
         resp.data = self._encoded
         resp.content_type = JSON
 
     @cached_property
     def _encoded(self) -> bytes:
-        return msgspec.json.encode(document(self.LISTENER, self._service.added)) + b"\n"
+        return msgspec.json.encode(document(self.LISTENER, self._service.paths[self.LISTENER])) + b"\n"
 
 
 class ManagementOpenapiResource(OpenapiResource):
@@ -54,13 +48,13 @@ class ManagementOpenapiResource(OpenapiResource):
     LISTENER = "management"
 
 
-def document(listener: str, added: Sequence[Operation] = ()) -> dict[str, Any]:
-    """Describe the API of one listener. `added`: the operations of other plugins' routes."""
-    operations = [operation for operation in (*OPERATIONS, *added) if operation.listener == listener]
-    paths: dict[str, dict[str, Any]] = {}
-    for operation in operations:
-        for method in operation.methods:
-            paths.setdefault(operation.path, {})[method.lower()] = _described(operation, method)
+def document(listener: str, served: Mapping[str, Mapping[str, Operation]]) -> dict[str, Any]:
+    """Describe the API of one listener. `served`: its operations by path and method."""
+    operations = [operation for methods in served.values() for operation in methods.values()]
+    paths = {
+        path: {method.lower(): _described(path, method, operation) for method, operation in methods.items()}
+        for path, methods in served.items()
+    }
     contents = [answer.content for operation in operations for answer in operation.answers]
     contents += [operation.body or {} for operation in operations]
     shapes = [shape for content in contents for shape in content.values() if shape is not None]
@@ -92,14 +86,14 @@ def document(listener: str, added: Sequence[Operation] = ()) -> dict[str, Any]:
     }
 
 
-def _described(operation: Operation, method: str) -> dict[str, Any]:
+def _described(path: str, method: str, operation: Operation) -> dict[str, Any]:
     responses = {str(answer.status): _answer(answer, method) for answer in operation.answers}
     for status in sorted(ANY_REQUEST | operation.errors):
         answer = responses.setdefault(str(status), {"$ref": f"#/components/responses/{status}"})
         if "content" in answer:  # such as /readyz, whose 503 is plain text or a problem document
             answer["content"][CONTENT_TYPE] = {"schema": _schema(Problem)}
     parameters: list[dict[str, Any]] = [{"$ref": f"#/components/parameters/{name}"} for name in operation.parameters]
-    if named := _NAMED.search(operation.path):
+    if named := _NAMED.search(path):
         text = {"schema": {"type": "string", "minLength": 1}}
         about = _parameter(named[1]) if named[1] in PARAMETERS else text
         parameters.append({**about, "name": named[1], "in": "path", "required": True})

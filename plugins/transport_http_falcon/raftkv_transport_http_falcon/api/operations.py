@@ -10,8 +10,10 @@ from falcon.asgi import Response
 import raftkv_core
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.transport import Store
+from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import TEXT, respond
-from raftkv_transport_http_falcon.api.requests import Query, Request
+from raftkv_transport_http_falcon.api.description import Answer, Operation, document, tells, text
+from raftkv_transport_http_falcon.api.requests import Request
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.metrics import exposition
 
@@ -38,6 +40,7 @@ async def _reasons(store: Store) -> tuple[bool, list[str]]:
 class StatusResource(Resource):
     """GET `/v1/status`: the node's status."""
 
+    @tells("[the node's status](#status-health-metrics)", document(shapes.Status), right="metrics")
     async def on_get(self, req: Request, resp: Response) -> None:
         respond(req, resp, await self._service.store.status())
 
@@ -47,6 +50,7 @@ class StatusResource(Resource):
 class LiveResource(Resource):
     """GET `/livez`: this process answers. It ignores the node's state, as restarting this process would not help."""
 
+    @tells("whether this process answers", text(), right="open")
     async def on_get(self, _req: Request, resp: Response) -> None:
         resp.content_type = TEXT
         resp.data = b"ok\n"
@@ -57,8 +61,9 @@ class LiveResource(Resource):
 class ReadyResource(Resource):
     """GET `/readyz`: whether the node is ready; with `?verbose`, one line per check."""
 
+    @Operation("whether the node is ready", "open", (text(), text(503)), ("verbose",))
     async def on_get(self, req: Request, resp: Response) -> None:
-        verbose = Query(req.scope["query_string"], frozenset({"verbose"})).flag("verbose")
+        verbose = req.query().flag("verbose")
         ready, reasons = await _reasons(self._service.store)
         resp.content_type = TEXT
         if not ready:
@@ -77,13 +82,14 @@ class ReadyResource(Resource):
 class HealthResource(Resource):
     """GET `/health`: whether the node is ready, in etcd's format."""
 
+    @tells("the same in etcd's format", document(shapes.Health), document(shapes.Health, status=503), right="open")
     async def on_get(self, req: Request, resp: Response) -> None:
         ready, reasons = await _reasons(self._service.store)
-        document: dict[str, Any] = {"health": "true" if ready else "false"}
+        answer: dict[str, Any] = {"health": "true" if ready else "false"}
         if not ready:
             resp.status = HTTP_503
-            document["reason"] = "; ".join(reasons)
-        respond(req, resp, document)
+            answer["reason"] = "; ".join(reasons)
+        respond(req, resp, answer)
 
     on_head = on_get
 
@@ -91,6 +97,7 @@ class HealthResource(Resource):
 class VersionResource(Resource):
     """GET `/version`: the versions of the release and the API."""
 
+    @tells("the versions of the release and the API", document(shapes.Version), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
         respond(req, resp, {"version": raftkv_core.__version__, "api": "v1"})
 
@@ -98,6 +105,7 @@ class VersionResource(Resource):
 class MetricsResource(Resource):
     """GET `/metrics`: the counters of all workers and the node's figures, for Prometheus."""
 
+    @tells("metrics for Prometheus", Answer(200, {"*/*": None}), right="metrics")
     async def on_get(self, req: Request, resp: Response) -> None:
         try:
             status = await self._service.store.status()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import KEY_BYTES_MAX
 from raftkv_core.machine import commands
@@ -11,9 +9,7 @@ from raftkv_core.reading.ranges import above_prefix
 from raftkv_transport_http_falcon.api.requests import Query
 from raftkv_transport_http_falcon.problems import Problem
 
-__all__ = ["RANGE_PARAMETERS", "above", "above_prefix", "continued", "read_range"]
-
-RANGE_PARAMETERS: Final = frozenset({"prefix", "start", "end"})
+__all__ = ["above", "above_prefix", "continued", "read_range"]
 
 
 def read_range(query: Query) -> tuple[bytes, bytes | None]:

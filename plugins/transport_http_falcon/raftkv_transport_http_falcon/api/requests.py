@@ -15,32 +15,23 @@ from urllib.parse import unquote_to_bytes
 import falcon.asgi
 from falcon.asgi import BoundedStream
 
+from raftkv_transport_http_falcon.api.parameters import READ, Limits, limits_of
 from raftkv_transport_http_falcon.connections.exchange import BODY
 from raftkv_transport_http_falcon.problems import Problem
 
-__all__ = [
-    "READ_PARAMETERS",
-    "REVISION_MAX",
-    "TIMEOUT_S_MAX",
-    "Query",
-    "Request",
-    "decode_key",
-    "key_options",
-    "read_options",
-]
+__all__ = ["REVISION_MAX", "Query", "Request", "decode_key", "key_options", "read_options"]
 
 _BAD_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 REVISION_MAX: Final = (1 << 63) - 1
-READ_PARAMETERS: Final = frozenset({"level", "revision", "min_revision", "max_lag_ms", "timeout_s"})
-MAX_LAG_MS_MAX: Final = 86_400_000
-TIMEOUT_S_MAX: Final = 60.0
 
 
 class Request(falcon.asgi.Request):
     """Falcon's request, with additions for our handlers."""
 
-    __slots__ = ()
+    __slots__ = ("limits",)
 
+    limits: Limits
+    """The parameters in the route's description. Set by the router."""
     fields: Mapping[bytes, bytes] = vars(falcon.asgi.Request)["_asgi_headers"]
     """Header fields by their lower-case names. This is Falcon's slot under another name, which is faster than a
     property."""
@@ -64,11 +55,14 @@ class Request(falcon.asgi.Request):
         self._first_event = {"type": "http.request", "body": self.scope[BODY], "more_body": False}
         return super().stream
 
+    def query(self) -> Query:
+        """Parse the query. Raises Problem 400 for a parameter that the route does not describe."""
+        return Query(self.scope["query_string"], self.limits)
+
     @property
     def timeout_s(self) -> float | None:
         """The parameter `timeout_s`, for routes without other parameters. Raises Problem 400."""
-        query = self.scope["query_string"]
-        return Query(query, frozenset({"timeout_s"})).seconds("timeout_s") if query else None
+        return self.query().seconds("timeout_s") if self.scope["query_string"] else None
 
     def check_encoding(self) -> None:
         """Raise Problem 415 if the body is compressed."""
@@ -99,8 +93,9 @@ def decode_key(raw: bytes) -> bytes:
 class Query:
     """The parameters after `?`, as bytes. As in HTML forms, + is a space and %2B a plus."""
 
-    def __init__(self, query: bytes, known: frozenset[str] | None) -> None:
+    def __init__(self, query: bytes, known: Limits | None) -> None:
         """Raises Problem 400 for a duplicate name, or one that is not in `known` (None: any)."""
+        self._limits = known or {}
         self._values: dict[str, bytes] = {}
         for part in query.split(b"&"):
             if not part:
@@ -137,18 +132,23 @@ class Query:
             return False
         raise self._wrong(name, "true or false")
 
-    def number(self, name: str, *, least: int = 0, most: int = REVISION_MAX) -> int | None:
+    def number(self, name: str, *, most: int | None = None) -> int | None:
+        """An integer within the parameter's limits. `most`: another upper limit, from the configuration."""
         value = self._values.get(name)
         if value is None:
             return None
+        least, described = self._limits[name]
+        most = described if most is None else most
         if not value.isdigit() or len(value) > 19 or not least <= int(value) <= most:
             raise self._wrong(name, f"an integer from {least} to {most}")
         return int(value)
 
-    def seconds(self, name: str, *, most: float = TIMEOUT_S_MAX) -> float | None:
+    def seconds(self, name: str) -> float | None:
+        """A time above 0, within the parameter's limit."""
         value = self._values.get(name)
         if value is None:
             return None
+        most = self._limits[name][1]
         try:
             seconds = float(value)
         except ValueError:
@@ -172,7 +172,7 @@ class Query:
 @lru_cache(maxsize=256)
 def key_options(query: bytes) -> Mapping[str, Any]:
     """The `read_options` of a query without other parameters. Cached, because clients repeat the same few."""
-    return read_options(Query(query, READ_PARAMETERS))
+    return read_options(Query(query, limits_of(READ)))
 
 
 def read_options(query: Query) -> dict[str, Any]:
@@ -183,7 +183,7 @@ def read_options(query: Query) -> dict[str, Any]:
     for name in ("revision", "min_revision"):
         if (number := query.number(name)) is not None:
             options[name] = number
-    if (max_lag_ms := query.number("max_lag_ms", most=MAX_LAG_MS_MAX)) is not None:
+    if (max_lag_ms := query.number("max_lag_ms")) is not None:
         if options.get("level") != "stale":
             raise Problem(400, "bad_parameter", "max_lag_ms requires level=stale; the other levels are never behind")
         options["max_lag_s"] = max_lag_ms / 1_000

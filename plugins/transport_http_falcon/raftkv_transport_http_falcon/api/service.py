@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -30,8 +31,8 @@ class Service:
     """Set when the application starts."""
     gate: Gate = field(init=False)
     """The access rules of the clients' listener."""
-    added: list[Operation] = field(default_factory=list)
-    """The operations of other plugins' routes."""
+    paths: dict[str, dict[str, Mapping[str, Operation]]] = field(default_factory=dict)
+    """The operations that are served, by listener, path and method. The routers fill it."""
 
     async def propose(self, command: bytes, **options: Any) -> Outcome:
         """Apply a client's command and return its outcome. `options`: those of `Store.propose`. Raises

@@ -22,9 +22,12 @@ from raftkv_core.machine import commands
 from raftkv_core.machine.commands import Compare, Operation, Operator, Target
 from raftkv_core.machine.drawing import Drawing
 from raftkv_core.machine.records import decode_record
-from raftkv_transport_http_falcon.api.answers import CONTENT_TYPE, respond, row_of, wants_msgpack
+from raftkv_transport_http_falcon.api import shapes
+from raftkv_transport_http_falcon.api.answers import CONTENT_TYPE, JSON, MSGPACK, respond, row_of, wants_msgpack
+from raftkv_transport_http_falcon.api.description import document, writes
 from raftkv_transport_http_falcon.api.documents import read_document
-from raftkv_transport_http_falcon.api.leases import TTL_S_MAX, lease_id, read_lease
+from raftkv_transport_http_falcon.api.leases import lease_id, read_lease
+from raftkv_transport_http_falcon.api.parameters import TTL_S_MAX
 from raftkv_transport_http_falcon.api.requests import Request
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem
@@ -53,17 +56,23 @@ _ROW_NUMBERS: Final = frozenset({"create_revision", "mod_revision", "version"})
 class TransactionResource(Resource):
     """POST only."""
 
+    @writes(
+        "[carry out a transaction](#transactions)",
+        document(shapes.Transacted, "Raftkv-Revision"),
+        *("timeout_s", "Idempotency-Key"),
+        body={JSON: shapes.Transaction, MSGPACK: None},
+    )
     async def on_post(self, req: Request, resp: Response) -> None:
         timeout_s = req.timeout_s
         binary = wants_msgpack(req)
-        document = _Table(await read_document(req), "the transaction")
+        table = _Table(await read_document(req), "the transaction")
         draw = Drawing(req.fields.get(b"idempotency-key"))
         compares = [
-            _compare(_Table(entry, f"compare[{number}]")) for number, entry in enumerate(document.entries("compare"))
+            _compare(_Table(entry, f"compare[{number}]")) for number, entry in enumerate(table.entries("compare"))
         ]
-        then = _operations(document, "then", draw)
-        otherwise = _operations(document, "else", draw)
-        document.close()
+        then = _operations(table, "then", draw)
+        otherwise = _operations(table, "else", draw)
+        table.close()
         command = commands.txn(compares, then, otherwise, idempotency_key=req.fields.get(b"idempotency-key"))
         outcome = await self._service.propose(command, timeout_s=timeout_s)
         answer: dict[str, Any] = {"revision": outcome.revision}
@@ -83,10 +92,10 @@ class TransactionResource(Resource):
 class _Table:
     """A map from the client, read field by field. `close` refuses unknown fields."""
 
-    def __init__(self, document: Any, what: str) -> None:
-        if not isinstance(document, dict) or not all(isinstance(name, str) for name in document):
+    def __init__(self, fields: Any, what: str) -> None:
+        if not isinstance(fields, dict) or not all(isinstance(name, str) for name in fields):
             raise Problem(400, "malformed_body", f"{what} must be a map with text keys")
-        self._left = dict(document)
+        self._left = dict(fields)
         self._asked: list[str] = []
         self._what = what
 
@@ -123,7 +132,7 @@ class _Table:
             return 0
         seconds = self._take(name)
         if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 < seconds <= TTL_S_MAX:
-            raise self._wrong(name, f"seconds, above 0 and up to {TTL_S_MAX:g}")
+            raise self._wrong(name, f"seconds, above 0 and up to {TTL_S_MAX:,}")
         return math.ceil(seconds * 1_000)
 
     def text(self, name: str) -> str | None:
@@ -230,8 +239,8 @@ _OPERATIONS: Final[Mapping[str, Callable[[_Table, Drawing], Operation]]] = {
 }
 
 
-def _operations(document: _Table, name: str, draw: Drawing) -> list[Operation]:
-    entries = document.entries(name)
+def _operations(table: _Table, name: str, draw: Drawing) -> list[Operation]:
+    entries = table.entries(name)
     return _plain_puts(entries) or [
         _operation(_Table(entry, f"{name}[{number}]"), draw) for number, entry in enumerate(entries)
     ]

@@ -22,19 +22,19 @@ from falcon.asgi import Response
 from raftkv_core.errors import InvalidRequest, NotApplied, RequestError
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import ChangesPage
+from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import EVENTS, change_row, respond, wants_msgpack
+from raftkv_transport_http_falcon.api.description import Answer, document, reads
 from raftkv_transport_http_falcon.api.events import Events, event, resume_point
-from raftkv_transport_http_falcon.api.ranges import RANGE_PARAMETERS, read_range
-from raftkv_transport_http_falcon.api.requests import REVISION_MAX, Query, Request
+from raftkv_transport_http_falcon.api.parameters import RANGE
+from raftkv_transport_http_falcon.api.ranges import read_range
+from raftkv_transport_http_falcon.api.requests import REVISION_MAX, Request
 from raftkv_transport_http_falcon.api.service import Resource, Service
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
 __all__ = ["ChangesResource", "WatchResource"]
 
-_WATCH_PARAMETERS: Final = RANGE_PARAMETERS | {"after", "previous"}
-_CHANGES_PARAMETERS: Final = _WATCH_PARAMETERS | {"limit", "wait_s"}
 _CHANGES_LIMIT: Final = 100
-_CHANGES_MOST: Final = 1_000
 _SEARCH_S: Final = 1.0
 """How long to search a long history for the next change. The client continues from there with its next request."""
 _RETRY: Final = b"retry: 1000\n\n"
@@ -49,6 +49,11 @@ class WatchResource(Resource):
         super().__init__(service)
         self._events = Events()
 
+    @reads(
+        "[watch changes](#changes) as server-sent events",
+        Answer(200, {EVENTS: None}),
+        *(*RANGE, "after.revision", "previous", "Last-Event-ID"),
+    )
     async def on_get(self, req: Request, resp: Response) -> None:
         try:
             await self._begin(req, resp)
@@ -60,7 +65,7 @@ class WatchResource(Resource):
             resp.data = _RETRY + event("error", from_error(error).body())
 
     async def _begin(self, req: Request, resp: Response) -> None:
-        query = Query(req.scope["query_string"], _WATCH_PARAMETERS)
+        query = req.query()
         start, end = read_range(query)
         after = query.number("after")
         if last := req.text_field(b"last-event-id"):
@@ -77,7 +82,7 @@ class WatchResource(Resource):
             first,
             self._events,
             store.watch(first.revision, start=start, end=end, heartbeat_s=self._service.settings.heartbeat_s),
-            may_go_on=partial(self._service.gate.check, req.fields, "GET"),
+            may_go_on=partial(self._service.gate.check, req.fields),
             with_previous=query.flag("previous"),
         )
 
@@ -85,10 +90,15 @@ class WatchResource(Resource):
 class ChangesResource(Resource):
     """GET `/v1/changes`: one page of changes, at once or as soon as there are some."""
 
+    @reads(
+        "list changes page by page, or wait for the next ones",
+        document(shapes.Changes, "Raftkv-Revision"),
+        *(*RANGE, "after.revision", "previous", "limit.some", "wait_s"),
+    )
     async def on_get(self, req: Request, resp: Response) -> None:
-        query = Query(req.scope["query_string"], _CHANGES_PARAMETERS)
+        query = req.query()
         start, end = read_range(query)
-        limit = query.number("limit", least=1, most=_CHANGES_MOST) or _CHANGES_LIMIT
+        limit = query.number("limit") or _CHANGES_LIMIT
         wait_s = query.seconds("wait_s")
         after = query.number("after")
         if after is None:

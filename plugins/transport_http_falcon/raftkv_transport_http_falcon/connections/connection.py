@@ -34,7 +34,7 @@ from raftkv_transport_http_falcon.connections.inflow import INFLOW
 from raftkv_transport_http_falcon.connections.reader import Phase, Reader
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
-__all__ = ["Connection"]
+__all__ = ["ServerConnection"]
 
 _LINGER_S: Final = 2.0
 _LINGER_BYTES: Final = 8 << 20
@@ -46,7 +46,7 @@ _logger = logging.getLogger("raftkv.http")
 IDLE, READY, DEAF = Phase.IDLE, Phase.READY, Phase.DEAF
 
 
-class Connection(asyncio.Protocol):
+class ServerConnection(asyncio.Protocol):
     """Handles one request at a time. Pipelined requests wait in a queue. Meanwhile, and while the client leaves
     answers unread, the connection reads nothing more."""
 
@@ -405,3 +405,7 @@ class Connection(asyncio.Protocol):
                 exchange.abandon()
                 self.write(closing_response(problem, self.common.standing_headers(), exchange.scope["method"]))
                 self._close()
+
+
+Connection = ServerConnection
+"""Its name in release 0.1.1."""

@@ -14,7 +14,7 @@ from typing import Any
 from uvicorn.server import ServerState
 
 from raftkv_transport_http_falcon.connections.common import Common
-from raftkv_transport_http_falcon.connections.connection import Connection
+from raftkv_transport_http_falcon.connections.connection import ServerConnection
 from raftkv_transport_http_falcon.connections.handshake import Handshake
 
 __all__ = ["Hub"]
@@ -36,14 +36,14 @@ class Hub(Common):
             self.server_state = server_state
             self._sweep(loop)
         if self.tls is not None:
-            return Handshake(self, loop, self.tls, partial(Connection, self, loop))
-        return Connection(self, loop)
+            return Handshake(self, loop, self.tls, partial(ServerConnection, self, loop))
+        return ServerConnection(self, loop)
 
     def _sweep(self, loop: asyncio.AbstractEventLoop) -> None:
         now = loop.time()
         connections = self.server_state.connections
         for connection in list(connections):
-            assert isinstance(connection, Connection | Handshake)
+            assert isinstance(connection, ServerConnection | Handshake)
             connection.expire(now)
         self.metrics.set_connections(len(connections))
         limits = self.limits

@@ -14,6 +14,7 @@ from falcon.asgi import Response
 from raftkv_core.errors import InvalidRequest, RequestError
 from raftkv_core.machine import commands
 from raftkv_transport_http_falcon.api.answers import MSGPACK, TEXT
+from raftkv_transport_http_falcon.api.description import Operation, text
 from raftkv_transport_http_falcon.api.documents import decode_msgpack
 from raftkv_transport_http_falcon.api.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
@@ -35,6 +36,14 @@ async def not_found(_req: Request, resp: Response, **_parameters: Any) -> None:
 class InsertResource(Resource):
     """POST: set or delete a key; the body is a msgpack map with `op`, `key` and `value`."""
 
+    @Operation(
+        "[the older API](#the-older-api): set or delete",
+        "write",
+        (text(), text(404)),
+        body={MSGPACK: None},
+        errors=frozenset({403}),
+        changes=True,
+    )
     async def on_post(self, req: Request, resp: Response) -> None:
         media_type = req.text_field(b"content-type").partition(";")[0].strip().lower()
         if media_type != MSGPACK:
@@ -78,6 +87,7 @@ def _octets(value: Any) -> bytes | None:
 class GetResource(Resource):
     """GET: the value of `?key=`."""
 
+    @Operation("the older API: read", "read", (text(),), ("key", "level"))
     async def on_get(self, req: Request, resp: Response) -> None:
         query = Query(req.scope["query_string"], None)
         key = query.get("key") or b""

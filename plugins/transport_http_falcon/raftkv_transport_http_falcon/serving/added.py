@@ -16,6 +16,7 @@ from raftkv_core.registry import Registry
 from raftkv_transport_http_falcon import hookspecs
 from raftkv_transport_http_falcon.api.description import Answer, Operation
 from raftkv_transport_http_falcon.api.service import Service
+from raftkv_transport_http_falcon.connections.exchange import SAFE
 from raftkv_transport_http_falcon.hookspecs import HttpRoute
 from raftkv_transport_http_falcon.serving.routes import Route, Router
 
@@ -48,14 +49,18 @@ def add_routes(router: Router, service: Service) -> None:
     for entry, route in added_routes(service.config.disabled):
         try:
             resource = resolve_name(route.load)(service.store)
-            methods = map_http_methods(resource)
-            router.add(Route("http", route.path, type(resource), has_conditions=True), resource)
+            operations = {
+                method: Operation(
+                    (inspect.getdoc(responder) or f"a route of {entry.distribution}").partition("\n")[0],
+                    "admin",
+                    (Answer(200, {"*/*": None}),),
+                    changes=method not in SAFE,
+                )
+                for method, responder in map_http_methods(resource).items()
+            }
+            router.add(Route("http", route.path, type(resource)), resource, operations)
         except Exception as error:  # noqa: BLE001
             _complain(entry, error)
-            continue
-        for method, responder in methods.items():
-            what = (inspect.getdoc(responder) or f"a route of {entry.distribution}").partition("\n")[0]
-            service.added.append(Operation("http", (method,), route.path, what, (Answer(200, {"*/*": None}),)))
 
 
 def _complain(entry: PluginEntryPoint, error: Any) -> None:

@@ -5,7 +5,7 @@ Falcon's own router uses the decoded path, which does not preserve the bytes of 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from time import monotonic
 from typing import Any, Final, Literal, NamedTuple, cast
@@ -16,32 +16,33 @@ from falcon.routing import map_http_methods, set_default_responders
 from raftkv_core.serving.tokens import TokenFile
 from raftkv_transport_http_falcon.api import (
     claims,
+    cluster,
     counters,
     export,
     kv,
     leases,
     listing,
     load,
-    members,
     openapi,
     operations,
     settings,
     transactions,
     watch,
 )
+from raftkv_transport_http_falcon.api.description import Operation, Responder, Right, operation_of
 from raftkv_transport_http_falcon.api.gate import Gate
+from raftkv_transport_http_falcon.api.parameters import Limits
 from raftkv_transport_http_falcon.api.requests import Request, decode_key
 from raftkv_transport_http_falcon.api.service import Service
 from raftkv_transport_http_falcon.connections.exchange import ROUTE, SAFE
 from raftkv_transport_http_falcon.first_version import keys as first_keys
-from raftkv_transport_http_falcon.first_version import members as management
+from raftkv_transport_http_falcon.first_version import management
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["ROUTES", "Route", "Router", "names"]
 
-Responder = Callable[..., Awaitable[None]]
-
 _CONDITIONS: Final = (b"if-match", b"if-none-match")
+_ORDER: Final = ("GET", "HEAD", "PUT", "POST", "PATCH", "DELETE")
 
 
 @dataclass(frozen=True)
@@ -51,24 +52,27 @@ class Route:
     listener: Literal["http", "management"]
     path: str
     resource: type
-    """Created with the service. It has a responder for each HTTP method of the path."""
-    is_open: bool = False
-    """Whether it is served without a token."""
-    is_safe: bool = True
-    """Whether a GET changes nothing."""
-    has_conditions: bool = False
-    """Whether its resource supports If-Match and If-None-Match. Otherwise, changes with these headers are refused."""
+    """Created with the service. It has a described responder for each HTTP method of the path."""
     otherwise: Responder | None = None
     """The responder for other methods; None: problem 405."""
 
     @property
-    def methods(self) -> tuple[str, ...]:
-        return tuple(map_http_methods(self.resource))
+    def methods(self) -> dict[str, Operation]:
+        """The description of each method."""
+        found = cast("dict[str, Responder]", map_http_methods(self.resource))
+        return {method: operation_of(found[method]) for method in dict.fromkeys((*_ORDER, *found)) if method in found}
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it is served without a token."""
+        return all(operation.right == "open" for operation in self.methods.values())
 
 
 ROUTES: Final = (
-    Route("http", "/v1/kv/{key}", kv.KeyResource, has_conditions=True),
+    Route("http", "/v1/kv/{key}", kv.KeyResource),
     Route("http", "/v1/kv", listing.RangeResource),
+    Route("http", "/v1/export", export.ExportResource),
+    Route("http", "/v1/import", load.ImportResource),
     Route("http", "/v1/counters/{key}", counters.CounterResource),
     Route("http", "/v1/leases", leases.LeasesResource),
     Route("http", "/v1/leases/keepalive", leases.KeepaliveResource),
@@ -76,29 +80,27 @@ ROUTES: Final = (
     Route("http", "/v1/locks/{name}", claims.LockResource),
     Route("http", "/v1/elections/{name}", claims.ElectionResource),
     Route("http", "/v1/semaphores/{name}", claims.SemaphoreResource),
-    Route("http", "/v1/export", export.ExportResource),
-    Route("http", "/v1/import", load.ImportResource),
     Route("http", "/v1/txn", transactions.TransactionResource),
     Route("http", "/v1/watch", watch.WatchResource),
     Route("http", "/v1/changes", watch.ChangesResource),
     Route("http", "/v1/status", operations.StatusResource),
-    Route("http", "/v1/members", members.MembersResource),
-    Route("http", "/livez", operations.LiveResource, is_open=True),
-    Route("http", "/readyz", operations.ReadyResource, is_open=True),
-    Route("http", "/health", operations.HealthResource, is_open=True),
+    Route("http", "/v1/members", cluster.MembersResource),
+    Route("http", "/livez", operations.LiveResource),
+    Route("http", "/readyz", operations.ReadyResource),
+    Route("http", "/health", operations.HealthResource),
     Route("http", "/metrics", operations.MetricsResource),
     Route("http", "/version", operations.VersionResource),
     Route("http", "/openapi.json", openapi.OpenapiResource),
-    Route("http", "/insert-val", first_keys.InsertResource, otherwise=first_keys.not_found),
-    Route("http", "/get-val", first_keys.GetResource, otherwise=first_keys.not_found),
-    Route("management", "/join", management.JoinResource, is_safe=False, otherwise=management.method_not_allowed),
-    Route("management", "/remove", management.RemoveResource, is_safe=False, otherwise=management.method_not_allowed),
-    Route("management", "/v1/members", members.MembersAdminResource),
+    Route("http", "/insert-val", first_keys.InsertResource, first_keys.not_found),
+    Route("http", "/get-val", first_keys.GetResource, first_keys.not_found),
+    Route("management", "/join", management.JoinResource, management.method_not_allowed),
+    Route("management", "/remove", management.RemoveResource, management.method_not_allowed),
+    Route("management", "/v1/members", cluster.MembersAdminResource),
+    Route("management", "/v1/leader", cluster.LeaderResource),
     Route("management", "/v1/settings", settings.SettingsResource),
-    Route("management", "/v1/leader", members.LeaderResource),
     Route("management", "/openapi.json", openapi.ManagementOpenapiResource),
-    Route("management", "/status", management.StatusResource, otherwise=management.method_not_allowed),
-    Route("management", "/health", management.HealthResource, is_open=True, otherwise=management.method_not_allowed),
+    Route("management", "/status", management.StatusResource, management.method_not_allowed),
+    Route("management", "/health", management.HealthResource, management.method_not_allowed),
 )
 
 
@@ -107,12 +109,23 @@ def names(added: Iterable[str] = ()) -> list[str]:
     return ["none", *(f"{route.listener}:{route.path}" for route in ROUTES), *(f"http:{path}" for path in added)]
 
 
-class _Methods(dict[str, Responder]):
-    """Responders by method, with one for unknown methods."""
+class _Handler(NamedTuple):
+    """Everything that the router needs for one method of a path."""
 
-    otherwise: Responder
+    responder: Responder
+    right: Right
+    changes: bool
+    limits: Limits
+    number: int
+    """The route's number in the metrics."""
 
-    def __missing__(self, _method: str) -> Responder:
+
+class _Methods(dict[str, _Handler]):
+    """The handlers of a path by method, with one for unknown methods."""
+
+    otherwise: _Handler
+
+    def __missing__(self, _method: str) -> _Handler:
         return self.otherwise
 
 
@@ -133,7 +146,7 @@ def _to_the_admitted(responder: Responder, gate: Gate) -> Responder:
 
     def check(req: Request, began: float) -> None:
         if monotonic() - began > TokenFile.LOOK_AGAIN_S:  # the token file is not read more often
-            gate.check(req.fields, req.method)
+            gate.check(req.fields)
 
     async def respond(req: Request, resp: Response, **parameters: Any) -> None:
         began = monotonic()
@@ -147,58 +160,54 @@ def _to_the_admitted(responder: Responder, gate: Gate) -> Responder:
     return respond
 
 
-class _Entry(NamedTuple):
-    """The route of a path, with its responders."""
-
-    route: Route
-    number: int
-    """Its number in the metrics."""
-    methods: _Methods
-
-
 class Router:
     """Finds the routes of one listener, and applies its access rules."""
 
     def __init__(self, service: Service, listener: str, gate: Gate) -> None:
         self._gate = gate
         self._counted = service.counters.routes
-        self._paths: list[str] = []
-        self._exact: dict[bytes, _Entry] = {}
-        self._with_rest: dict[bytes, tuple[str, _Entry]] = {}
+        self._paths = service.paths[listener] = {}
+        self._exact: dict[bytes, _Methods] = {}
+        self._with_rest: dict[bytes, tuple[str, _Methods]] = {}
         """Routes with a parameter, by the path before it. `/v1/kv/` comes first, because it gets nearly all
         requests."""
+        self._unknown = _Methods(
+            {method: _Handler(self._missing, "any", changes=False, limits={}, number=0) for method in SAFE}
+        )
+        self._unknown.otherwise = self._unknown["GET"]._replace(changes=True)
         for route in ROUTES:
             if route.listener == listener:
-                self.add(route, route.resource(service))
+                self.add(route, route.resource(service), route.methods)
 
-    def add(self, route: Route, resource: object) -> None:
-        """Add a route. Raises ValueError if its path is taken."""
+    def add(self, route: Route, resource: object, operations: Mapping[str, Operation]) -> None:
+        """Add a route, with the description of each method. Raises ValueError if its path is taken."""
         before, brace, parameter = route.path.partition("{")
         if before.encode() in (self._with_rest if brace else self._exact):
             raise ValueError(f"the path {route.path} is taken")
-        methods = _Methods(cast(dict[str, Responder], map_http_methods(resource)))
-        if self._gate.asks_for_token and route.is_safe and not route.is_open:
-            for method in SAFE & methods.keys():
-                methods[method] = _to_the_admitted(methods[method], self._gate)
-        if not route.has_conditions:
-            for method, responder in methods.items():
-                if method not in SAFE or not route.is_safe:
-                    methods[method] = _without_conditions(responder)
-        if route.otherwise is None:
-            set_default_responders(methods, asgi=True)  # type: ignore[arg-type]
-            methods.otherwise = methods["CONNECT"]  # no resource supports CONNECT, so this responder answers 405
-        else:
-            methods.otherwise = route.otherwise
         name = f"{route.listener}:{route.path}"
-        number = (
-            self._counted.index(name) if name in self._counted else 0
-        )  # 0 if the plugin was installed after the start
-        entry = _Entry(route, number, methods)
-        self._paths.append(route.path)
+        number = self._counted.index(name) if name in self._counted else 0  # 0: installed after the start
+        responders = cast("dict[str, Responder]", map_http_methods(resource))
+        set_default_responders(responders, asgi=True)  # type: ignore[arg-type]
+        # No resource supports CONNECT, so its responder answers 405.
+        refuse, options = route.otherwise or responders["CONNECT"], route.otherwise or responders["OPTIONS"]
+        right: Right = "open" if all(each.right == "open" for each in operations.values()) else "any"
+        methods = _Methods(
+            {method: _Handler(refuse, right, changes=False, limits={}, number=number) for method in SAFE}
+        )
+        methods.otherwise = methods["GET"]._replace(changes=True)
+        methods["OPTIONS"] = methods["GET"]._replace(responder=options)
+        for method, operation in operations.items():
+            responder = responders[method]
+            if route in ROUTES and operation.changes and "If-Match" not in operation.parameters:  # plugins decide
+                responder = _without_conditions(responder)
+            if not operation.changes and operation.right != "open" and self._gate.asks_for_token:
+                responder = _to_the_admitted(responder, self._gate)
+            methods[method] = _Handler(responder, operation.right, operation.changes, operation.limits, number)
+        self._paths[route.path] = operations
         if brace:
-            self._with_rest[before.encode()] = (parameter[:-1], entry)
+            self._with_rest[before.encode()] = (parameter[:-1], methods)
         else:
-            self._exact[before.encode()] = entry
+            self._exact[before.encode()] = methods
 
     def find(self, req: Request) -> tuple[Responder, dict[str, Any]]:
         """Return the responder and its parameters. Raises Problem if access is denied or the path cannot be
@@ -206,27 +215,25 @@ class Router:
         scope = req.scope
         raw_path: bytes = scope["raw_path"]
         parameters: dict[str, Any] = {}
-        entry = self._exact.get(raw_path)
-        if entry is None:
+        methods = self._exact.get(raw_path)
+        if methods is None:
             for before, (parameter, each) in self._with_rest.items():
                 if raw_path.startswith(before):
-                    entry, parameters[parameter] = each, raw_path[len(before) :]
+                    methods, parameters[parameter] = each, raw_path[len(before) :]
                     break
-        if entry is None:
-            self._gate.check(req.fields, req.method)
-            return self._missing, parameters
-        route, scope[ROUTE], methods = entry
-        self._gate.check(req.fields, req.method, is_open=route.is_open, is_safe=route.is_safe)
+            else:
+                methods = self._unknown
+        responder, right, changes, req.limits, scope[ROUTE] = methods[req.method]
+        self._gate.check(req.fields, changes=changes, is_open=right == "open")
         if b"%" in raw_path:
             parameters = {name: decode_key(raw) for name, raw in parameters.items()}
-        return methods[req.method], parameters
+        return responder, parameters
 
     def admit(self, req: Request) -> bool:
         """Check a request before its body arrives. Returns whether the route reads the body. Raises Problem as `find`
         does."""
         self.find(req)
-        entry = self._exact.get(req.scope["raw_path"])
-        return entry is None or not entry.route.is_open
+        return self._exact.get(req.scope["raw_path"], self._unknown)[req.method].right != "open"
 
     async def _missing(self, req: Request, resp: Response) -> None:
         """The responder for unknown paths."""

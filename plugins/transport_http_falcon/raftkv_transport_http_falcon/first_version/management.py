@@ -1,0 +1,128 @@
+"""The management API of RaftKV's predecessor: `/join`, `/remove`, `/status` and `/health`."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from falcon import HTTP_400, HTTP_405, HTTP_500
+from falcon.asgi import Response
+
+from raftkv_core.errors import InvalidRequest, RequestError
+from raftkv_core.interfaces.consensus import Member
+from raftkv_transport_http_falcon.api import shapes
+from raftkv_transport_http_falcon.api.answers import JSON, TEXT
+from raftkv_transport_http_falcon.api.cluster import add_member, check_member, remove_member
+from raftkv_transport_http_falcon.api.description import Answer, Operation, like, tells, text
+from raftkv_transport_http_falcon.api.requests import Query, Request
+from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.membership import ADD_S, CHANGE_S
+
+__all__ = ["HealthResource", "JoinResource", "RemoveResource", "StatusResource", "method_not_allowed"]
+
+CLUSTER_ID: Final = "raftkv-cluster-id"
+_FORM: Final = "application/x-www-form-urlencoded"
+
+
+async def method_not_allowed(_req: Request, resp: Response, **_parameters: Any) -> None:
+    resp.status = HTTP_405
+    resp.content_type = TEXT
+    resp.data = b"Method not allowed"
+
+
+class _ChangeResource(Resource):
+    """GET or POST: change the members, with parameters in the query or a form. Answers are text."""
+
+    @Operation("", "admin", (), errors=frozenset({403}), changes=True)
+    async def answer(self, req: Request, resp: Response) -> None:
+        parameters = req.scope["query_string"]
+        if req.method == "POST" and req.text_field(b"content-type").partition(";")[0].strip().lower() == _FORM:
+            parameters += b"&" + req.body()
+        query = Query(parameters, None)
+        resp.content_type = TEXT
+        try:
+            await self._change(query, resp)
+        except InvalidRequest as error:
+            resp.status = HTTP_400
+            resp.text = str(error)
+        except RequestError as error:
+            resp.status = HTTP_500
+            resp.text = str(error)
+
+    async def _change(self, query: Query, resp: Response) -> None:
+        raise NotImplementedError
+
+
+class JoinResource(_ChangeResource):
+    """Add the member with the id `peerID` at `peerAddress`.
+
+    A node that already belongs to a cluster sends its id in `clusterID`. The answer has this cluster's id in
+    `Raftkv-Cluster-Id`.
+    """
+
+    on_get = on_post = like(
+        _ChangeResource.answer,
+        what="[join the cluster](#the-management-listener), as nodes with `JOIN_ADDR` do",
+        answers=(text(200, "Raftkv-Cluster-Id"), text(400), text(500)),
+        parameters=("peerID", "peerAddress", "clusterID"),
+    )
+
+    async def _change(self, query: Query, resp: Response) -> None:
+        node_id, address = query.text("peerID"), query.text("peerAddress")
+        if not node_id or not address:
+            raise InvalidRequest("Missing peerAddress or peerID")
+        check_member("peerID", node_id, "peerAddress", address)
+        cluster_id = await self._check_cluster(query.text("clusterID"))
+        await add_member(self._service, Member(node_id, address), timeout_s=ADD_S)
+        resp.data = b"Joined successfully"
+        resp.set_header(CLUSTER_ID, cluster_id)
+
+    async def _check_cluster(self, theirs: str) -> str:
+        """Return this cluster's id. Raises InvalidRequest if the new node belongs to another cluster."""
+        mine = str((await self._service.store.status()).get("cluster_id", ""))
+        if theirs and mine and theirs != mine:
+            raise InvalidRequest(
+                f"this is cluster {mine}, but the node belongs to {theirs}; set its cluster.id to this one, or "
+                "JOIN_ADDR to a member of that one"
+            )
+        return mine
+
+
+class RemoveResource(_ChangeResource):
+    """Remove the member `peerID`; with `force`, even if the others cannot form a majority."""
+
+    on_get = on_post = like(
+        _ChangeResource.answer,
+        what="remove a member",
+        answers=(text(), text(400), text(500)),
+        parameters=("peerID", "force"),
+    )
+
+    async def _change(self, query: Query, resp: Response) -> None:
+        node_id = query.text("peerID")
+        if not node_id:
+            raise InvalidRequest("Missing peerID")
+        await remove_member(self._service, node_id, force=query.flag("force"), timeout_s=CHANGE_S)
+        resp.data = b"Removed successfully"
+
+
+class StatusResource(Resource):
+    """GET: whether this node is the leader, and the leader's address."""
+
+    @tells("whether this node is the leader, and who is", Answer(200, {JSON: shapes.Leading}), right="metrics")
+    async def on_get(self, _req: Request, resp: Response) -> None:
+        status = await self._service.store.status()
+        leader = status.get("leader")
+        addresses = {member["node_id"]: member["address"] for member in status.get("members", ())}
+        answer = {"is_leader": status.get("role") == "leader", "leader_addr": addresses.get(leader, "")}
+        resp.data = msgspec.json.encode(answer)
+        resp.content_type = JSON
+
+
+class HealthResource(Resource):
+    """GET: always `OK`."""
+
+    @tells("`OK`", text(), right="open")
+    async def on_get(self, _req: Request, resp: Response) -> None:
+        resp.content_type = TEXT
+        resp.data = b"OK"
