@@ -5,8 +5,8 @@
     claim.token, claim.lease        # the fencing token for the protected resource; the lease to keep alive
 
 A claim is a key below the prefix of its name. It has its own lease, whose id ends the key. The oldest claims hold the
-name: one for a lock, or as many as a semaphore has places. Clients of etcd use the same layout, so they and RaftKV's
-clients exclude each other.
+name: one for a lock, all shared ones up to the first that is not, or as many as a semaphore has places. Clients of
+etcd use the same layout, so they and RaftKV's clients exclude each other.
 
     claims.py   claim, hold, release, look
     layout.py   names, keys and values
@@ -14,6 +14,6 @@ clients exclude each other.
 """
 
 from raftkv_core.claims.claims import Claims, Held
-from raftkv_core.claims.layout import Claim, Who
+from raftkv_core.claims.layout import Claim, Who, holding
 
-__all__ = ["Claim", "Claims", "Held", "Who"]
+__all__ = ["Claim", "Claims", "Held", "Who", "holding"]

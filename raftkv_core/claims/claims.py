@@ -12,7 +12,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from raftkv_core.claims.layout import Claim, Who, claim_of, prefix_of
+from raftkv_core.claims.layout import Claim, Who, claim_of, holding, prefix_of
 from raftkv_core.claims.waiting import Changes
 from raftkv_core.errors import NotApplied, OutcomeUnknown, Overloaded, RaftkvError, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
@@ -97,8 +97,8 @@ class Claims:
             if not wait_s:
                 claims, _revision = await self._look(prefix)
                 _check_places(who, claims)
-                if len(claims) >= who.holders and lease not in [claim.lease for claim in claims]:
-                    raise _held(name, claims[: who.holders])
+                if _in_the_way(who, claims) and lease not in [claim.lease for claim in claims]:
+                    raise _held(name, holding(claims))
         lease = lease or Drawing()()
         key = prefix + b"%x" % lease
         mine = msgspec.structs.replace(who, since=round(time.time(), 3), request=f"{secrets.randbits(64):016x}")
@@ -138,12 +138,12 @@ class Claims:
         until = asyncio.get_running_loop().time() + wait_s
         with self._guard("read", prefix, _end(prefix)):
             claims, revision = await self._look(prefix)
-            if _holding(claims) != token:
+            if _first_token(claims) != token:
                 return claims
             with self._changes.of(prefix, token + 1 if token else 0, revision) as waiter:
                 while True:
                     claims, revision = await self._look_together(prefix, revision)
-                    if _holding(claims) != token or not await _in_time(until, waiter.changes(revision)):
+                    if _first_token(claims) != token or not await _in_time(until, waiter.changes(revision)):
                         return claims
 
     # ---------------------------------------------------------------- steps
@@ -162,7 +162,7 @@ class Claims:
                 if not ahead:
                     return await self._say(claim, claim.who)
                 if not await _in_time(until, waiter.changes(revision, ahead), keeping):
-                    raise _held(name, claims[: claim.who.holders])
+                    raise _held(name, holding(claims))
         raise _lost()
 
     async def _say(self, claim: Claim, who: Who) -> Claim:
@@ -258,8 +258,8 @@ def _end(prefix: bytes) -> bytes:
     return prefix[:-1] + b"0"
 
 
-def _holding(claims: list[Claim]) -> int:
-    """Return the token of the claim that holds the name; 0 if there is none."""
+def _first_token(claims: list[Claim]) -> int:
+    """Return the token of the oldest claim, which holds the name; 0 if there is none."""
     return claims[0].token if claims else 0
 
 
@@ -274,7 +274,15 @@ def _ahead(claims: list[Claim], claim: Claim) -> int:
     """Return how many older claims must go before this claim holds."""
     place = _place(claims, claim.key)
     _check_places(claim.who, claims)
-    return max(0, place - claim.who.holders + 1)
+    return _in_the_way(claim.who, claims[:place])
+
+
+def _in_the_way(who: Who, older: list[Claim]) -> int:
+    """Return how many of these claims must go before a newer one holds. A shared claim also waits for exclusive ones
+    that are still waiting, so readers cannot starve a writer."""
+    if who.shared:
+        return sum(not claim.who.shared for claim in older)
+    return max(0, len(older) - who.holders + 1)
 
 
 def _check_places(who: Who, claims: list[Claim]) -> None:

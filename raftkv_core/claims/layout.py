@@ -3,6 +3,7 @@ the claimant."""
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import NamedTuple
 
 import msgspec
@@ -12,7 +13,7 @@ from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.transport import Record
 from raftkv_core.limits import KEY_BYTES_MAX
 
-__all__ = ["Claim", "Who", "claim_of", "is_claim", "prefix_of"]
+__all__ = ["Claim", "Who", "claim_of", "holding", "is_claim", "prefix_of"]
 
 LEASE_DIGITS_MAX = 16
 VALUE_BYTES_MOST = 1024
@@ -34,6 +35,9 @@ class Who(Struct, omit_defaults=True):
     """Number of places of the semaphore."""
     request: str = ""
     """Identifies the latest request for this claim; earlier ones no longer control it."""
+    shared: bool = False
+    """Whether it holds a lock together with other shared claims, as a reader does. Older releases ignore this, and
+    safely take the claim for an exclusive one."""
 
 
 class Claim(NamedTuple):
@@ -42,6 +46,13 @@ class Claim(NamedTuple):
     token: int
     """The revision that created the key. A later holder has a higher token."""
     who: Who
+
+
+def holding(claims: list[Claim]) -> list[Claim]:
+    """Return the claims that hold the name, given all claims on it, oldest first."""
+    if claims and not claims[0].who.shared:
+        return claims[: claims[0].who.holders]
+    return list(takewhile(lambda claim: claim.who.shared, claims))
 
 
 def prefix_of(kind: bytes, name: str) -> bytes:
