@@ -40,6 +40,7 @@ __all__ = [
     "NodeSettings",
     "PluginsSection",
     "Resolution",
+    "SecuritySettings",
     "Selected",
     "StorageSection",
     "TransportSection",
@@ -230,6 +231,35 @@ class LimitSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     ] = 300.0
 
 
+class SecuritySettings(Struct, forbid_unknown_fields=True, kw_only=True):
+    """Names and rights on this node, and its audit log."""
+
+    cut_off_s: Annotated[
+        float,
+        Meta(
+            description="Seconds without contact to a leader after which this node refuses the tokens of names, "
+            "which may have been removed meanwhile. At least 5; 0: never refuse.",
+            ge=0,
+        ),
+    ] = 30.0
+    audit_file: Annotated[
+        str,
+        Meta(
+            description="File for the audit log, one JSON object per line: changes of rights, members and settings, "
+            "backups and refusals. Empty: none."
+        ),
+    ] = ""
+    audit_prefixes: Annotated[
+        list[str], Meta(description="Changes of keys with these prefixes also go to audit_file; values never do.")
+    ] = msgspec.field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        if 0 < self.cut_off_s < 5:
+            raise ValueError("cut_off_s: a node needs up to 5 seconds to confirm its names; give 5 or more, or 0")
+        if self.audit_prefixes and not self.audit_file:
+            raise ValueError("audit_prefixes needs audit_file")
+
+
 class LoggingSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     """Log messages, on standard error."""
 
@@ -280,6 +310,7 @@ SECTIONS: Final[Mapping[str, type[Struct]]] = MappingProxyType(
         "node": NodeSettings,
         "log": LogSettings,
         "limits": LimitSettings,
+        "security": SecuritySettings,
         "logging": LoggingSettings,
         "plugins": PluginsSection,
     }
@@ -307,6 +338,7 @@ class Config(Struct, forbid_unknown_fields=True, kw_only=True):
     node: NodeSettings = msgspec.field(default_factory=NodeSettings)
     log: LogSettings = msgspec.field(default_factory=LogSettings)
     limits: LimitSettings = msgspec.field(default_factory=LimitSettings)
+    security: SecuritySettings = msgspec.field(default_factory=SecuritySettings)
     logging: LoggingSettings = msgspec.field(default_factory=LoggingSettings)
     storage: Selected
     consensus: Selected

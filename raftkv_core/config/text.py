@@ -24,7 +24,7 @@ from raftkv_core.schema import MASK, Field, choices, convert_value, fields, hint
 __all__ = ["as_tables", "default_of", "fresh_cluster_id", "render", "show", "toml_value"]
 
 _WIDTH = 100
-_ORDER = ("cluster", "node", "storage", "consensus", "transport", "log", "limits", "logging", "plugins")
+_ORDER = ("cluster", "node", "storage", "consensus", "transport", "log", "limits", "security", "logging", "plugins")
 
 
 def fresh_cluster_id() -> str:
