@@ -185,8 +185,8 @@ def test_what_is_resolved_can_be_written_and_read(place: Place) -> None:
 FAULTS: Mapping[str, tuple[str, str]] = {
     "unknown table": (
         "[stroage]\nuse = 'lmdb'",
-        "FILE:1: unknown table stroage; expected one of: cluster, node, log, limits, logging, plugins, storage, "
-        "consensus, transport. Did you mean 'storage'?",
+        "FILE:1: unknown table stroage; expected one of: cluster, node, log, limits, security, logging, plugins, "
+        "storage, consensus, transport. Did you mean 'storage'?",
     ),
     "unknown key": (
         "[log]\n\nsynk = true",
