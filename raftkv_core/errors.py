@@ -211,3 +211,5 @@ class Compacted(RequestError):
     """The requested revision is older than the compacted revision."""
 
     code = "compacted"
+    compacted = 0
+    """The compacted revision, which is the oldest that can be read; 0 if the store did not report it."""

@@ -13,8 +13,8 @@ FORMAT: Final = 1
 
 FORMATS_READABLE: Final = (1,)
 
-FORMATS_REPORTED: Final = (1, 3)
-"""Formats that a member reports as readable; 3 stands for the entries of that format (`machine/operations.py`)."""
+FORMATS_REPORTED: Final = (1, 3, 4)
+"""Formats that a member reports as readable; 3 and 4 stand for entries of those formats (`machine/operations.py`)."""
 
 KEY_BYTES_MAX: Final = 480
 """Longest user key; the shortest has one byte."""
@@ -46,6 +46,23 @@ COMMAND_KEYS_MAX: Final = 1_024
 
 COMMAND_REPLACED_BYTES_MAX: Final = 16 << 20
 """Bytes of records that a command may replace, remove or return. Its compares may read as much again."""
+
+WIDE_KEYS_MAX: Final = 100_000
+"""Keys that a wide transaction (`machine/wide.py`) may change or return."""
+
+WIDE_BYTES_MAX: Final = 48 << 20
+"""Bytes of those keys and their records."""
+
+WIDE_EXAMINED_ROWS_MAX: Final = 400_000
+"""Records that a wide transaction may examine for its compares, counts, reads and deletes, older ones included."""
+
+WIDE_EXAMINED_BYTES_MAX: Final = 512 << 20
+
+WIDE_PARTS_MAX: Final = 4_096
+"""Compares and operations of a wide transaction, including those of nested ones."""
+
+TXN_DEPTH_MAX: Final = 32
+"""Levels of transactions within each other, including the outermost."""
 
 LEASE_TTL_MS_MAX: Final = 10 * 366 * 86_400_000
 """Ten years. For longer times, use a key without a lease."""

@@ -20,6 +20,7 @@ __all__ = [
     "Outcome",
     "Position",
     "Record",
+    "Standing",
     "Status",
     "carried_out",
     "new",
@@ -62,7 +63,7 @@ class Status(IntEnum):
     INVALID = 1
     """Malformed, or an argument out of range."""
     TOO_LARGE = 2
-    """The command touches more than `COMMAND_KEYS_MAX` keys or `COMMAND_REPLACED_BYTES_MAX` bytes."""
+    """The command touches more keys or bytes than `limits` allows."""
     UNSUPPORTED = 3
     """The command's format is reserved, and this release does not support it."""
     COMPACTED = 4
@@ -81,6 +82,8 @@ class Status(IntEnum):
     """The existing value, or the result of `add`, is not a decimal 64-bit number."""
     TURN_PASSED = 13
     """The client's next write was already applied, or the previous one is unknown."""
+    KEY_NOT_FOUND = 14
+    """A put should keep the value or the lease of a key that does not exist."""
 
 
 class Outcome(NamedTuple):
@@ -89,7 +92,8 @@ class Outcome(NamedTuple):
     payload: PUT → previous row (encoded record) or None; DELETE → [number removed, previous rows or None]; ADD → the
     new number; LEASE_KEEPALIVE → the time to live of each lease in ms, 0 for one that has ended; LEASE_REVOKE → the
     number of keys removed so far; TXN → [succeeded, [payload of each operation]], a GET's being [[key, encoded
-    record], …]; any refusal → a sentence for people.
+    record], …], a RANGE's [such rows, more, count or None], a nested transaction's like TXN; any refusal → a
+    sentence for people.
 
     `replayed`: the result of an earlier command with the same idempotency key; large payloads are not remembered and
     return as None.
@@ -111,6 +115,17 @@ def carried_out(outcome: Outcome) -> Outcome:
         raise OutcomeUnknown(str(outcome.payload), code=code, retryable=False)
     passes = outcome.status in (Status.DEDUPE_FULL, Status.NO_GENESIS)
     raise Refused(str(outcome.payload), code=code, retryable=passes)
+
+
+class Standing(NamedTuple):
+    """What some protocols report with each answer."""
+
+    term: int = 0
+    """The newest term that this node knows. Terms start again in a new history."""
+    history_id: bytes = b""
+    """16 bytes; b"" until it is known."""
+    compacted: int = 0
+    """The compacted revision that this node's storage shows."""
 
 
 class Record(NamedTuple):

@@ -23,12 +23,13 @@ import msgspec
 from raftkv_core.config import Config
 from raftkv_core.directories.datadir import Layout
 from raftkv_core.errors import ConfigError, Overloaded, StorageError, Unavailable, node_stopping
-from raftkv_core.interfaces.consensus import Level, Member, MemberStatus
+from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
-from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo, Record, Store
+from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo, Record, Standing, Store
 from raftkv_core.machine.commands import check_key
 from raftkv_core.machine.records import decode_record
 from raftkv_core.node_socket.calls import (
+    AdvertiseCall,
     ChangesCall,
     FiguresCall,
     GetCall,
@@ -39,6 +40,7 @@ from raftkv_core.node_socket.calls import (
     NoArguments,
     NodeCall,
     RangeCall,
+    TransportCall,
 )
 from raftkv_core.node_socket.client import NodeClient
 from raftkv_core.node_socket.messages import PROTOCOL
@@ -163,6 +165,18 @@ class WorkerStore:
 
     async def start(self) -> None:
         await self._client.start(CONNECT_WAIT_S)
+
+    def standing(self) -> Standing:
+        return self._client.standing
+
+    async def advertise(self, transport: str, urls: Sequence[str]) -> None:
+        await self._call("advertise", AdvertiseCall(transport, list(urls)), _NOTHING)
+
+    async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
+        return await self._call("client_urls", TransportCall(transport), _URLS)
+
+    async def backup(self) -> Snapshot:
+        return await self._client.backup()
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         await self._call("tell_figures", FiguresCall(transport, dict(figures)), _NOTHING)
@@ -365,6 +379,7 @@ _ROWS: Final[msgspec.msgpack.Decoder[tuple[ReadInfo, list[bytes | None]]]] = msg
 )
 _STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decoder(dict[str, Any])
 _MEMBERS: Final[msgspec.msgpack.Decoder[list[MemberStatus]]] = msgspec.msgpack.Decoder(list[MemberStatus])
+_URLS: Final[msgspec.msgpack.Decoder[dict[str, list[str]]]] = msgspec.msgpack.Decoder(dict[str, list[str]])
 _NOTHING: Final[msgspec.msgpack.Decoder[None]] = msgspec.msgpack.Decoder(type(None))
 _RECORD: Final[msgspec.msgpack.Decoder[tuple[Record | None, ReadInfo]]] = msgspec.msgpack.Decoder(
     tuple[Record | None, ReadInfo]

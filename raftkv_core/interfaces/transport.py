@@ -23,8 +23,8 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from raftkv_core.interfaces.consensus import Level, Member, MemberStatus
-from raftkv_core.values import Change, ChangesPage, Lease, Outcome, Record
+from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapshot
+from raftkv_core.values import Change, ChangesPage, Lease, Outcome, Record, Standing
 
 __all__ = [
     "Change",
@@ -34,6 +34,7 @@ __all__ = [
     "Range",
     "ReadInfo",
     "Record",
+    "Standing",
     "Store",
 ]
 
@@ -144,6 +145,21 @@ class Store(Protocol):
 
     async def status(self) -> dict[str, Any]:
         """Return the node's status, as in `/v1/status`."""
+
+    def standing(self) -> Standing:
+        """Return term, history id and compacted revision, as of the node's last answer or later. It costs no more
+        than reading an attribute, and never raises. The exact revision for a `Compacted` is in that error."""
+
+    async def advertise(self, transport: str, urls: Sequence[str]) -> None:
+        """Publish the URLs at which clients reach this node's `transport`. Returns at once; the node proposes them
+        as soon as all members can read them. After that, older releases cannot open the store. The node process
+        forgets unpublished URLs when it restarts, so repeat the call now and then. Raises InvalidRequest."""
+
+    async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
+        """Return the advertised URLs by node id, as far as this node knows them, for current members only."""
+
+    async def backup(self) -> Snapshot:
+        """Begin a stream of all data that this node has applied, as `raftkv restore` reads it. Always close it."""
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         """Publish a transport's figures, summed over its processes, by name. `/v1/status` and `/metrics` show them

@@ -8,15 +8,16 @@ key, a transaction without writes), or is refused and has no effect.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from operator import eq, gt, lt, ne
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from raftkv_core.errors import MachineFault, StreamNeeded
-from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
+from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT, WIDE_BYTES_MAX, WIDE_KEYS_MAX
 from raftkv_core.machine.arguments import plain_puts
 from raftkv_core.machine.buffer import Refusal, WriteBuffer
+from raftkv_core.machine.comparing import holds
 from raftkv_core.machine.counting import added
 from raftkv_core.machine.decode import BadCommand, decode_in_turn
 from raftkv_core.machine.history import HistoryBound
@@ -31,7 +32,7 @@ from raftkv_core.machine.meta import (
     encode_seal,
     encode_settings,
 )
-from raftkv_core.machine.operations import NO_BASE, Base, Op, Operator, Target, format_of
+from raftkv_core.machine.operations import NO_BASE, Base, Op, format_of
 from raftkv_core.machine.puts import put_run, unbury
 from raftkv_core.machine.records import (
     CHANGE_DELETE,
@@ -39,6 +40,7 @@ from raftkv_core.machine.records import (
     CHANGE_OVERHEAD,
     CHANGE_PUT,
     KEY_PREFIX,
+    KEYS_END,
     RECORD_HEAD,
     check_head,
     decode_record,
@@ -53,6 +55,7 @@ from raftkv_core.machine.released import amend
 from raftkv_core.machine.remembered import Remembered
 from raftkv_core.machine.side_rows import SideRows
 from raftkv_core.machine.together import put_together
+from raftkv_core.machine.wide import Steps, Wide
 from raftkv_core.values import Outcome, Position, Status
 
 __all__ = ["SEALED", "Applier", "Check", "MemberReport"]
@@ -63,7 +66,6 @@ SEALED: Final = (
 """The error for commands after the seal."""
 
 _MASK: Final = (1 << 64) - 1
-_OPERATORS: Final = {Operator.EQUAL: eq, Operator.NOT_EQUAL: ne, Operator.LESS: lt, Operator.GREATER: gt}
 
 
 class MemberReport(NamedTuple):
@@ -71,6 +73,8 @@ class MemberReport(NamedTuple):
 
     formats: tuple[int, ...]
     low_space: bool
+    urls: Mapping[str, tuple[str, ...]] = MappingProxyType({})
+    """Where clients reach it, by transport."""
 
 
 class Check(NamedTuple):
@@ -105,6 +109,7 @@ class Applier:
         self.remembered = Remembered(buffer, self.state, self._side)
         self.leases = Leases(buffer, self.state, self._side)
         self._bound = HistoryBound(buffer.get, self.state)
+        self._wide = Wide(buffer, self.state)
         self._know_history()
         self._at = Position(0, 0)
         """Position of the entry being applied."""
@@ -113,6 +118,7 @@ class Applier:
         self._touched = 0
         self._touched_bytes = 0
         self._compared_bytes = 0
+        self._touched_max = self._touched_bytes_max = 0
         self._form = 0
 
     def _know_history(self) -> None:
@@ -129,21 +135,26 @@ class Applier:
         refused now."""
         return self._form == 1
 
-    def execute_all(self, commands: Sequence[bytes], at: Position, form: int) -> list[Outcome]:
-        """Execute the encoded commands of the entry at `at`, by the rules of its format."""
+    def execute_all(
+        self, commands: Sequence[bytes], at: Position, form: int, outcomes: list[Outcome]
+    ) -> Steps[Outcome] | None:
+        """Execute the encoded commands of the entry at `at` that have no outcome yet, by the rules of its format, and
+        append their outcomes. Stops at a wide transaction and returns its steps, which the caller must run."""
         self._form = form
         remembered = self.remembered if form >= _FORM_OF_TURNS else None
-        outcomes: list[Outcome] = []
         while (done := len(outcomes)) < len(commands):
             if self.takes_commands:
                 outcomes += put_run(
                     commands, done, self._buffer, self.state, self._bound, self.settings, self.leases, remembered
                 )
             if (done := len(outcomes)) < len(commands):
-                outcomes.append(self.execute(commands[done], at))
-        return outcomes
+                outcome = self.execute(commands[done], at)
+                if not isinstance(outcome, Outcome):
+                    return outcome
+                outcomes.append(outcome)
+        return None
 
-    def execute(self, data: bytes, at: Position) -> Outcome:
+    def execute(self, data: bytes, at: Position) -> Outcome | Steps[Outcome]:  # noqa: PLR0911 - one for each ending
         """Execute one encoded command of the entry at `at`."""
         state = self.state
         self.remembered.write_turns()
@@ -170,15 +181,34 @@ class Applier:
         self._at = at
         self._revision = state.revision + 1
         self._sub = self._touched = self._touched_bytes = self._compared_bytes = 0
+        self._touched_max, self._touched_bytes_max = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
         try:
             if form > max(2, self._form):
                 raise Refusal(Status.UNSUPPORTED, f"an entry of format {self._form} has no {Op(op).name}")
+            if op == Op.TXN_WIDE:
+                return self._execute_wide(command, data, turn)
             payload = _CARRY_OUT[op](self, *command[2:])
         except Refusal as refusal:
             self._buffer.roll_back()
             if saved is not None:
                 state.become(saved)
             return Outcome(refusal.status, self.state.revision, str(refusal))
+        return self._succeed(command, data, turn, form, payload)
+
+    def _execute_wide(self, command: Sequence[Any], data: bytes, turn: int) -> Steps[Outcome]:
+        saved = self.state.copy()
+        self._touched_max, self._touched_bytes_max = WIDE_KEYS_MAX, WIDE_BYTES_MAX
+        try:
+            payload = yield from self._wide.execute(self, *command[2:])
+        except Refusal as refusal:
+            yield from self._wide.roll_back()
+            self.state.become(saved)
+            return Outcome(refusal.status, saved.revision, str(refusal))
+        return self._succeed(command, data, turn, format_of(Op.TXN_WIDE), payload)
+
+    def _succeed(self, command: Sequence[Any], data: bytes, turn: int, form: int, payload: Any) -> Outcome:
+        """Finish a command that was not refused."""
+        state, op, idempotency_key = self.state, command[0], command[1]
         if self._sub:
             state.revision = self._revision
         self.others += not self._sub
@@ -213,6 +243,20 @@ class Applier:
         self._write(key, old, value, lease, attributes)
         return old if want else None
 
+    def _put_keeping(self, key: bytes, value: bytes | None, lease: int | None, want: bool) -> Any:
+        old = self._buffer.get("kv", table_key(key))
+        if old is None:
+            raise Refusal(Status.KEY_NOT_FOUND, "the key does not exist, so it has no value or lease to keep")
+        record = decode_record(old)
+        if lease:
+            self.leases.attach(lease, key)
+        attributes = None
+        if value is None:
+            value, attributes = record.value, record.attributes
+            self._touched_bytes += len(value)
+        self._write(key, old, value, record.lease if lease is None else lease, attributes)
+        return old if want else None
+
     def _add(self, key: bytes, delta: int) -> int:
         old = self._buffer.get("kv", table_key(key))
         record = None if old is None else decode_record(old)
@@ -231,7 +275,7 @@ class Applier:
         buffer, state = self._buffer, self.state
         tkey = KEY_PREFIX + key
         revision, sub = self._revision, self._sub
-        self._touch(old)
+        self.touch(0 if old is None else len(old))
         if old is not None:
             _form, _flags, create, mod, version, old_lease, old_sub = RECORD_HEAD.unpack_from(old)
             row = encode_record(create, revision, version + 1, lease, sub, value, attributes)
@@ -256,12 +300,13 @@ class Applier:
         else:
             rows = self._range(key, end)
         for tkey, row in rows:
-            self._remove(tkey, row)
+            self.touch(len(row))
+            self.remove(tkey, row)
         return [len(rows), [[user_key(tkey), row] for tkey, row in rows] if want else None]
 
-    def _remove(self, tkey: bytes, old: bytes) -> None:
+    def remove(self, tkey: bytes, old: bytes) -> None:
+        """Implement `wide.Keys`."""
         buffer, state = self._buffer, self.state
-        self._touch(old)
         key = user_key(tkey)
         _form, _flags, _create, mod, _version, lease, old_sub = RECORD_HEAD.unpack_from(old)
         if lease:
@@ -282,23 +327,27 @@ class Applier:
         state.history_total += CHANGE_OVERHEAD + len(row)
         self._sub += 1
 
-    def _touch(self, row: bytes | None) -> None:
-        """Count a key and its old record against the limits of a command."""
+    def touch(self, size: int) -> None:
+        """Implement `wide.Keys`."""
         self._touched += 1
-        self._touched_bytes += len(row) if row is not None else 0
-        if self._touched > COMMAND_KEYS_MAX:
-            raise Refusal(Status.TOO_LARGE, f"the command touches more than {COMMAND_KEYS_MAX} keys")
-        if self._touched_bytes > COMMAND_REPLACED_BYTES_MAX:
+        self._touched_bytes += size
+        if self._touched > self._touched_max:
+            raise Refusal(Status.TOO_LARGE, f"the command touches more than {self._touched_max} keys")
+        if self._touched_bytes > self._touched_bytes_max:
             raise Refusal(
-                Status.TOO_LARGE, f"the command touches more than {COMMAND_REPLACED_BYTES_MAX} bytes of records"
+                Status.TOO_LARGE, f"the command touches more than {self._touched_bytes_max} bytes of records"
             )
+
+    def carry_out(self, op: int, arguments: Sequence[Any]) -> Any:
+        """Implement `wide.Keys`."""
+        return _CARRY_OUT[op](self, *arguments)
 
     def _range(self, start: bytes, end: bytes, limit: int = COMMAND_KEYS_MAX + 1) -> list[tuple[bytes, bytes]]:
         """Return the rows of a range. It reads only one row more than the limits allow, so that the next check
         refuses the command."""
         rows: list[tuple[bytes, bytes]] = []
         size = self._touched_bytes
-        stop = table_key(end) if end else b"l"
+        stop = table_key(end) if end else KEYS_END
         for tkey, row in self._buffer.scan("kv", table_key(start), stop):
             if len(rows) >= limit:
                 break
@@ -331,19 +380,7 @@ class Applier:
                 raise Refusal(
                     Status.TOO_LARGE, f"the command compares more than {COMMAND_REPLACED_BYTES_MAX} bytes of records"
                 )
-        actual: Any
-        if target == Target.VALUE:
-            if row is None:
-                return operator == Operator.NOT_EQUAL
-            actual = decode_record(row).value
-        elif row is None:
-            actual = 0
-        else:
-            _form, _flags, create, mod, version, lease, _sub = RECORD_HEAD.unpack_from(row)
-            actual = {Target.CREATE: create, Target.MOD: mod, Target.VERSION: version, Target.LEASE: lease}[
-                Target(target)
-            ]
-        return bool(_OPERATORS[Operator(operator)](actual, operand))
+        return holds(row, target, operator, operand)
 
     def _get(self, key: bytes, end: bytes | None, limit: int) -> Any:
         if end is None:
@@ -352,7 +389,7 @@ class Applier:
         else:
             rows = self._range(key, end, limit or COMMAND_KEYS_MAX + 1)
         for _tkey, row in rows:
-            self._touch(row)
+            self.touch(len(row))
         return [[user_key(tkey), row] for tkey, row in rows]
 
     # ---------------------------------------------------------------- leases
@@ -387,7 +424,7 @@ class Applier:
         else:
             self.leases.drop(lease)
         for tkey, row in doomed:
-            self._remove(tkey, row)
+            self.remove(tkey, row)
         return len(doomed)
 
     # ---------------------------------------------------------------- the store itself
@@ -466,14 +503,24 @@ class Applier:
         return Outcome(Status.SEALED, self.state.revision, SEALED)
 
     def _report(self, node_id: str, formats: Sequence[int], low_space: bool, gone: bool) -> None:
-        key = node_id.encode()
-        row = None
+        known = self.members.get(node_id)
         if gone:
             self.members.pop(node_id, None)
+            self._side.put("members", node_id.encode(), None)
         else:
-            self.members[node_id] = MemberReport(tuple(formats), low_space)
-            row = bytes((FORMAT, 0)) + msgpack.packb([list(formats), low_space])
-        self._side.put("members", key, row)
+            self._set_member(node_id, MemberReport(tuple(formats), low_space, known.urls if known else {}))
+
+    def _advertise(self, node_id: str, transport: str, urls: Sequence[str]) -> None:
+        known = self.members.get(node_id)
+        if known is None:
+            raise Refusal(Status.INVALID, f"{node_id} has not reported yet")
+        wanted = sorted({**known.urls, transport: tuple(urls)}.items())
+        self._set_member(node_id, known._replace(urls={name: each for name, each in wanted if each}))
+
+    def _set_member(self, node_id: str, report: MemberReport) -> None:
+        self.members[node_id] = report
+        fields = report if report.urls else report[:2]  # older releases read exactly two
+        self._side.put("members", node_id.encode(), bytes((FORMAT, 0)) + msgpack.packb(fields))
 
     def _hear(self, node_id: str, index: int, digests: Sequence[int]) -> None:
         self.checks.append(Check(node_id, index, (digests[0], digests[1])))
@@ -513,6 +560,8 @@ _CARRY_OUT: Final[Mapping[int, Callable[..., Any]]] = {
     Op.ADD: Applier._add,
     Op.PUT_LEASED: Applier._put_leased,
     Op.TXN_LEASED: Applier._txn,
+    Op.PUT_KEEPING: Applier._put_keeping,
+    Op.ADVERTISE: Applier._advertise,
 }
 
 _FORM_OF_TURNS: Final = format_of(Op.IN_TURN)
@@ -522,5 +571,4 @@ _MANY_STEPS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.PUT_LEASED, Op.ADD))
 
 def _decode_member(row: bytes) -> MemberReport:
     check_head("member's report", row)
-    formats, low_space = msgpack.unpackb(row[2:])
-    return MemberReport(tuple(formats), low_space)
+    return MemberReport(*msgpack.unpackb(row[2:], use_list=False))

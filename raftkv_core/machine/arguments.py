@@ -25,14 +25,17 @@ from raftkv_core.machine.wording import shown
 __all__ = [
     "OPERATIONS",
     "OPERATIONS_LEASED",
+    "OPERATIONS_WIDE",
     "are_plain",
     "check_arguments",
+    "check_bound",
     "check_compare",
     "check_idempotency_key",
     "check_key",
     "check_operation",
     "check_part",
     "check_range",
+    "check_wide",
     "decode_put",
     "decode_put_in_turn",
     "is_plain_put",
@@ -47,6 +50,8 @@ MANY_LEAST: Final = 8
 """Number of operations from which checking all at once is faster."""
 _KEY_BYTES_MAX: Final = limits.KEY_BYTES_MAX
 _VALUE_BYTES_MAX: Final = limits.VALUE_BYTES_MAX
+_URLS_MAX: Final = 16
+_URL_LENGTH_MAX: Final = 512
 _PUT_HEAD: Final = bytes((0x97, Op.PUT))
 """An array of seven elements: PUT, an idempotency key or nil, and its arguments."""
 _PLAIN_PUT_HEAD: Final = _PUT_HEAD + b"\xc0"
@@ -130,6 +135,27 @@ def check_range(key: bytes, end: bytes | None) -> None:
             )
     if end and end <= key:
         raise InvalidRequest("the range ends at or before its start", code="empty_range")
+
+
+def check_bound(bound: bytes) -> None:
+    """Raise InvalidRequest unless `bound` may begin or end a range for a read or a wide transaction. The longest key
+    may be followed by a zero byte, which gives the first bound above it."""
+    if type(bound) is not bytes:
+        raise _not_bytes("a range bound", bound)
+    if bound[_KEY_BYTES_MAX:] not in (b"", b"\0"):
+        raise InvalidRequest(
+            f"a range bound has {len(bound)} bytes; the longest allowed has {limits.KEY_BYTES_MAX}",
+            code="key_too_long",
+        )
+
+
+def _wide_place(key: bytes, end: bytes | None) -> None:
+    """Check a single key, or a range that may be empty."""
+    if end is None:
+        check_key(key)
+    else:
+        check_bound(key)
+        check_bound(end)
 
 
 def _place(key: bytes, end: bytes | None) -> None:
@@ -323,12 +349,33 @@ def _get(key: bytes, end: bytes | None, limit: int) -> None:
     _number("a limit", limit, "bad_limit")
 
 
-def check_compare(compare: Sequence[Any]) -> None:
-    """Check `[key, target, operator, operand]`."""
-    if type(compare) not in (list, tuple) or len(compare) != 4:
+def _range(  # noqa: PLR0917 - in the order of the encoding
+    key: bytes, end: bytes | None, revision: int, limit: int | None, keys_only: bool, count: bool
+) -> None:
+    _wide_place(key, end)
+    _number("a revision", revision, "bad_revision")
+    if limit is not None:
+        _number("a limit", limit, "bad_limit")
+    _flag("keys_only", keys_only)
+    _flag("count", count)
+
+
+def _delete_range(key: bytes, end: bytes, want_previous: bool) -> None:
+    check_bound(key)
+    check_bound(end)
+    _flag("want_previous", want_previous)
+
+
+def _put_keeping(key: bytes, value: bytes | None, lease: int | None, want_previous: bool) -> None:
+    _put(key, b"" if value is None else value, 0 if lease is None else lease, None, want_previous)
+
+
+def check_compare(compare: Sequence[Any], *, is_wide: bool = False) -> None:
+    """Check `[key, target, operator, operand]`. In a wide transaction, the end of a range may follow."""
+    if type(compare) not in (list, tuple) or len(compare) not in (4, 4 + is_wide):
         raise InvalidRequest("a compare is an array of key, target, operator and operand", code="bad_compare")
-    key, target, operator, operand = compare
-    check_key(key)
+    key, target, operator, operand, *end = compare
+    _wide_place(key, end[0] if end else None)
     if type(target) is not int or target not in _TARGETS:
         raise InvalidRequest(f"there is no compare target {shown(target)}", code="bad_compare")
     if type(operator) is not int or operator not in _OPERATORS:
@@ -350,6 +397,35 @@ def _transaction(
         if not are_plain_puts(branch):
             for operation in branch:
                 check_operation(operation, known)
+
+
+def check_wide(*transaction: Sequence[Any]) -> None:
+    """Check the compares and both branches of a wide transaction, and of those nested in it."""
+    level, parts = [transaction], 0
+    for _depth in range(limits.TXN_DEPTH_MAX):
+        nested: list[Any] = []
+        for compares, then, otherwise in level:
+            for part in (compares, then, otherwise):
+                check_part(part)
+                parts += len(part)
+            if parts > limits.WIDE_PARTS_MAX:
+                raise InvalidRequest(
+                    f"a transaction has more than {limits.WIDE_PARTS_MAX} compares and operations; split it",
+                    code="txn_too_large",
+                )
+            for compare in compares:
+                check_compare(compare, is_wide=True)
+            for operation in (*then, *otherwise):
+                check_operation(operation, OPERATIONS_WIDE)
+                if operation[0] == Op.TXN_WIDE:
+                    nested.append(operation[1:])
+        if not (level := nested):
+            return
+    raise InvalidRequest(f"transactions are nested more than {limits.TXN_DEPTH_MAX} deep", code="txn_too_large")
+
+
+def _nested(*_transaction: Sequence[Any]) -> None:
+    """Do nothing: `check_wide` checks level by level, so that no input can exhaust the stack."""
 
 
 def check_part(part: Sequence[Any]) -> None:
@@ -429,6 +505,22 @@ def _report(node_id: str, formats: Sequence[int], low_space: bool, gone: bool) -
     _flag("gone", gone)
 
 
+def _advertise(node_id: str, transport: str, urls: Sequence[str]) -> None:
+    _node_id(node_id)
+    if not _is_short_text(transport):
+        raise InvalidRequest(f"a transport's name is short printable text, not {shown(transport)}", code="bad_urls")
+    if type(urls) not in _ARRAYS or len(urls) > _URLS_MAX or not all(map(_is_short_text, urls)):
+        raise InvalidRequest(
+            f"client URLs are at most {_URLS_MAX} texts of 1 to {_URL_LENGTH_MAX} printable ASCII characters, "
+            f"not {shown(urls)}",
+            code="bad_urls",
+        )
+
+
+def _is_short_text(text: str) -> bool:
+    return type(text) is str and 0 < len(text) <= _URL_LENGTH_MAX and text.isascii() and text.isprintable()
+
+
 def _tick(term: int, interval_ms: int) -> None:
     _number("a term", term, "bad_term")
     check_settings({"tick_ms": interval_ms})
@@ -455,6 +547,14 @@ OPERATIONS: Final[dict[int, _Rule]] = {Op.PUT: (5, _put), Op.DELETE: (3, _delete
 
 OPERATIONS_LEASED: Final[dict[int, _Rule]] = {**OPERATIONS, Op.PUT_LEASED: (6, _put_leased), Op.ADD: (2, _add)}
 
+OPERATIONS_WIDE: Final[dict[int, _Rule]] = {
+    **OPERATIONS_LEASED,
+    Op.TXN_WIDE: (3, _nested),
+    Op.RANGE: (6, _range),
+    Op.DELETE_RANGE: (3, _delete_range),
+    Op.PUT_KEEPING: (4, _put_keeping),
+}
+
 _COMMANDS: Final[dict[int, _Rule]] = {
     Op.PUT: (5, _put),
     Op.DELETE: (3, _delete),
@@ -473,4 +573,6 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.ADD: (2, _add),
     Op.PUT_LEASED: (6, _put_leased),
     Op.TXN_LEASED: (3, partial(_transaction, OPERATIONS_LEASED)),
+    Op.TXN_WIDE: (3, check_wide),
+    Op.ADVERTISE: (3, _advertise),
 }

@@ -11,6 +11,7 @@ so no layer has to be written early.
 
 from __future__ import annotations
 
+import sys
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
 from heapq import merge
@@ -165,6 +166,22 @@ class WriteBuffer:
             return self._scan_keys(start, end)
         return ((key, row) for key, row in self._merged(table, start, end) if row is not None)
 
+    def keys(self, start: bytes, end: bytes, *, with_deleted: bool) -> Iterator[tuple[bytes, bytes, bool]]:
+        """Iterate over keys with their records and True, ascending. `with_deleted` adds deleted keys, with their
+        tombstones and False."""
+        if end == start + b"\0":  # one key; a scan would make plain puts keep their keys sorted
+            row = self.get("kv", start)
+            found = self.get("tombstones", start) if row is None and with_deleted else row
+            return iter(() if found is None else ((start, found, row is not None),))
+        live = ((key, row, True) for key, row in self._scan_keys(start, end))
+        if not with_deleted:
+            return live
+        return merge(live, ((key, row, False) for key, row in self.scan("tombstones", start, end)))
+
+    def emptied(self, start: bytes, end: bytes) -> None:
+        """Note that all keys in the range were just deleted, so that no scan has to step over them."""
+        self._gaps.add(start, end)
+
     def _scan_keys(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Scan `kv`. Clients choose its ranges, so each run of deleted keys is skipped only once and then
         remembered."""
@@ -215,13 +232,17 @@ class WriteBuffer:
     def begin_command(self) -> None:
         self._undo.clear()
 
-    def roll_back(self) -> None:
-        """Undo all changes since `begin_command`."""
-        for table, key, before in reversed(self._undo):
+    def roll_back(self, most: int = sys.maxsize) -> bool:
+        """Undo the changes since `begin_command`, or the newest `most` of them. Returns whether any are left."""
+        undo = self._undo
+        if len(undo) > most:
+            self._gaps.clear()  # cheaper than splitting them at each key
+        for _ in range(min(most, len(undo))):
+            table, key, before = undo.pop()
             self._filling.forget(table, key, before)
             if self._gap_starts and table == "kv":
                 self._gaps.fill(key)
-        self._undo.clear()
+        return bool(undo)
 
     def begin_commit(self, state: State) -> Layer:
         """Pass the filling layer, which ends at `state`, to the writer."""

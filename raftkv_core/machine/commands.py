@@ -13,7 +13,7 @@ before it is proposed and again when it is applied, where an invalid command get
 | PUT_LEASED | key, value, lease, ttl (ms; 0: the lease exists), attributes (map or nil), want previous |
 | ADD | key, delta |
 | DELETE | key, end (nil: one key; b"": to the last key), want previous |
-| TXN, TXN_LEASED | compares, then-operations, else-operations |
+| TXN, TXN_LEASED, TXN_WIDE | compares, then-operations, else-operations |
 | LEASE_GRANT | lease, ttl (ms) |
 | LEASE_KEEPALIVE | array of leases |
 | LEASE_REVOKE | lease |
@@ -22,14 +22,17 @@ before it is proposed and again when it is applied, where an invalid command get
 | SETTINGS | map of name to integer |
 | GENESIS | cluster id, history id, format, settings, base revision, base (a `Base` as an array) |
 | REPORT | node id, readable formats, low space, gone |
+| ADVERTISE | node id, transport, array of URLs |
 | TICK | term, interval (ms) |
 | SEAL | history id |
 | CHECK | node id, index, digests (an array of the two) |
 
 A compare is `[key, target, operator, operand]`. An operation is `[PUT, key, value, lease, attributes, want]`,
 `[DELETE, key, end, want]` or `[GET, key, end, limit]`; TXN_LEASED also allows PUT_LEASED and ADD with their
-arguments. Operations have no idempotency keys of their own. `turns.py` describes the prefix of a command whose
-idempotency key is a client's turn.
+arguments. TXN_WIDE allows all these, the end of a range after a compare's operand, and `[TXN_WIDE, compares, then,
+else]`, `[RANGE, key, end, revision, limit or nil, keys only, count]`, `[DELETE_RANGE, key, end, want]` and
+`[PUT_KEEPING, key, value or nil, lease or nil, want]`. Operations have no idempotency keys of their own. `turns.py`
+describes the prefix of a command whose idempotency key is a client's turn.
 """
 
 from __future__ import annotations
@@ -45,6 +48,7 @@ from raftkv_core.errors import InvalidRequest
 from raftkv_core.machine.arguments import (
     OPERATIONS,
     OPERATIONS_LEASED,
+    OPERATIONS_WIDE,
     are_plain,
     check_arguments,
     check_compare,
@@ -53,6 +57,7 @@ from raftkv_core.machine.arguments import (
     check_operation,
     check_part,
     check_range,
+    check_wide,
     is_plain_put,
 )
 from raftkv_core.machine.drawing import Drawing
@@ -72,6 +77,7 @@ __all__ = [
     "Status",
     "Target",
     "add",
+    "advertise",
     "check_key",
     "check_range",
     "compact",
@@ -83,9 +89,13 @@ __all__ = [
     "lease_revoke",
     "op_add",
     "op_delete",
+    "op_delete_range",
     "op_get",
     "op_put",
+    "op_put_keeping",
     "op_puts",
+    "op_range",
+    "op_txn",
     "put",
     "report",
     "seal",
@@ -102,7 +112,7 @@ class Compare(tuple[Any, ...]):
 
 
 class Operation(tuple[Any, ...]):
-    """An operation made by `op_put`, `op_add`, `op_delete` or `op_get`, which has checked it."""
+    """An operation made by one of the `op_…` functions, which has checked it."""
 
     __slots__ = ()
 
@@ -193,19 +203,25 @@ def delete(
     return _command(Op.DELETE, idempotency_key, key, end, want_previous)
 
 
-def compare(key: bytes, target: Target, operator: Operator, operand: int | bytes) -> Compare:
+def compare(
+    key: bytes, target: Target, operator: Operator, operand: int | bytes, *, end: bytes | None = None
+) -> Compare:
     """Build a condition of a transaction. For a missing key all numbers are 0, and it has no value, so only NOT_EQUAL
-    holds."""
+    holds.
+
+    With `end` it must hold for all keys with key <= k < end (b"": to the last one), and the transaction is wide. In
+    an empty range all numbers are 0, and no compare of values holds.
+    """
     if not isinstance(target, Target) or not isinstance(operator, Operator):
         raise InvalidRequest("a compare names a Target and an Operator", code="bad_compare")
-    made = key, int(target), int(operator), operand
-    check_compare(made)
+    made = key, int(target), int(operator), operand, *(() if end is None else (end,))
+    check_compare(made, is_wide=True)
     return Compare(made)
 
 
 def _operation(op: Op, *arguments: Any) -> Operation:
     made = int(op), *arguments
-    check_operation(made, OPERATIONS_LEASED)
+    check_operation(made, OPERATIONS_WIDE)
     return Operation(made)
 
 
@@ -247,6 +263,44 @@ def op_get(key: bytes, end: bytes | None = None, *, limit: int = 0) -> Operation
     return _operation(Op.GET, key, end, limit)
 
 
+def op_range(
+    key: bytes,
+    end: bytes | None = None,
+    *,
+    revision: int = 0,
+    limit: int | None = None,
+    keys_only: bool = False,
+    count: bool = False,
+) -> Operation:
+    """Build a read for a wide transaction: of the first `limit` keys (None: all), as they were at `revision` (0:
+    now, after the earlier operations). `count` counts the whole range, which may be empty or inverted."""
+    return _operation(Op.RANGE, key, end, revision, limit, keys_only, count)
+
+
+def op_delete_range(key: bytes, end: bytes, *, want_previous: bool = False) -> Operation:
+    """Build a delete of up to `WIDE_KEYS_MAX` keys, for a wide transaction. The range may be empty or inverted."""
+    return _operation(Op.DELETE_RANGE, key, end, want_previous)
+
+
+def op_put_keeping(key: bytes, value: bytes | None, *, lease: int | None, want_previous: bool = False) -> Operation:
+    """Build a put of an existing key, for a wide transaction. None keeps the value with its attributes, or the
+    lease."""
+    return _operation(Op.PUT_KEEPING, key, value, lease, want_previous)
+
+
+def op_txn(compares: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation] = ()) -> Operation:
+    """Build a transaction within a wide one. Its compares see the keys as they were before the whole command."""
+    _check_made(compares, then, otherwise)
+    return _operation(Op.TXN_WIDE, tuple(compares), tuple(then), tuple(otherwise))
+
+
+def _check_made(compares: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation]) -> None:
+    for part, kind in ((compares, Compare), (then, Operation), (otherwise, Operation)):
+        check_part(part)
+        if not {kind}.issuperset(map(type, part)):
+            raise InvalidRequest("a transaction is made of what compare() and op_…() return", code="bad_txn")
+
+
 def txn(
     compares: Sequence[Compare],
     then: Sequence[Operation],
@@ -254,13 +308,17 @@ def txn(
     *,
     idempotency_key: bytes | None = None,
 ) -> bytes:
-    """Execute `then` if all compares hold, and `otherwise` if not. All of it is atomic, in one revision."""
-    for part, kind in ((compares, Compare), (then, Operation), (otherwise, Operation)):
-        check_part(part)
-        if not {kind}.issuperset(map(type, part)):
-            raise InvalidRequest("a transaction is made of what compare() and op_…() return", code="bad_txn")
-    is_plain = OPERATIONS.keys() >= {operation[0] for operation in (*then, *otherwise)}
-    return _encode(Op.TXN if is_plain else Op.TXN_LEASED, idempotency_key, compares, then, otherwise)
+    """Execute `then` if all compares hold, and `otherwise` if not. All of it is atomic, in one revision.
+
+    It uses the oldest operation that can express it. A wide transaction is refused until all members can read it.
+    """
+    _check_made(compares, then, otherwise)
+    used = {operation[0] for operation in (*then, *otherwise)}
+    if used <= OPERATIONS_LEASED.keys() and max(map(len, compares), default=4) == 4:
+        op = Op.TXN if used <= OPERATIONS.keys() else Op.TXN_LEASED
+        return _encode(op, idempotency_key, compares, then, otherwise)
+    check_wide(compares, then, otherwise)
+    return _encode(Op.TXN_WIDE, idempotency_key, compares, then, otherwise)
 
 
 def lease_grant(lease: int, ttl_ms: int, *, idempotency_key: bytes | None = None) -> bytes:
@@ -320,6 +378,11 @@ def report(node_id: str, formats: Sequence[int], *, low_space: bool, gone: bool 
     """Report a member's formats and whether it is low on space. The leader reports for members that are away. `gone`
     removes a report; no node proposes that, because the member's formats would then be unknown."""
     return _command(Op.REPORT, None, node_id, formats, low_space, gone)
+
+
+def advertise(node_id: str, transport: str, urls: Sequence[str]) -> bytes:
+    """Add the URLs at which clients reach a member's transport to its report. No URLs withdraw them."""
+    return _command(Op.ADVERTISE, None, node_id, transport, urls)
 
 
 def check(node_id: str, index: int, digests: tuple[int, int]) -> bytes:

@@ -57,4 +57,4 @@ def decode_in_turn(
         return command, data, 0, format_of(command[0])
     data = data[INNER:]
     command = decode_command(data, amend)
-    return command, data, split_turn(command[1] or b"")[1], format_of(Op.IN_TURN)
+    return command, data, split_turn(command[1] or b"")[1], format_of(max(Op.IN_TURN, command[0]))

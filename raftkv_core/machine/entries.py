@@ -21,8 +21,9 @@ from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from raftkv_core.errors import MachineFault
-from raftkv_core.limits import COMMAND_REPLACED_BYTES_MAX, ENTRY_COMMANDS_MAX, VALUE_BYTES_MAX
-from raftkv_core.machine.operations import Op, format_of
+from raftkv_core.limits import COMMAND_REPLACED_BYTES_MAX, ENTRY_COMMANDS_MAX, VALUE_BYTES_MAX, WIDE_BYTES_MAX
+from raftkv_core.machine.operations import Op, format_of, transactions
+from raftkv_core.machine.turns import INNER, TURN_HEAD
 from raftkv_core.values import new
 
 __all__ = [
@@ -43,16 +44,19 @@ _CRC: Final = Struct(">I")
 _LENGTH: Final = Struct(">I")
 _OPERATION: Final = itemgetter(slice(1, 2))
 """The operation of an encoded command: one byte, after the array's head."""
+_IN_TURN: Final = int(Op.IN_TURN)
+_INNER_OPERATION: Final = slice(INNER + 1, INNER + 2)
 _FORMATS: Final = bytes(map(format_of, range(256)))
 _BODY: Final = _HEAD.size + _CRC.size
 
-FORMAT: Final = 3
+FORMAT: Final = 4
 """The newest format. An entry uses the lowest format that its commands need, so that members of older releases can
 read it if possible."""
 
 COMMAND_OVERHEAD_BYTES: Final = _LENGTH.size
 
 COMMAND_WEIGHT_MAX: Final = COMMAND_REPLACED_BYTES_MAX // VALUE_BYTES_MAX
+WIDE_WEIGHT_MAX: Final = WIDE_BYTES_MAX // VALUE_BYTES_MAX
 ENTRY_WEIGHT_MAX: Final = 256
 """Limit in units of the largest value: an entry replaces at most this many MiB of records. The write buffer takes
 whole entries, so this limits its size too. (A limit at apply would refuse commands; a limit when entries are built
@@ -84,7 +88,10 @@ def encode_entry(history_id: bytes, proposal: ProposalId, commands: Sequence[byt
     """Encode an entry. `history_id` has 16 bytes, and there must be 1 to 256 commands."""
     assert 1 <= len(commands) <= ENTRY_COMMANDS_MAX
     node = proposal.node_id.encode()
-    form = _FORMATS[max(b"".join(map(_OPERATION, commands)), default=0)]
+    newest = max(b"".join(map(_OPERATION, commands)), default=0)
+    if newest == _IN_TURN:
+        newest = max([newest, *b"".join([each[_INNER_OPERATION] for each in commands if each[:INNER] == TURN_HEAD])])
+    form = _FORMATS[newest]
     head = _HEAD.pack(form, 0, 0, history_id, proposal.incarnation, proposal.sequence, len(node), len(commands))
     pack = _LENGTH.pack
     parts = [node]
@@ -133,7 +140,7 @@ def decode_entry(data: bytes) -> DecodedEntry:
 
 def command_weight(command: Sequence[Any]) -> int:
     """Return an upper limit for the records that a decoded command may replace or compare, in units of the largest
-    value (1 to 16)."""
+    value (1 to 16; up to 48 for a wide transaction)."""
     op = command[0]
     if op in (Op.LEASE_REVOKE, Op.EXPIRE):
         return COMMAND_WEIGHT_MAX
@@ -142,7 +149,25 @@ def command_weight(command: Sequence[Any]) -> int:
     if op in (Op.TXN, Op.TXN_LEASED):
         compares = min(COMMAND_WEIGHT_MAX, len(command[2]))
         return max(compares, _operations_weight(command[3]), _operations_weight(command[4]))
+    if op == Op.TXN_WIDE:
+        weight = sum(
+            _wide_weight(each) for _compares, operations in transactions(*command[2:]) for each in operations
+        )
+        return max(1, min(WIDE_WEIGHT_MAX, weight))
     return 1
+
+
+def _wide_weight(operation: Sequence[Any]) -> int:
+    """Weigh only what stays in memory. The time for compares and counts needs no limit, because apply pauses."""
+    op = operation[0]
+    if op == Op.TXN_WIDE:
+        return 0
+    if op == Op.PUT_KEEPING:
+        return 2
+    if op not in (Op.DELETE, Op.GET, Op.RANGE, Op.DELETE_RANGE) or operation[2] is None:
+        return 1
+    limit: int | None = operation[4] if op == Op.RANGE else None
+    return WIDE_WEIGHT_MAX if limit is None else limit
 
 
 def _operations_weight(operations: Sequence[Sequence[object]]) -> int:

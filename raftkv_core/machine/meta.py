@@ -110,7 +110,7 @@ def _row(missing: set[str]) -> tuple[Struct, list[str]]:
     return Struct(">BB" + "Q" * len(names)), names
 
 
-_ROWS: Final = {2: _row({"form", "lease_grace_ms"}), 3: _row({"form"})}
+_ROWS: Final = {2: _row({"form", "lease_grace_ms"}), 3: _row({"form"}), 4: _row({"form"})}
 """The layout of the state row in each format."""
 
 _RELEASED_STATE, _RELEASED_FIELDS = _row({"form", "lease_grace_ms", "tick_most_ms", "dedupe_bytes"})

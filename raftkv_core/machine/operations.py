@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-__all__ = ["NO_BASE", "Base", "Op", "Operator", "Target", "format_of"]
+__all__ = ["NO_BASE", "Base", "Op", "Operator", "Target", "format_of", "transactions"]
 
 
 class Op(IntEnum):
@@ -34,15 +35,35 @@ class Op(IntEnum):
     """A transaction with operations that TXN does not support."""
     IN_TURN = 19
     """Wraps another command of a client that sends one write after another: see `turns.py`."""
+    TXN_WIDE = 20
+    """A transaction that may be nested and may cover large ranges: see `wide.py`. Only it may contain the next
+    three."""
+    RANGE = 21
+    DELETE_RANGE = 22
+    PUT_KEEPING = 23
+    """A put that keeps the key's value, its lease, or both."""
+    ADVERTISE = 24
 
 
 _LAST_OF_FORMAT_2: Final = Op.CHECK
 """The last operation that format 2 allows for a whole command."""
+_LAST_OF_FORMAT_3: Final = Op.IN_TURN
 
 
 def format_of(op: int) -> int:
     """Return the entry format that a command needs. Members that read only older formats do not know the command."""
-    return 3 if op > _LAST_OF_FORMAT_2 else 2
+    return 2 if op <= _LAST_OF_FORMAT_2 else 3 if op <= _LAST_OF_FORMAT_3 else 4
+
+
+def transactions(
+    compares: Sequence[Any], then: Sequence[Any], otherwise: Sequence[Any]
+) -> Iterator[tuple[Sequence[Any], Sequence[Any]]]:
+    """Yield the compares and the operations of both branches, for a checked transaction and each one nested in it."""
+    operations = (*then, *otherwise)
+    yield compares, operations
+    for operation in operations:
+        if operation[0] == Op.TXN_WIDE:
+            yield from transactions(*operation[1:])
 
 
 class Base(NamedTuple):

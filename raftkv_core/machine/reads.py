@@ -21,6 +21,7 @@ from raftkv_core.machine.records import (
     CHANGE_DELETE,
     CHANGE_KEY,
     KEY_PREFIX,
+    KEYS_END,
     NO_CHANGE,
     RECORD_HEAD,
     change_key,
@@ -33,9 +34,6 @@ from raftkv_core.machine.records import (
 from raftkv_core.values import Change, ChangesPage, Lease, Record
 
 __all__ = ["changes", "get", "leases", "newest_rows", "range_rows"]
-
-_KEYS_END = b"l"
-"""Just above every table key with the prefix `k`."""
 
 _LOOKED_AT: Final = 1_000
 """Limit on changes examined for one page, unless `limit` is higher."""
@@ -99,7 +97,7 @@ def range_rows(
 
     With `keys_only` the values are b"". Raises the same errors as `get`.
     """
-    bounds = table_key(start), _KEYS_END if end is None else table_key(end)
+    bounds = table_key(start), KEYS_END if end is None else table_key(end)
     known: int | None = None
     if revision is None:
         rows = txn.scan("kv", *bounds, reverse=reverse)
@@ -177,7 +175,9 @@ def _check_revision(txn: ReadTransaction, revision: int) -> int:
 
 
 def _compacted(revision: int, compacted: int) -> Compacted:
-    return Compacted(f"revision {revision} is no longer kept; the oldest that can be read is {compacted}")
+    error = Compacted(f"revision {revision} is no longer kept; the oldest that can be read is {compacted}")
+    error.compacted = compacted
+    return error
 
 
 def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: int, compacted: int) -> bytes | None:

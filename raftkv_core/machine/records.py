@@ -9,7 +9,7 @@ bytes would damage data silently. Numbers are big-endian, so that keys sort by n
 | changes | revision (u64), sub (u32) | op (u8), key length (u16), prev, total before (u64), key, [pre-image] |
 | next | as changes | revision, sub of the key's next change |
 | tombstones | `k` + key | revision, sub of the deletion |
-| members | node id | msgpack [formats, low space] |
+| members | node id | msgpack [formats, low space], and client URLs by transport if there are any |
 | dedupe | idempotency key | request hash, expiry (u64), msgpack [status, revision, payload] |
 | dedupe_expiry | expiry (u64), idempotency key | - |
 """
@@ -45,10 +45,14 @@ __all__ = [
     "row_hash",
     "table_key",
     "user_key",
+    "without_value",
 ]
 
 KEY_PREFIX: Final = b"k"
 """Precedes each user key in `kv` and `tombstones`, so that a range can start at the empty key."""
+
+KEYS_END: Final = b"l"
+"""Just above every table key with that prefix."""
 
 RECORD_HEAD: Final = Struct(">BBQQQQI")
 CHANGE_HEAD: Final = Struct(">BBBHQIQ")
@@ -115,6 +119,11 @@ def decode_record(row: bytes) -> Record:
         attributes = msgpack.unpackb(row[start : start + length])
         start += length
     return new(Record, (create, mod, version, lease, row[start:], attributes))
+
+
+def without_value(row: bytes) -> bytes:
+    """Return an encoded record with an empty value."""
+    return row[: len(row) - len(decode_record(row).value)]
 
 
 def encode_change(op: int, key: bytes, prev: tuple[int, int], total_before: int, preimage: bytes | None) -> bytes:

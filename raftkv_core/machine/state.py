@@ -10,6 +10,9 @@ It tracks three positions: *applied* (the outcome is known) >= *visible* (commit
 processes can read it) >= *durable* (survives a power loss in storage). Entries at or below *applied* are skipped, so
 each entry is applied exactly once however often the log is replayed.
 
+A wide transaction may take long. With `may_pause`, `apply` returns in the middle of such an entry, and `resume`
+continues it. Nothing is committed until it is complete.
+
 Use the machine only on the event loop's thread. Only `write_commit` runs in another thread, on the layer from
 `begin_commit`.
 """
@@ -18,7 +21,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from raftkv_core.errors import MachineFault, RaftkvError
 from raftkv_core.interfaces.storage import Storage
@@ -33,8 +36,10 @@ from raftkv_core.machine.history import (
     trim_rows,
     without_forgotten_preimages,
 )
-from raftkv_core.machine.meta import ENGINE_KEY, STATE_KEY, Meta, read_meta
+from raftkv_core.machine.meta import ENGINE_KEY, STATE_KEY, Meta, State, read_meta
+from raftkv_core.machine.operations import format_of
 from raftkv_core.machine.records import CHANGE_KEY, changed_key
+from raftkv_core.machine.wide import Steps
 from raftkv_core.values import Entry, EntryKind, Position, new
 
 __all__ = ["Applied", "StateMachine"]
@@ -42,6 +47,7 @@ __all__ = ["Applied", "StateMachine"]
 DIGEST_EVERY_INDEXES = 1_024
 DIGESTS_KEPT = 64
 _GENESIS = bytes((Op.GENESIS,))
+_FORM_WIDE = format_of(Op.TXN_WIDE)
 
 
 class Applied(NamedTuple):
@@ -86,6 +92,11 @@ class StateMachine(Applier):
         meta = read_meta(self._buffer.txn)
         super().__init__(self._buffer, meta)
         self._engine_state = meta.engine_state
+        self.steps: Steps[Applied] | None = None
+        """The rest of an entry that is paused, for `resume`; otherwise None."""
+        self._whole: State = self.state
+        """The state after the last complete entry."""
+        self.visible_compacted = meta.state.compacted
         self.visible: Position = meta.state.position
         self.visible_revision = meta.state.revision
         self.applied: Position = meta.state.position
@@ -100,11 +111,11 @@ class StateMachine(Applier):
 
     @property
     def revision(self) -> int:
-        return self.state.revision
+        return self._whole.revision
 
     @property
     def compacted(self) -> int:
-        return self.state.compacted
+        return self._whole.compacted
 
     @property
     def has_expired(self) -> bool:
@@ -191,18 +202,23 @@ class StateMachine(Applier):
 
     def _meta(self) -> Meta:
         self.remembered.write_turns()
-        return Meta(self.state, self.identity, self.settings, self._engine_state, self.next_history_id)
+        return Meta(self._whole, self.identity, self.settings, self._engine_state, self.next_history_id)
 
     # ---------------------------------------------------------------- apply
 
-    def apply(self, prev_index: int, entries: Sequence[Entry]) -> list[Applied]:
+    def apply(self, prev_index: int, entries: Sequence[Entry], *, may_pause: bool = False) -> list[Applied]:
         """Apply entries in order. Returns the outcomes of those that were not applied before.
 
         `prev_index` is the index before the first entry. Raises MachineFault for a gap, and for an entry that is
         damaged, belongs to another history or has a format that this release cannot read; nothing of that entry is
         applied. After a fault in the middle of an entry (a storage failure or a bug), nothing more is written to
         storage.
+
+        If `may_pause` is set, check `steps` afterwards. If there are any, call `resume` until the entry is complete,
+        and pass the remaining entries again.
         """
+        assert self.steps is None, "an entry is paused"
+        self._wide.work = 0
         done = self.applied.index
         if prev_index > done:
             raise MachineFault(f"entries after {prev_index} were handed over, but only {done} is applied: a gap")
@@ -219,21 +235,58 @@ class StateMachine(Applier):
                 form, history_id, proposal, commands = decode_entry(entry.data)
                 if history_id != self.history_id:
                     self._check_history(history_id, commands)
+                if form >= _FORM_WIDE:
+                    self.steps = self._in_steps(commands, at, form, proposal)
+                    while (applied := self.resume()) is None:
+                        if may_pause:
+                            return results
+                    results.append(applied)
+                    done = at.index
+                    continue
                 try:
-                    outcomes = self.execute_all(commands, at, form)
-                except Exception as error:
-                    # The write buffer holds half of the entry, while the position is still before it. If that reached
-                    # storage, a replay would apply it twice.
-                    self._torn = True
-                    if isinstance(error, RaftkvError):
-                        raise
-                    raise MachineFault(f"entry {at.index} could not be applied, which is a bug: {error!r}") from error
+                    self.execute_all(commands, at, form, outcomes)
+                except Exception as error:  # noqa: BLE001 - raised again
+                    self._tear(at, error)
             elif entry.kind not in (EntryKind.CONFIG, EntryKind.NOOP):
                 raise MachineFault(f"entry {entry.index} is of kind {entry.kind}, unknown here; upgrade raftkv")
             self._move(at)
             results.append(new(Applied, (proposal, outcomes)))
             done = at.index
         return results
+
+    def resume(self) -> Applied | None:
+        """Work on the paused entry for a few milliseconds. Returns its outcomes once it is complete. Raises like
+        `apply`."""
+        assert self.steps is not None
+        try:
+            next(self.steps)
+        except StopIteration as ended:
+            self.steps = None
+            applied: Applied = ended.value
+            return applied
+        return None
+
+    def _in_steps(self, commands: Sequence[bytes], at: Position, form: int, proposal: ProposalId) -> Steps[Applied]:
+        self.remembered.write_turns()
+        self._whole = self.state.copy()
+        outcomes: list[Outcome] = []
+        try:
+            while (steps := self.execute_all(commands, at, form, outcomes)) is not None:
+                outcome = yield from steps
+                outcomes.append(outcome)
+        except Exception as error:  # noqa: BLE001 - raised again
+            self._tear(at, error)
+        self._whole = self.state
+        self._move(at)
+        return Applied(proposal, outcomes)
+
+    def _tear(self, at: Position, error: Exception) -> NoReturn:
+        """End all commits. The write buffer holds half of the entry, while the position is still before it. If that
+        reached storage, a replay would apply it twice."""
+        self._torn = True
+        if isinstance(error, RaftkvError):
+            raise error
+        raise MachineFault(f"entry {at.index} could not be applied, which is a bug: {error!r}") from error
 
     def _check_history(self, history_id: bytes, commands: Sequence[bytes]) -> None:
         """Raise MachineFault for an entry of another history, unless it is a genesis. On a store with a history, a
@@ -283,8 +336,8 @@ class StateMachine(Applier):
 
     def begin_commit(self) -> Layer | None:
         """Take everything applied since the last commit. Returns None if there is nothing to commit, a commit is
-        running, or a fault interrupted an entry."""
-        if self._buffer.committing or self._torn or not (self.commit_pending or self.trim_pending):
+        running, or an entry is paused or was interrupted by a fault."""
+        if self._buffer.committing or self._torn or self.steps or not (self.commit_pending or self.trim_pending):
             return None
         self.remembered.write_turns()
         layer = self._buffer.begin_commit(self.state.copy())
@@ -324,6 +377,7 @@ class StateMachine(Applier):
         self._buffer.end_commit()
         self.visible = layer.state.position
         self.visible_revision = layer.state.revision
+        self.visible_compacted = layer.state.compacted
         commits = self._commits
         if not self._storage_durable:
             commits.clear()

@@ -17,7 +17,7 @@ from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError
 from raftkv_core.machine.apply import SEALED
 from raftkv_core.machine.decode import BadCommand, decode_in_turn
 from raftkv_core.machine.entries import command_weight
-from raftkv_core.machine.operations import Op, format_of
+from raftkv_core.machine.operations import Op, format_of, transactions
 from raftkv_core.machine.state import StateMachine
 from raftkv_core.machine.turns import INNER
 from raftkv_core.node.batches import Batch, Sink
@@ -40,6 +40,7 @@ _CLIENTS: Final = frozenset(
         Op.ADD,
         Op.PUT_LEASED,
         Op.TXN_LEASED,
+        Op.TXN_WIDE,
     )
 )
 """Operations that clients may propose; only nodes propose the others."""
@@ -171,4 +172,11 @@ def _puts(decoded: Any) -> list[tuple[bytes, bytes, int]]:
         return [decoded[2:5]]
     if decoded[0] in (Op.TXN, Op.TXN_LEASED):
         return [operation[1:4] for branch in decoded[3:5] for operation in branch if operation[0] in _PUTS]
+    if decoded[0] == Op.TXN_WIDE:
+        return [
+            (operation[1], operation[2] or b"", operation[3] or 0)
+            for _compares, operations in transactions(*decoded[2:])
+            for operation in operations
+            if operation[0] in (*_PUTS, Op.PUT_KEEPING)
+        ]
     return []

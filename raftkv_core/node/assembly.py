@@ -39,6 +39,7 @@ from raftkv_core.interfaces.storage import ReadTransaction, Storage
 from raftkv_core.log import Disk, DurableLog, RealDisk, SyncExecutor, ThreadExecutor
 from raftkv_core.machine.state import StateMachine
 from raftkv_core.node.admission import Admission
+from raftkv_core.node.advertising import Advertiser
 from raftkv_core.node.barrier import ReadBarrier
 from raftkv_core.node.catching_up import CatchingUp
 from raftkv_core.node.checks import (
@@ -63,12 +64,13 @@ from raftkv_core.node.server import NodeServer, Services
 from raftkv_core.node.space import Reserves, SpaceWatch, buffered, low_bytes_of, queued
 from raftkv_core.node.status import NodeStatus
 from raftkv_core.node.store import LocalStore
-from raftkv_core.node.streams import StreamFile, make_storage
+from raftkv_core.node.stream_file import StreamFile, make_storage
 from raftkv_core.node.watched import Watched
 from raftkv_core.node_socket.calls import Calls
 from raftkv_core.reading.watch import RevisionNews
 from raftkv_core.registry import Registry
 from raftkv_core.standstill import Standstill
+from raftkv_core.values import Standing
 
 __all__ = ["Assembly", "Surroundings"]
 
@@ -262,6 +264,14 @@ class Assembly:
             value_bytes=config.limits.value_bytes,
             check_format=partial(check_format, machine, self._member_ids),
         )
+        self.advertiser = Advertiser(
+            machine,
+            self.proposer.propose,
+            node_id=config.node.id,
+            transports=[transport.name for transport in config.transports],
+            members=self._member_ids,
+            check_format=partial(check_format, machine, self._member_ids),
+        )
         self.started = False
         self.stopping = False
         """The engine is stopping; do not call it any more."""
@@ -298,6 +308,9 @@ class Assembly:
             admission=self.admission,
             engine=self.engine,
             status=self.status,
+            standing=lambda: self.server.standing,
+            advertiser=self.advertiser,
+            backup=self._begin_backup,
             standstill=self.standstill,
             timeout_s=config.limits.request_timeout_s,
         )
@@ -317,6 +330,7 @@ class Assembly:
         )
         self.node_machine.on_acknowledged = self.server.acknowledged
         self.server.show(*machine.visible, self.storage.generation)
+        self._stand()
 
     def _make_engine(self, make_engine: EngineFactory | None) -> Consensus:
         config, registry = self.around.config, self.around.registry
@@ -421,7 +435,13 @@ class Assembly:
     def _fail(self, reason: str) -> None:
         self.node_machine.fatal(reason)
 
+    def _stand(self) -> None:
+        machine = self.machine
+        term = max(self.node_machine.role[1], machine.applied.term)
+        self.server.stand(Standing(term, machine.history_id, machine.visible_compacted))
+
     def _on_visible(self) -> None:
+        self._stand()
         is_other_store = self.server.show(*self.machine.visible, self.storage.generation)
         self.news.announce(self.machine.visible_revision)
         self.watched.shown(self.machine.visible_revision, is_other_store=is_other_store)
@@ -461,10 +481,12 @@ class Assembly:
                 )
             self._log.set_history(history_id)
         self.engine.set_history(history_id)
+        self._stand()
         self.around.logger.info("the store's history", cluster_id=cluster_id.hex(), history_id=history_id.hex())
 
     def _on_role(self, role: Role, term: int, leader: str | None) -> None:
         leads = term if role == "leader" else None
+        self._stand()
         self.ticker.led(leads)
         self.space.led(leads is not None)
         self.expirer.led(leads is not None)

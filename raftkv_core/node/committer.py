@@ -29,7 +29,7 @@ from raftkv_core.interfaces.storage import Storage
 from raftkv_core.machine.buffer import Layer
 from raftkv_core.machine.state import StateMachine
 from raftkv_core.node.faults import Blame
-from raftkv_core.node.streams import StreamFile
+from raftkv_core.node.stream_file import StreamFile
 
 __all__ = ["Committer"]
 

@@ -25,7 +25,7 @@ from raftkv_core.machine.labels import LABEL_BYTES_MAX, Label, Labelling, read_l
 from raftkv_core.machine.meta import Meta, read_meta
 from raftkv_core.machine.stream import StreamHeader, install, read_header
 from raftkv_core.node.revisions import check_clock
-from raftkv_core.node.streams import chunks_of, make_storage
+from raftkv_core.node.stream_file import chunks_of, make_storage
 from raftkv_core.node_socket.calls import NoArguments
 from raftkv_core.node_socket.client import NodeClient
 from raftkv_core.registry import Registry

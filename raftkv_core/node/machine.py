@@ -2,11 +2,15 @@
 
 Applying an entry answers its proposers (`Proposer`), starts commits (`Committer`) and notifies the parts of the node
 that it may concern (`on_applied`). After `fatal` nothing is applied any more, and so nothing is acknowledged.
+
+A wide transaction is applied in steps, between which the event loop runs, so that heartbeats stay on time. Engines do
+not notice: for them the entry and those after it count as applied, and there is no `room` until they really are.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
@@ -63,7 +67,13 @@ class NodeMachine:
         self._blame = blame
         self._dead = False
         self.applied = machine.applied
-        """A copy, because engines read it very often."""
+        """The last entry that was applied or is in the backlog."""
+        self._backlog: deque[Callable[[], None]] = deque()
+        """Calls that wait for a paused entry, beginning with the one that brought it."""
+        self._working: asyncio.Task[None] | None = None
+        """Works through the backlog."""
+        self._paused_at_revision = 0
+        """Watchers have been told about changes up to here."""
         self._history_id = machine.history_id
         self._restoring = asyncio.Lock()
         self._redo: list[Callable[[], object]] | None = None
@@ -96,32 +106,41 @@ class NodeMachine:
 
     @property
     def room(self) -> int:
-        return self._committer.room
+        return self._committer.room if self._working is None else 0
 
     async def wait_for_room(self) -> None:
+        await self._backlog_done()
         await self._committer.wait_for_room()
 
     def apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
+        if self._working is None:
+            self._apply(prev_index, entries)
+        elif entries and not self._dead:
+            self._backlog.append(partial(self._apply, prev_index, entries))
+            self.applied = max(self.applied, Position(entries[-1].index, entries[-1].term))
+
+    def _apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
         if self._dead:
             return
         machine, committer, watched = self._machine, self._committer, self._watched
         revision = machine.state.revision
         try:
-            results = machine.apply(prev_index, entries)
-            self.applied = machine.applied
+            results = machine.apply(prev_index, entries, may_pause=True)
             if self._redo is not None:
-                self._redo.append(partial(machine.apply, prev_index, entries))
+                done = [entry for entry in entries if entry.index <= machine.applied.index]
+                self._redo.append(partial(machine.apply, prev_index, done))
             if machine.history_id != self._history_id:
                 self._note_history()
-        except Exception as error:
-            committer.halt(f"an entry was not applied: {error}")
-            if not isinstance(error, (RaftkvError, OSError)) and not self._blame.touches(error):
-                raise
-            self.fatal(self._blame.reason(error, "apply"), error)
+        except Exception as error:  # noqa: BLE001 - reported or raised again
+            self._fail(error)
             return
         if self._alone:
-            self.on_acknowledged(self.applied.index)
-        self._proposer.applied(results, self.applied)
+            self.on_acknowledged(machine.applied.index)
+        self._proposer.applied(results, machine.applied)
+        if machine.steps is not None:
+            self._pause(prev_index, entries, revision)
+            return
+        self.applied = max(self.applied, machine.applied)
         if watched.ranges and machine.state.revision != revision:
             watched.changed(machine.changed_since(revision))
         committer.applied(sum([len(entry.data) for entry in entries]))
@@ -132,15 +151,70 @@ class NodeMachine:
         ):
             self._tell()
 
+    def _fail(self, error: Exception) -> None:
+        self._committer.halt(f"an entry was not applied: {error}")
+        if not isinstance(error, (RaftkvError, OSError)) and not self._blame.touches(error):
+            raise error
+        self.fatal(self._blame.reason(error, "apply"), error)
+
     def advance(self, index: int, term: int) -> None:
         if self._dead:
             return
+        if index > self.applied.index:
+            self.applied = Position(index, term)
+        if self._working is None:
+            self._advance(index, term)
+        else:
+            self._backlog.append(partial(self._advance, index, term))
+
+    def _advance(self, index: int, term: int) -> None:
         self._machine.advance(index, term)
         if self._redo is not None:
             self._redo.append(partial(self._machine.advance, index, term))
-        self.applied = self._machine.applied
-        self._proposer.applied((), self.applied)
+        self._proposer.applied((), self._machine.applied)
         self._committer.applied(0)
+
+    # ---------------------------------------------------------------- entries that take long
+
+    def _pause(self, prev_index: int, entries: Sequence[Entry], revision: int) -> None:
+        self._paused_at_revision = revision
+        self._backlog.appendleft(partial(self._apply, prev_index, entries))
+        self.applied = max(self.applied, Position(entries[-1].index, entries[-1].term))
+        if self._working is None:
+            self._working = asyncio.get_running_loop().create_task(self._work())
+
+    async def _work(self) -> None:
+        try:
+            while self._backlog and not self._dead:
+                if self._machine.steps is not None:
+                    self._resume()
+                elif self._committer.room:
+                    self._backlog.popleft()()
+                else:
+                    await self._committer.wait_for_room()
+                await asyncio.sleep(0)
+        except Exception as error:  # noqa: BLE001 - nobody else would report it
+            self._committer.halt(f"an entry was not applied: {error}")
+            self.fatal(self._blame.reason(error, "apply"), error)
+        finally:
+            self._working = None
+
+    def _resume(self) -> None:
+        machine = self._machine
+        if (applied := machine.resume()) is None:
+            return
+        if self._alone:
+            self.on_acknowledged(machine.applied.index)
+        self._proposer.applied((applied,), machine.applied)
+        if machine.revision != self._paused_at_revision:  # looking up each changed key would take too long
+            self._watched.changed_widely(self._paused_at_revision, machine.revision)
+        self._committer.applied(0)
+
+    async def _backlog_done(self) -> None:
+        while self._working is not None:
+            await asyncio.wait([self._working])
+
+    # ---------------------------------------------------------------- after entries
 
     def _tell(self) -> None:
         self._others, self._digest_index = self._machine.others, self._machine.digest_index
@@ -159,7 +233,7 @@ class NodeMachine:
 
     async def snapshot(self) -> Snapshot:
         """Pin a snapshot. Its label is at least the index applied at the time of the call."""
-        label = self._machine.applied
+        label = self.applied
         await self._committer.make_durable(label.index)
         stream = await self._begin_stream(self._storage.read)
         assert stream.label >= label
@@ -175,9 +249,10 @@ class NodeMachine:
             return await self._restore(chunks)
 
     async def restored(self) -> None:
-        """Wait until no stream is being installed. After a cancelled `restore`, storage may still be busy."""
+        """Wait until no stream is being installed and no entry is in the backlog. After a cancelled `restore`,
+        storage may still be busy."""
         async with self._restoring:
-            pass
+            await self._backlog_done()
 
     async def _restore(self, chunks: AsyncIterator[bytes]) -> Position:
         with self._thread("raftkv-restore") as thread:
@@ -191,11 +266,11 @@ class NodeMachine:
             except BaseException:
                 await run(restore.discard)
                 raise
-        if meta.state.position <= self._machine.applied:
+        if meta.state.position <= self.applied:
             restore.discard()
         else:
             await self._switch(meta, restore)
-        position = self._machine.applied
+        position = self.applied
         await self._committer.make_durable(position.index)
         return position
 
@@ -232,7 +307,7 @@ class NodeMachine:
                 await self._activate(meta.identity, restore)
                 for step in self._redo:
                     step()
-                self.applied = self._machine.applied
+                self.applied = max(self.applied, self._machine.applied)
             except BaseException as error:  # what was applied here may not belong to the store that is active now
                 self._committer.halt(f"a stream could not replace the store: {error!r}")
                 raise
@@ -243,7 +318,7 @@ class NodeMachine:
             raise
         finally:
             self._redo = None
-        self._proposer.restored(self.applied)
+        self._proposer.restored(self._machine.applied)
         self._proposer.set_history(self._history_id)
         self._tell()
 

@@ -67,6 +67,7 @@ from raftkv_core.node_socket.messages import (
 from raftkv_core.reading.ranges import Stretch
 from raftkv_core.reading.watch import RevisionNews
 from raftkv_core.standstill import boottime
+from raftkv_core.values import Standing
 
 __all__ = ["NodeServer", "Services"]
 
@@ -116,7 +117,8 @@ class NodeServer:
         self._watching: asyncio.Task[None] | None = None
         self._acknowledged: Acknowledged | None = None
         self.connections: set[_Connection] = set()
-        self.standing = (0, 0, 0)
+        self.standing = Standing()
+        self.shown = (0, 0, 0)
         """Index and term that storage shows, and its generation. Every frame carries them."""
 
     async def start(self, path: Path, prepare: Callable[[], Path] | None = None) -> None:
@@ -184,12 +186,21 @@ class NodeServer:
     def show(self, index: int, term: int, generation: int) -> bool:
         """Publish what storage shows now. Returns whether it is another store; then all workers are notified at once,
         because they must open it."""
-        before, self.standing = self.standing, (index, term, generation)
+        before, self.shown = self.shown, (index, term, generation)
         if generation == before[2]:
             return False
         for connection in self.connections:
             connection.push_news()
         return True
+
+    def stand(self, standing: Standing) -> None:
+        """Publish the standing: at once if term or history changed, otherwise with each worker's next frame."""
+        before = self.standing
+        if standing != before:
+            self.standing = standing
+            if standing[:2] != before[:2]:
+                for connection in self.connections:
+                    connection.push_news()
 
     def _accept(self) -> _Connection:
         assert self._acknowledged is not None
@@ -218,6 +229,8 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self.greeted = False
         self._hello_timer: asyncio.TimerHandle | None = None
         self._unsubscribe: Callable[[], None] | None = None
+        self._standing: Standing | None = None
+        """The last one sent."""
         self._news_due = False
         self._stretch_due: Stretch | None = None
         self._pending = 0
@@ -227,7 +240,14 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
     # ---------------------------------------------------------------- frames
 
     def frame_of(self, messages: list[NodeMessage]) -> NodeFrame:
-        return NodeFrame(*self._server.standing, messages)
+        server = self._server
+        if server.standing is self._standing:
+            return NodeFrame(*server.shown, messages)
+        self._standing = server.standing
+        return NodeFrame(*server.shown, messages, server.standing)
+
+    def frame_dropped(self) -> None:
+        self._standing = None
 
     def frame_received(self, frame: list[WorkerMessage]) -> None:
         handlers = self._handlers

@@ -26,7 +26,7 @@ from raftkv_core.machine import commands
 from raftkv_core.machine.commands import Outcome
 from raftkv_core.machine.state import StateMachine
 from raftkv_core.node.committer import Committer
-from raftkv_core.node.streams import StreamFile
+from raftkv_core.node.stream_file import StreamFile
 
 __all__ = ["Reserves", "SpaceWatch", "buffered", "low_bytes_of", "queued"]
 
@@ -256,7 +256,7 @@ class SpaceWatch:
         if not self._machine.takes_commands:
             return
         said = self._machine.members.get(self._node_id)
-        if self._reporting or (said is not None and said == (FORMATS_REPORTED, self.low)):
+        if self._reporting or (said is not None and said[:2] == (FORMATS_REPORTED, self.low)):
             return
         self._reporting = True
 

@@ -4,16 +4,17 @@ storage."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
-from raftkv_core.interfaces.consensus import Consensus, Level, Member, MemberStatus
+from raftkv_core.interfaces.consensus import Consensus, Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, Storage
-from raftkv_core.interfaces.transport import ReadInfo
+from raftkv_core.interfaces.transport import ReadInfo, Standing
 from raftkv_core.machine import reads
 from raftkv_core.machine.commands import Outcome, check_key
 from raftkv_core.node.admission import Admission
+from raftkv_core.node.advertising import Advertiser
 from raftkv_core.node.barrier import ReadBarrier
 from raftkv_core.node.batches import FutureSink
 from raftkv_core.node.watched import Watched
@@ -62,6 +63,9 @@ class LocalStore(ReadingStore):
         admission: Admission,
         engine: Consensus,
         status: Callable[[], dict[str, Any]],
+        standing: Callable[[], Standing],
+        advertiser: Advertiser,
+        backup: Callable[[], Awaitable[Snapshot]],
         standstill: Standstill,
         timeout_s: float,
     ) -> None:
@@ -71,6 +75,9 @@ class LocalStore(ReadingStore):
         self._admission = admission
         self._engine = engine
         self._status = status
+        self.standing = standing
+        self._advertiser = advertiser
+        self._backup = backup
         self._standstill = standstill
         self._transports: dict[str, Mapping[str, float]] = {}
         """The figures that each transport reported."""
@@ -97,6 +104,15 @@ class LocalStore(ReadingStore):
     async def status(self) -> dict[str, Any]:
         status = self._status()
         return {**status, "figures": {**status["figures"], "transports": dict(self._transports)}}
+
+    async def advertise(self, transport: str, urls: Sequence[str]) -> None:
+        self._advertiser.advertise(transport, urls)
+
+    async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
+        return self._advertiser.client_urls(transport)
+
+    async def backup(self) -> Snapshot:
+        return await self._backup()
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         self._transports[transport] = figures

@@ -74,6 +74,13 @@ class Watched:
         if is_watched:
             self._show_soon()
 
+    def changed_widely(self, after: int, revision: int) -> None:
+        """Like `changed`, for revisions above `after` in which any key may have changed."""
+        for due in self._watchers.values():
+            due.append(Stretch(revision, after, b"", None))
+        if self.ranges:
+            self._show_soon()
+
     def shown(self, revision: int, *, is_other_store: bool = False) -> None:
         """Notify the watchers that storage shows `revision`. In another store, any key may have changed."""
         before, self._shown = self._shown, revision

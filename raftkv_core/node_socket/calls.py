@@ -18,6 +18,7 @@ from raftkv_core.interfaces.transport import ReadInfo, Store
 
 __all__ = [
     "CHANGES",
+    "AdvertiseCall",
     "Calls",
     "ChangesCall",
     "FiguresCall",
@@ -30,6 +31,7 @@ __all__ = [
     "NodeCall",
     "RangeCall",
     "RowStore",
+    "TransportCall",
 ]
 
 
@@ -60,6 +62,15 @@ class GetRowsCall(Struct, array_like=True, frozen=True):
 class FiguresCall(Struct, array_like=True, frozen=True):
     transport: str
     figures: dict[str, float]
+
+
+class AdvertiseCall(Struct, array_like=True, frozen=True):
+    transport: str
+    urls: list[str]
+
+
+class TransportCall(Struct, array_like=True, frozen=True):
+    transport: str
 
 
 class RangeCall(Struct, array_like=True, frozen=True):
@@ -132,6 +143,8 @@ class Calls:
             "get_rows": (decoder(GetRowsCall), store.get_rows),
             "get_many": (decoder(GetRowsCall), store.get_many),
             "tell_figures": (decoder(FiguresCall), _untimed(store.tell_figures)),
+            "advertise": (decoder(AdvertiseCall), _untimed(store.advertise)),
+            "client_urls": (decoder(TransportCall), _untimed(store.client_urls)),
             "range": (decoder(RangeCall), store.range),
             "lease": (decoder(LeaseCall), store.lease),
             "leases": (decoder(LeasesCall), store.leases),

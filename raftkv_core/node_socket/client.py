@@ -57,6 +57,7 @@ from raftkv_core.reading.feed import Feed
 from raftkv_core.reading.ranges import Range, Stretch
 from raftkv_core.reading.watch import RevisionNews
 from raftkv_core.standstill import LOOK_S, Standstill
+from raftkv_core.values import Standing
 
 __all__ = ["NodeClient"]
 
@@ -119,6 +120,7 @@ class NodeClient:
         self.news = RevisionNews(on_watched=self._watched, check=self._check_connected)
         self.feed = Feed(self._watch, check=self._check_connected)
         self.node_pid = 0
+        self.standing = Standing()
 
     # ---------------------------------------------------------------- life
 
@@ -331,6 +333,7 @@ class NodeClient:
     # ---------------------------------------------------------------- in
 
     def received(self, frame: NodeFrame) -> None:
+        self.standing = frame.standing or self.standing
         if frame.generation != self._generation:
             self._generation = frame.generation
             self.on_other_store()

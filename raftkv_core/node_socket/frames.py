@@ -55,6 +55,9 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
     frame_of: Callable[[list[MessageT]], Any] | None = None
     """Builds the frame for a list of messages, if it is more than that list."""
 
+    def frame_dropped(self) -> None:
+        """Called when the last result of `frame_of` is not sent, because its messages go into smaller frames."""
+
     def connected(self) -> None:
         """Called when the connection is established."""
 
@@ -82,6 +85,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         frame = bytearray(_HEAD)
         self._encoder.encode_into(self.frame_of(messages) if self.frame_of else messages, frame, _HEAD)
         if len(frame) > FRAME_BYTES_TARGET and (parts := _halves(messages)) is not None:
+            self.frame_dropped()
             for part in parts:
                 self.flush(*part)
             return

@@ -5,7 +5,7 @@ messages. A frame to a worker begins with the position of the node's store, so t
 it must open a new generation:
 
     worker → node   [message, …]
-    node → worker   [index, term, generation, [message, …]]
+    node → worker   [index, term, generation, [message, …], standing if it has changed]
 
 The first frame of a connection is a single `Hello`, whose shape never changes. Everything else may change with
 `PROTOCOL`. The worker chooses the ids; a batch of commands takes consecutive ones.
@@ -22,8 +22,8 @@ import msgspec
 from msgspec import Struct
 
 from raftkv_core import errors
-from raftkv_core.errors import RequestError, Unavailable
-from raftkv_core.machine.commands import Outcome
+from raftkv_core.errors import Compacted, RequestError, Unavailable
+from raftkv_core.values import Outcome, Standing
 
 __all__ = [
     "CALLS_PROTOCOL",
@@ -167,6 +167,7 @@ class Failed(Struct, array_like=True, tag=3, frozen=True):
     code: str
     retryable: bool
     message: str
+    compacted: int = 0
 
 
 class Reached(Struct, array_like=True, tag=4, frozen=True):
@@ -224,6 +225,8 @@ class NodeFrame(Struct, array_like=True, frozen=True):
     term: int
     generation: int
     messages: list[NodeMessage]
+    standing: Standing | None = None
+    """None if it is the same as in the connection's previous frames."""
 
 
 _KINDS: Final[dict[str, type[RequestError]]] = {
@@ -235,14 +238,18 @@ def from_error(first_id: int, count: int, error: RequestError) -> Failed:
     """Turn an error into a message that keeps its class, code and text. A plugin's own class is sent as its base
     class in `raftkv_core.errors`."""
     kind = next(each.__name__ for each in type(error).__mro__ if _KINDS.get(each.__name__) is each)
-    return Failed(first_id, count, kind, error.code, error.retryable, str(error))
+    compacted = error.compacted if isinstance(error, Compacted) else 0
+    return Failed(first_id, count, kind, error.code, error.retryable, str(error), compacted)
 
 
 def to_error(failed: Failed) -> RequestError:
     """Turn a message into a new exception. Each waiter gets its own, because an exception raised in several tasks
     collects all their tracebacks."""
     kind = _KINDS.get(failed.kind, Unavailable)
-    return kind(failed.message, code=failed.code, retryable=failed.retryable)
+    error = kind(failed.message, code=failed.code, retryable=failed.retryable)
+    if isinstance(error, Compacted):
+        error.compacted = failed.compacted
+    return error
 
 
 def pack(value: Any) -> msgspec.Raw:

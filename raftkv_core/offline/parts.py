@@ -13,7 +13,7 @@ from raftkv_core.errors import DataDirectoryError
 from raftkv_core.interfaces.consensus import Member, Position
 from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_core.node.assembly import Assembly, Surroundings
-from raftkv_core.node.streams import make_storage
+from raftkv_core.node.stream_file import make_storage
 from raftkv_core.registry import Registry
 
 __all__ = ["OfflineParts", "begin_engine", "change_store"]

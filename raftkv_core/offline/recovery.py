@@ -121,8 +121,8 @@ async def _apply_log(around: Surroundings, confirm: Callable[[Survivor], None]) 
         confirm(_survivor(around, parts, log.last))
         with progress("applying the log") as say:
             async for entries in log.read(parts.machine.applied.index + 1):
-                await parts.node_machine.wait_for_room()
                 parts.node_machine.apply(entries[0].index - 1, entries)
+                await parts.node_machine.wait_for_room()
                 _check(opened)
                 say(f"applying the log: {parts.machine.applied.index:,} of {log.last.index:,}")
             if parts.machine.applied.index < log.last.index:

@@ -287,7 +287,9 @@ def copy_error(error: Exception) -> Exception:
     """Copy an exception. Each waiter gets its own, because an exception raised in several tasks collects all their
     tracebacks."""
     if isinstance(error, RequestError):
-        return type(error)(str(error), code=error.code, retryable=error.retryable)
+        copy = type(error)(str(error))
+        vars(copy).update(vars(error))
+        return copy
     return type(error)(*error.args)
 
 

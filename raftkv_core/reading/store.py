@@ -14,9 +14,8 @@ from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo, Record
-from raftkv_core.limits import KEY_BYTES_MAX
 from raftkv_core.machine import reads
-from raftkv_core.machine.commands import check_key
+from raftkv_core.machine.arguments import check_bound, check_key
 from raftkv_core.machine.meta import read_state
 from raftkv_core.reading.feed import Feed
 from raftkv_core.reading.reading import Reading
@@ -177,9 +176,5 @@ def _check_limit(limit: int) -> None:
 
 
 def _check_bounds(start: bytes, end: bytes | None) -> None:
-    for bound in (start, end or b""):
-        if len(bound) > KEY_BYTES_MAX:
-            raise InvalidRequest(
-                f"a range bound has {len(bound)} bytes; the longest allowed has {KEY_BYTES_MAX}",
-                code="key_too_long",
-            )
+    check_bound(start)
+    check_bound(end or b"")

@@ -20,20 +20,38 @@ from typing import Any, Final
 
 from raftkv_core.builtin.memory import MemoryStorage
 from raftkv_core.errors import InvalidRequest, Refused
-from raftkv_core.interfaces.consensus import Entry, EntryKind, Level, Member, MemberStatus
-from raftkv_core.interfaces.transport import Change, ChangesPage, Lease, Range, ReadInfo, Record
+from raftkv_core.interfaces.consensus import Entry, EntryKind, Level, Member, MemberStatus, Snapshot
+from raftkv_core.interfaces.transport import Change, ChangesPage, Lease, Range, ReadInfo, Record, Standing
 from raftkv_core.machine import commands, reads
 from raftkv_core.machine.commands import Outcome, Status
 from raftkv_core.machine.entries import ProposalId, encode_entry
 from raftkv_core.machine.meta import read_state
 from raftkv_core.machine.settings import DEFAULTS
 from raftkv_core.machine.state import StateMachine
+from raftkv_core.machine.stream import StreamSource
 
 __all__ = ["MachineStore"]
 
 _HISTORY: Final = b"h" * 16
 _CLUSTER: Final = b"c" * 16
+_TERM: Final = 3
 _PAGE_CHANGES: Final = 100
+
+
+class _Backup:
+    """A stream that is held in memory."""
+
+    def __init__(self, source: StreamSource) -> None:
+        self.label = source.label
+        self.length_bytes = source.length_bytes
+        self._chunks = list(source.chunks())
+
+    async def chunks(self) -> AsyncIterator[bytes]:
+        for chunk in self._chunks:
+            yield chunk
+
+    async def close(self) -> None:
+        self._chunks.clear()
 
 
 class MachineStore:
@@ -61,6 +79,8 @@ class MachineStore:
         self.facts: dict[str, Any] = {"ready": True, "reasons": []}
         self.figures: dict[str, Mapping[str, float]] = {}
         """The figures that each transport has reported."""
+        self.urls: dict[str, dict[str, Sequence[str]]] = {}
+        """Advertised URLs by transport and node id."""
         self.on_moved: list[Callable[[], object]] = []
         """Called when the revision may have changed."""
         self.closed = False
@@ -270,6 +290,22 @@ class MachineStore:
             except asyncio.TimeoutError:
                 yield page
 
+    def standing(self) -> Standing:
+        return Standing(_TERM, _HISTORY, self._machine.compacted)
+
+    async def advertise(self, transport: str, urls: Sequence[str]) -> None:
+        commands.advertise("node1", transport, urls)
+        self.urls.setdefault(transport, {})["node1"] = list(urls)
+
+    async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
+        await self._enter("client_urls", transport=transport)
+        return {node_id: urls for node_id, urls in self.urls.get(transport, {}).items() if urls}
+
+    async def backup(self) -> Snapshot:
+        await self._enter("backup")
+        with self._storage.read() as txn:
+            return _Backup(StreamSource(txn))
+
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         self.figures[transport] = figures
 
@@ -280,7 +316,7 @@ class MachineStore:
             "cluster_id": _CLUSTER.hex(),
             "role": "leader",
             "leader": "node1",
-            "term": 3,
+            "term": _TERM,
             "revision": self.revision,
             "storage": "memory",
             "consensus": "solo",

@@ -83,13 +83,15 @@ class StandInNode:
                 news=news,
                 watched=watched,
                 calls=Calls(store),
-                begin_stream=_no_stream,
+                begin_stream=store.backup,
                 worker_gone=lambda: None,
                 logger=structlog.wrap_logger(None, processors=[_drop]),
             )
         )
         self._server.show(store.index, 1, 1)
         store.on_moved.append(lambda: self._server.show(store.index, 1, 1))
+        self._server.stand(store.standing())
+        store.on_moved.append(lambda: self._server.stand(store.standing()))
         store.on_moved.append(lambda: news.announce(store.revision))
         store.on_moved.append(lambda: watched.shown(store.revision, is_other_store=True))  # changed keys are unknown
         self._before_death = 0

@@ -17,6 +17,7 @@ from raftkv_core.machine import buffer as buffer_module
 from raftkv_core.machine import remembered as remembered_module
 from raftkv_core.machine import state as state_module
 from raftkv_core.machine import together as together_module
+from raftkv_core.machine import wide as wide_module
 from raftkv_core.machine.buffer import Layer
 from raftkv_core.machine.commands import NO_BASE, Base, Outcome
 from raftkv_core.machine.entries import ProposalId
@@ -80,6 +81,10 @@ def small_bounds(*, keys: int = 6, size: int = 700, tick_removes: int = 2, trim_
         mock.patch.object(apply_module, "COMMAND_REPLACED_BYTES_MAX", size),
         mock.patch.object(together_module, "COMMAND_KEYS_MAX", keys),
         mock.patch.object(together_module, "COMMAND_REPLACED_BYTES_MAX", size),
+        mock.patch.object(apply_module, "WIDE_KEYS_MAX", 8),
+        mock.patch.object(apply_module, "WIDE_BYTES_MAX", 1_200),
+        mock.patch.object(wide_module, "WIDE_EXAMINED_ROWS_MAX", 14),
+        mock.patch.object(wide_module, "STEP_ROWS", 2),
         mock.patch.object(arguments, "MANY_LEAST", 1),
         mock.patch.object(remembered_module, "FORGOTTEN_MOST", tick_removes),
         mock.patch.object(state_module, "TRIM_ROWS_LEAST", trim_rows),
@@ -124,8 +129,13 @@ class Node:
         return Entry(self.next_index, term, EntryKind.COMMAND, data)
 
     def apply(self, entry: Entry) -> Applied:
-        """Apply what comes next and remember it in the log."""
-        (applied,) = self.machine.apply(self.machine.applied.index, [entry])
+        """Apply what comes next and remember it in the log. A commit that has begun goes on in each pause."""
+        machine = self.machine
+        (applied,) = machine.apply(machine.applied.index, [entry], may_pause=True) or [None]
+        while applied is None:
+            self.end_commit()
+            self.write_commit()
+            applied = machine.resume()
         self.log.append(entry)
         return applied
 

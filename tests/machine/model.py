@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import operator
+from collections.abc import Iterator
 from struct import pack
 from typing import Any, NamedTuple
 
@@ -94,7 +95,15 @@ class _Refused(Exception):
 
 
 class Model:
-    def __init__(self, *, keys_max: int = 1_024, bytes_max: int = 16 << 20, tick_removes: int = 256) -> None:
+    def __init__(
+        self,
+        *,
+        keys_max: int = 1_024,
+        bytes_max: int = 16 << 20,
+        tick_removes: int = 256,
+        wide: tuple[int, int, int] = (100_000, 48 << 20, 400_000),
+    ) -> None:
+        self.wide_keys_max, self.wide_bytes_max, self.examined_max = wide
         self.keys_max = keys_max
         self.bytes_max = bytes_max
         self.tick_removes = tick_removes
@@ -111,7 +120,7 @@ class Model:
         self.settings: dict[str, int] = {}
         self.intervals: list[int] = []
         """Each `tick_ms` since the last tick."""
-        self.members: dict[str, tuple[tuple[int, ...], bool]] = {}
+        self.members: dict[str, tuple[tuple[int, ...], bool, dict[str, tuple[str, ...]]]] = {}
         self.dedupe: dict[bytes, Remembered] = {}
         self.leases: dict[int, Lease] = {}
         self.grace: int | None = None
@@ -204,7 +213,8 @@ class Model:
         self._live = dict(self.live)
         self._events: list[Event] = []
         self._touched: list[int] = []
-        self._compared = 0
+        self._compared = self._examined = 0
+        self._most = self.keys_max, self.bytes_max
 
     def _carry_out(self, op: int, arguments: list[Any], term: int) -> Any:
         if op == Op.PUT:
@@ -213,6 +223,11 @@ class Model:
             return self._delete(*arguments)
         if op in (Op.TXN, Op.TXN_LEASED):
             return self._txn(*arguments)
+        if op == Op.TXN_WIDE:
+            self._most = self.wide_keys_max, self.wide_bytes_max
+            return self._follow(*self._decide(*arguments))
+        if op == Op.ADVERTISE:
+            return self._advertise(*arguments)
         if op in (Op.PUT_LEASED, Op.ADD):
             return {Op.PUT_LEASED: self._put_leased, Op.ADD: self._add}[op](*arguments)
         if op == Op.LEASE_GRANT:
@@ -244,9 +259,9 @@ class Model:
             return None
         raise AssertionError(op)
 
-    def _touch(self, old: Version | None) -> None:
-        self._touched.append(len(old.row()) if old else 0)
-        if len(self._touched) > self.keys_max or sum(self._touched) > self.bytes_max:
+    def _touch(self, old: Version | None, more: int = 0) -> None:
+        self._touched.append(more + (len(old.row()) if old else 0))
+        if len(self._touched) > self._most[0] or sum(self._touched) > self._most[1]:
             raise _Refused(Status.TOO_LARGE)
 
     def _event(self, key: bytes, new: Version | None) -> None:
@@ -280,9 +295,9 @@ class Model:
         self._write(key, str(total).encode(), old.lease, old.attributes, False)
         return total
 
-    def _write(self, key: bytes, value: bytes, lease: int, attributes: Any, want: bool) -> Any:
+    def _write(self, key: bytes, value: bytes, lease: int, attributes: Any, want: bool, more: int = 0) -> Any:
         old = self._live.get(key)
-        self._touch(old)
+        self._touch(old, more)
         revision = self.revision + 1
         create, version = (old.create, old.version + 1) if old else (revision, 1)
         self._event(key, Version(create, revision, version, len(self._events), value, attributes, lease))
@@ -329,6 +344,9 @@ class Model:
         self._compared += len(version.row()) if version else 0
         if self._compared > self.bytes_max:
             raise _Refused(Status.TOO_LARGE)
+        return self._compare(version, target, how, operand)
+
+    def _compare(self, version: Version | None, target: int, how: int, operand: Any) -> bool:
         if target == Target.VALUE:
             if version is None:
                 return how == Operator.NOT_EQUAL
@@ -336,6 +354,79 @@ class Model:
         numbers = (version.create, version.mod, version.version, version.lease) if version else (0, 0, 0, 0)
         actual = dict(zip((Target.CREATE, Target.MOD, Target.VERSION, Target.LEASE), numbers, strict=True))
         return bool(_COMPARE[Operator(how)](actual[Target(target)], operand))
+
+    # ---------------------------------------------------------------- wide transactions
+
+    def _decide(self, compares: list[Any], then: list[Any], otherwise: list[Any]) -> tuple[bool, list[Any]]:
+        succeeded = all(self._all_hold(*compare) for compare in compares)
+        chosen = then if succeeded else otherwise
+        return succeeded, [[op, *(self._decide(*rest) if op == Op.TXN_WIDE else rest)] for op, *rest in chosen]
+
+    def _all_hold(self, key: bytes, target: int, how: int, operand: Any, end: bytes | None = None) -> bool:
+        if self._keys(key, end):
+            return all(self._compare(each, target, how, operand) for _key, each in self._examine(key, end, 0))
+        return not (end is not None and target == Target.VALUE) and self._compare(None, target, how, operand)
+
+    def _follow(self, succeeded: bool, operations: list[Any]) -> Any:
+        carry_out = {
+            Op.TXN_WIDE: self._follow,
+            Op.PUT: self._put,
+            Op.PUT_LEASED: self._put_leased,
+            Op.PUT_KEEPING: self._put_keeping,
+            Op.ADD: self._add,
+            Op.DELETE: self._delete_range,
+            Op.DELETE_RANGE: self._delete_range,
+            Op.RANGE: self._range,
+            Op.GET: lambda key, end, limit: self._range(key, end, 0, limit or None, False, False)[0],
+        }
+        return [succeeded, [carry_out[op](*arguments) for op, *arguments in operations]]
+
+    def _examine(self, key: bytes, end: bytes | None, revision: int) -> Iterator[tuple[bytes, Version]]:
+        """The keys at `revision`. Each key costs one, also if it was deleted in the kept history, and each of its
+        changes since that revision costs one more."""
+        kept = [event for event in self.events + self._events if revision and event.revision > self.compacted]
+        then = self.at(revision) if revision else self._live
+        for found in sorted({*self._live, *(event.key for event in kept)}):
+            if found == key if end is None else key <= found and (not end or found < end):
+                self._examined += 1 + sum(event.key == found and event.revision > revision for event in kept)
+                if self._examined > self.examined_max:
+                    raise _Refused(Status.TOO_LARGE)
+                if found in then:
+                    yield found, then[found]
+
+    def _range(self, key: bytes, end: bytes | None, revision: int, limit: Any, keys_only: bool, count: bool) -> Any:
+        if revision > self.revision:
+            raise _Refused(Status.FUTURE_REVISION)
+        if revision and revision < self.compacted:
+            raise _Refused(Status.COMPACTED)
+        rows, left_out = [], 0
+        for found, version in self._examine(key, end, revision):
+            if len(rows) == limit:
+                left_out += 1
+                if not count:
+                    break
+            else:
+                shown = version._replace(value=b"") if keys_only else version
+                self._touch(shown, 1 + len(found))
+                rows.append([found, shown.row()])
+        return [rows, left_out > 0, len(rows) + left_out if count else None]
+
+    def _delete_range(self, key: bytes, end: bytes | None, want: bool) -> Any:
+        rows, _more, _count = self._range(key, end, 0, None, False, False)
+        for found, _row in rows:
+            self._event(found, None)
+        return [len(rows), rows if want else None]
+
+    def _put_keeping(self, key: bytes, value: bytes | None, lease: int | None, want: bool) -> Any:
+        if key not in self._live:
+            raise _Refused(Status.KEY_NOT_FOUND)
+        if lease and (not self._lives(lease) or (self.leases[lease].own and self._keys_of(lease) != [key])):
+            raise _Refused(Status.LEASE_NOT_FOUND)
+        old = self._live[key]
+        lease = old.lease if lease is None else lease
+        if value is None:
+            return self._write(key, old.value, lease, old.attributes, want, len(old.value))
+        return self._write(key, value, lease, None, want)
 
     # ---------------------------------------------------------------- leases
 
@@ -413,7 +504,14 @@ class Model:
         if gone:
             self.members.pop(node_id, None)
         else:
-            self.members[node_id] = (tuple(formats), low_space)
+            self.members[node_id] = (tuple(formats), low_space, self.members.get(node_id, (0, 0, {}))[2])
+
+    def _advertise(self, node_id: str, transport: str, urls: list[str]) -> None:
+        if node_id not in self.members:
+            raise _Refused(Status.INVALID)
+        self.members[node_id][2][transport] = tuple(urls)
+        if not urls:
+            del self.members[node_id][2][transport]
 
     def _genesis(
         self, cluster: bytes, history: bytes, _form: int, settings: dict[str, int], base_revision: int, _base: Any

@@ -91,6 +91,33 @@ _compares = st.lists(
     ),
     max_size=2,
 )
+_wide_compares = st.lists(
+    st.one_of(
+        st.tuples(
+            _ranges, st.sampled_from([Target.MOD, Target.VERSION]), st.sampled_from(Operator), st.integers(0, 2)
+        ),
+        st.tuples(_ranges, st.just(Target.VALUE), st.sampled_from(Operator), _values),
+    ),
+    max_size=1,
+)
+_wide_ranges = st.one_of(st.just((b"", b"")), _ranges)
+_ages = st.sampled_from([None, None, -1, 0, 1, 2, 5])
+_wide_leaves = weighted(
+    (3, _puts),
+    (1, st.one_of(_adds, _deletes, _gets)),
+    (4, st.tuples(st.just(Op.RANGE), _wide_ranges, _ages, st.sampled_from([None, 0, 1, 2]), _flags, _flags)),
+    (1, st.tuples(st.just(Op.DELETE_RANGE), _bounds, _bounds, _flags)),
+    (2, st.tuples(st.just(Op.PUT_KEEPING), _keys, st.none() | _values, st.sampled_from([None, None, 0, 7]), _flags)),
+)
+
+
+def _wide(operations: st.SearchStrategy[Action]) -> st.SearchStrategy[Action]:
+    branch = st.lists(operations, max_size=3)
+    return st.tuples(st.just(Op.TXN_WIDE), _wide_compares, branch, branch)
+
+
+_wides = _wide(weighted((4, _wide_leaves), (1, _wide(_wide_leaves))))
+_urls = st.sampled_from([[], ["http://a:1"], ["http://a:1", "http://b:2"]])
 GARBAGE = [
     data if isinstance(data, bytes) else msgpack.packb(data)
     for data in [
@@ -132,6 +159,15 @@ GARBAGE = [
         [16, None, b"a", 1 << 63],
         [17, None, b"a", b"", 0, 0, None, False],
         [18, None, [], [[11, 7, 1_000]], []],
+        [18, None, [[b"a", 1, 1, 0, b"b"]], [], []],
+        [18, None, [], [[22, b"a", b"b", False]], []],
+        [20, None, [], [[20, [], [[22, b"a", None, False]], []]], []],
+        [20, None, [], [], [[20, 1, 2, 3]]],
+        [20, None, [[b"a", 1, 1, 0, "b"]], [], []],
+        [20, None, [], [[21, b"a", b"b" * 481, 0, None, False, False]], []],
+        [21, None, b"a", None, 0, None, False, False],
+        [23, None, b"a", None, None, False],
+        [24, None, "n1", "etcd", ["a\nb"]],
         [19, None, 1, [1, b"s;turn=1", b"a", b"", 0, None, False]],
         [19, [19, [1, b"s;turn=1", b"a", b"", 0, None, False]]],
     ]
@@ -144,6 +180,8 @@ actions: st.SearchStrategy[Action] = weighted(
     (8, st.tuples(st.just(Op.PUT), _puts, _idempotency)),
     (3, st.tuples(st.just(Op.DELETE), _deletes, _idempotency)),
     (6, st.tuples(st.just(Op.TXN), _compares, _operations, _operations, _idempotency)),
+    (5, st.tuples(st.just(Op.TXN_WIDE), _wides, st.sampled_from([None] * 8 + [b"i", b"s;turn=1"]))),
+    (1, st.tuples(st.just(Op.ADVERTISE), st.sampled_from(["n1", "n2"]), st.sampled_from(["x", "etcd"]), _urls)),
     (1, st.tuples(st.just(Op.ADD), _adds, _idempotency)),
     (2, st.tuples(st.just(Op.LEASE_GRANT), _leases, _ttls, _idempotency)),
     (1, st.tuples(st.just(Op.LEASE_KEEPALIVE), st.lists(_leases, min_size=1, max_size=3))),
@@ -178,6 +216,25 @@ def _operation(action: Action) -> Any:
     return commands.op_get(key, end, limit=last)
 
 
+def _wide_operation(model: Model, action: Action) -> Any:
+    op, *rest = action
+    if op == Op.TXN_WIDE:
+        compares, *branches = rest
+        return commands.op_txn(
+            [commands.compare(key, target, how, operand, end=end) for (key, end), target, how, operand in compares],
+            *([_wide_operation(model, each) for each in branch] for branch in branches),
+        )
+    if op == Op.RANGE:
+        place, age, limit, keys_only, count = rest
+        revision = 0 if age is None else max(0, model.revision - age)
+        return commands.op_range(*place, revision=revision, limit=limit, keys_only=keys_only, count=count)
+    if op == Op.DELETE_RANGE:
+        return commands.op_delete_range(*rest[:2], want_previous=rest[2])
+    if op == Op.PUT_KEEPING:
+        return commands.op_put_keeping(*rest[:2], lease=rest[2], want_previous=rest[3])
+    return _operation(action)
+
+
 def _operand(model: Model, key: bytes, target: Target, given: Any) -> Any:
     if target == Target.VALUE:
         return given
@@ -189,7 +246,7 @@ def _operand(model: Model, key: bytes, target: Target, given: Any) -> Any:
 
 def small_model() -> Model:
     """The model with the bounds of `small_bounds`."""
-    return Model(keys_max=6, bytes_max=700, tick_removes=2)
+    return Model(keys_max=6, bytes_max=700, tick_removes=2, wide=(8, 1_200, 14))
 
 
 def is_once(data: bytes) -> bool:
@@ -245,6 +302,12 @@ class Sender:
             ]
             parts = [_operation(o) for o in then], [_operation(o) for o in otherwise]
             return Command(commands.txn(compares, *parts, idempotency_key=idempotency_key))
+        if op == Op.TXN_WIDE:
+            said, *arguments = _wide_operation(model, rest[0])
+            head = TURN_HEAD if b";turn=" in (rest[1] or b"") else b""
+            return Command(head + msgpack.packb([said, rest[1], *arguments]))
+        if op == Op.ADVERTISE:
+            return Command(commands.advertise(*rest))
         if op == Op.COMPACT:
             return Command(commands.compact(max(0, model.revision - rest[0])))
         if op == _EXACT:

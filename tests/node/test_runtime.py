@@ -492,7 +492,7 @@ def test_the_log_is_trimmed_behind_the_stream_file(run: Run, start_node: Any, mo
     """A storage that is not durable is written to a file every so many log bytes, and the log lets go."""
 
     async def work() -> None:
-        monkeypatch.setattr("raftkv_core.node.streams.EVERY_LOG_BYTES", 1 << 20)
+        monkeypatch.setattr("raftkv_core.node.stream_file.EVERY_LOG_BYTES", 1 << 20)
         trimmed: list[int] = []
         async with start_node() as node:
             assert node.parts.around.config.log.keep_entries == 10_000, "which is for followers, and solo has none"

@@ -21,7 +21,7 @@ from raftkv_core.machine.meta import read_meta
 from raftkv_core.machine.state import StateMachine
 from raftkv_core.machine.stream import read_header
 from raftkv_core.node.outgoing import OutgoingStream
-from raftkv_core.node.streams import StreamFile
+from raftkv_core.node.stream_file import StreamFile
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -76,7 +76,7 @@ def test_a_file_is_due_after_so_many_log_bytes_or_as_many_as_the_state_has(
     filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So a large state is not written again and again for a little log."""
-    monkeypatch.setattr("raftkv_core.node.streams.EVERY_LOG_BYTES", 1_000)
+    monkeypatch.setattr("raftkv_core.node.stream_file.EVERY_LOG_BYTES", 1_000)
     keeper = StreamFile(tmp_path, storage)
     assert not keeper.due(999)
     assert keeper.due(1_000)
@@ -92,7 +92,7 @@ def test_while_space_is_low_a_file_is_due_when_it_gives_something_back(
     filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log since the last one, and what became smaller: not more often, for a little."""
-    monkeypatch.setattr("raftkv_core.node.streams.GIVES_BACK_BYTES", 1 << 20)
+    monkeypatch.setattr("raftkv_core.node.stream_file.GIVES_BACK_BYTES", 1 << 20)
     keeper = StreamFile(tmp_path, storage)
     keeper.pressed = True
     assert keeper.needed_bytes() > 5_000_000
