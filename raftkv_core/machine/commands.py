@@ -212,8 +212,9 @@ def compare(
     With `end` it must hold for all keys with key <= k < end (b"": to the last one), and the transaction is wide. In
     an empty range all numbers are 0, and no compare of values holds.
     """
-    if not isinstance(target, Target) or not isinstance(operator, Operator):
-        raise InvalidRequest("a compare names a Target and an Operator", code="bad_compare")
+    for given, kind in ((target, Target), (operator, Operator)):
+        if not isinstance(given, kind):
+            raise kind.refusal(shown(given))
     made = key, int(target), int(operator), operand, *(() if end is None else (end,))
     check_compare(made, is_wide=True)
     return Compare(made)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from enum import IntEnum
-from typing import Any, Final, NamedTuple
+from enum import EnumMeta, IntEnum
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftkv_core.errors import InvalidRequest
 
 __all__ = ["NO_BASE", "Base", "Op", "Operator", "Target", "format_of", "transactions"]
 
@@ -84,7 +86,29 @@ NO_BASE: Final = Base()
 """The base of an empty store."""
 
 
-class Target(IntEnum):
+class _NoSuchName(InvalidRequest, AttributeError):
+    """A misspelt member of `Target` or `Operator`."""
+
+
+class _Listed(EnumMeta):
+    """Refuses a misspelt member with the list of the right ones. As a bare AttributeError in a transport, it would
+    tell the client that the outcome is unknown, although nothing was proposed."""
+
+    def refusal(cls, given: str) -> InvalidRequest:
+        names = ", ".join(f"{cls.__name__}.{name}" for name in cls.__members__)
+        return _NoSuchName(f"there is no compare {cls.__name__.lower()} {given}; use {names}", code="bad_compare")
+
+    if not TYPE_CHECKING:  # type checkers must still report the misspelling
+
+        def __getattr__(cls, name: str) -> object:
+            if not name[:1].isupper():
+                raise AttributeError(name)
+            if name in cls.__members__:  # Python 3.10 finds members here
+                return cls.__members__[name]
+            raise cls.refusal(name)
+
+
+class Target(IntEnum, metaclass=_Listed):
     CREATE = 1
     MOD = 2
     VERSION = 3
@@ -92,7 +116,7 @@ class Target(IntEnum):
     LEASE = 5
 
 
-class Operator(IntEnum):
+class Operator(IntEnum, metaclass=_Listed):
     EQUAL = 1
     NOT_EQUAL = 2
     LESS = 3

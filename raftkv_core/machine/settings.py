@@ -50,7 +50,7 @@ def check_settings(changes: Mapping[str, int]) -> None:
     for name, value in changes.items():
         setting = SETTINGS.get(name)
         if setting is None:
-            known = ", ".join(SETTINGS)
+            known = ", ".join(each for each in SETTINGS if each != "format")  # which has no effect
             raise InvalidRequest(f"there is no setting {shown(name)}; known: {known}", code="unknown_setting")
         if type(value) is not int or not setting.least <= value <= setting.most:
             raise InvalidRequest(

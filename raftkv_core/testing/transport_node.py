@@ -63,10 +63,6 @@ class _Barrier:
         return future
 
 
-def _no_stream() -> Awaitable[Any]:
-    raise AssertionError("a transport asks for no backup")
-
-
 class StandInNode:
     """A node socket with the store behind it."""
 

@@ -65,7 +65,7 @@ class Storages:
         if self.kind == "memory":
             storage = MemoryStorage(directory, None)
         else:
-            from raftkv_storage_lmdb.engine import LmdbStorage
+            from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
             from raftkv_storage_lmdb.plugin import LmdbSettings
 
             storage = LmdbStorage(directory, LmdbSettings(map_size=1 << 26, reserve_bytes=0))

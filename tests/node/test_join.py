@@ -232,7 +232,7 @@ def test_a_node_whose_admission_was_lost_asks_again(
 ) -> None:
     """A leader may die when nobody but the newcomer has the entry that makes it a member; the next one knows nothing
     of it. Only once the entry is applied, it is in."""
-    from raftkv_consensus_pysyncobj.members import encode_members
+    from raftkv_consensus_pysyncobj.membership import encode_members
     from raftkv_consensus_pysyncobj.messages import Append
 
     monkeypatch.setattr(runtime, "PATIENCE_S", 0.0)
