@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from enum import IntEnum
-from typing import Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from enum import EnumMeta, IntEnum
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-__all__ = ["NO_BASE", "Base", "Op", "Operator", "Target", "format_of"]
+from raftkv_core.errors import InvalidRequest
+
+__all__ = ["NO_BASE", "Base", "Op", "Operator", "Target", "format_of", "transactions"]
 
 
 class Op(IntEnum):
@@ -34,15 +37,35 @@ class Op(IntEnum):
     """A transaction with operations that TXN does not support."""
     IN_TURN = 19
     """Wraps another command of a client that sends one write after another: see `turns.py`."""
+    TXN_WIDE = 20
+    """A transaction that may be nested and may cover large ranges: see `wide.py`. Only it may contain the next
+    three."""
+    RANGE = 21
+    DELETE_RANGE = 22
+    PUT_KEEPING = 23
+    """A put that keeps the key's value, its lease, or both."""
+    ADVERTISE = 24
 
 
 _LAST_OF_FORMAT_2: Final = Op.CHECK
 """The last operation that format 2 allows for a whole command."""
+_LAST_OF_FORMAT_3: Final = Op.IN_TURN
 
 
 def format_of(op: int) -> int:
     """Return the entry format that a command needs. Members that read only older formats do not know the command."""
-    return 3 if op > _LAST_OF_FORMAT_2 else 2
+    return 2 if op <= _LAST_OF_FORMAT_2 else 3 if op <= _LAST_OF_FORMAT_3 else 4
+
+
+def transactions(
+    compares: Sequence[Any], then: Sequence[Any], otherwise: Sequence[Any]
+) -> Iterator[tuple[Sequence[Any], Sequence[Any]]]:
+    """Yield the compares and the operations of both branches, for a checked transaction and each one nested in it."""
+    operations = (*then, *otherwise)
+    yield compares, operations
+    for operation in operations:
+        if operation[0] == Op.TXN_WIDE:
+            yield from transactions(*operation[1:])
 
 
 class Base(NamedTuple):
@@ -63,7 +86,29 @@ NO_BASE: Final = Base()
 """The base of an empty store."""
 
 
-class Target(IntEnum):
+class _NoSuchName(InvalidRequest, AttributeError):
+    """A misspelt member of `Target` or `Operator`."""
+
+
+class _Listed(EnumMeta):
+    """Refuses a misspelt member with the list of the right ones. As a bare AttributeError in a transport, it would
+    tell the client that the outcome is unknown, although nothing was proposed."""
+
+    def refusal(cls, given: str) -> InvalidRequest:
+        names = ", ".join(f"{cls.__name__}.{name}" for name in cls.__members__)
+        return _NoSuchName(f"there is no compare {cls.__name__.lower()} {given}; use {names}", code="bad_compare")
+
+    if not TYPE_CHECKING:  # type checkers must still report the misspelling
+
+        def __getattr__(cls, name: str) -> object:
+            if not name[:1].isupper():
+                raise AttributeError(name)
+            if name in cls.__members__:  # Python 3.10 finds members here
+                return cls.__members__[name]
+            raise cls.refusal(name)
+
+
+class Target(IntEnum, metaclass=_Listed):
     CREATE = 1
     MOD = 2
     VERSION = 3
@@ -71,7 +116,7 @@ class Target(IntEnum):
     LEASE = 5
 
 
-class Operator(IntEnum):
+class Operator(IntEnum, metaclass=_Listed):
     EQUAL = 1
     NOT_EQUAL = 2
     LESS = 3
