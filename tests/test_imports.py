@@ -84,7 +84,8 @@ def test_no_packages_import_each_other() -> None:
 
 
 @pytest.mark.parametrize(
-    "package", ["raftkv_transport_http_falcon", "raftkv_storage_lmdb", "raftkv_consensus_pysyncobj"]
+    "package",
+    ["raftkv_transport_http_falcon", "raftkv_transport_etcd", "raftkv_storage_lmdb", "raftkv_consensus_pysyncobj"],
 )
 def test_no_modules_of_a_plugin_import_each_other(package: str) -> None:
     """Inside its packages too, and not for their types either."""

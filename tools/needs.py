@@ -79,6 +79,7 @@ PLUGINS: Mapping[str, PluginUnderTest] = {
         "plugins/transport_http_falcon",
         ("raftkv_transport_http_falcon", "falcon", "gunicorn", "uvicorn", "httptools"),
     ),
+    "etcd": PluginUnderTest("plugins/transport_etcd", ("raftkv_transport_etcd", "hpack")),
 }
 
 EXAMPLES: Mapping[str, PluginUnderTest] = {

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import re
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -42,6 +42,7 @@ _UNPRIVILEGED: Final = 1024
 _CONFIG: Final = "raftkv.toml"
 _DATA: Final = "data"
 _MANAGEMENT: Final = "transport.http.management_bind"
+_ETCD: Final = "transport.etcd.bind"
 _LOG: Final = "node.log"
 _SEGMENT: Final = "16MiB"
 """The smallest allowed size: all nodes preallocate two segments each at start, on one disk."""
@@ -50,8 +51,8 @@ _OURS: Final = frozenset({_CONFIG, _DATA, _SECRET, _LOG, f"{_LOG}.1"})
 _TITLE: Final = """\
 raftkv: {node}, {of} on this machine, written by `raftkv up`.
 `raftkv serve` with this file starts this node alone. Every key is listed; those that are
-commented out show their default. Your changes stay: only `raftkv up --http-port` and `--management-port`
-rewrite this file, to change addresses."""
+commented out show their default. Your changes stay: only `raftkv up --http-port`, `--management-port`
+and `--etcd-port` rewrite this file, to change addresses."""
 
 
 @dataclass(frozen=True)
@@ -66,6 +67,7 @@ class Wanted:
     management_port: int | None = None
     restored: bool = False
     """All nodes start with the data of a backup."""
+    etcd_port: int | None = None
 
     @property
     def offset(self) -> int:
@@ -171,12 +173,11 @@ def _node_directories(root: Path) -> list[Path]:
 def _begin(root: Path, wanted: Wanted, registry: Registry) -> list[Path]:
     count, consensus = _size(wanted, registry)
     names = [f"node{number}" for number in range(1, count + 1)]
-    transports = registry.defaults("transport")
     shared: dict[str, Any] = {
         "cluster.name": "raftkv",
         "cluster.id": fresh_cluster_id(),
         "consensus.use": consensus,
-        "transport.use": transports,
+        "transport.use": _transports(registry.defaults("transport"), wanted),
         "log.segment_bytes": _SEGMENT,
     }
     if wanted.storage:
@@ -195,6 +196,10 @@ def _begin(root: Path, wanted: Wanted, registry: Registry) -> list[Path]:
             write_file(root / name / _SECRET, secret)
         (root / name / _CONFIG).write_text(text, encoding="utf-8")
     return [root / name for name in names]
+
+
+def _transports(used: Sequence[str], wanted: Wanted) -> list[str]:
+    return [*used, "etcd"] if wanted.etcd_port is not None and "etcd" not in used else [*used]
 
 
 def _size(wanted: Wanted, registry: Registry) -> tuple[int, str]:
@@ -257,16 +262,23 @@ def _conflict(directories: list[Path], wanted: Wanted) -> str:
 
 def _move_ports(directories: list[Path], wanted: Wanted, registry: Registry) -> None:
     """Rewrite the configuration files whose ports differ from the requested ones."""
-    if wanted.http_port is None and wanted.management_port is None:
+    if wanted.http_port is None and wanted.management_port is None and wanted.etcd_port is None:
         return
     for number, directory in enumerate(directories):
         values = _values(directory)
-        moved = _addresses(values, wanted, number, registry)
-        if wanted.http_port is None:
-            moved = {key: address for key, address in moved.items() if key in {_MANAGEMENT, "node.join_addr"}}
+        moved = {"transport.use": _transports(values.get("transport.use", registry.defaults("transport")), wanted)}
+        addresses = _addresses(values | moved, wanted, number, registry)
+        moved |= {key: address for key, address in addresses.items() if _is_asked_for(key, wanted)}
         if any(values.get(key) != value for key, value in moved.items()):
             text = _text(directory, len(directories), {**values, **moved}, registry)
             write_file(directory / _CONFIG, text.encode())
+
+
+def _is_asked_for(key: str, wanted: Wanted) -> bool:
+    """Return whether an option moves this address of an existing cluster."""
+    if key == _ETCD or wanted.http_port is not None:
+        return True
+    return (wanted.management_port is not None and key in {_MANAGEMENT, "node.join_addr"})
 
 
 def _values(directory: Path) -> dict[str, Any]:
@@ -307,7 +319,10 @@ def _addresses(values: Mapping[str, Any], wanted: Wanted, number: int, registry:
     found: dict[str, Any] = {"node.raft_bind": _shifted(_RAFT, offset)}
     for name in values.get("transport.use", ()):
         for key, default in _binds(registry.transport(name).settings, ("transport", name)):
-            found[key] = _shifted(default, offset)
+            if key != _ETCD:  # its clients expect their own number, wherever the other ports are
+                found[key] = _shifted(default, offset)
+    if wanted.etcd_port is not None:
+        found[_ETCD] = f"127.0.0.1:{wanted.etcd_port + number}"
     if wanted.management_port is not None and _MANAGEMENT in found:
         found[_MANAGEMENT] = f"127.0.0.1:{wanted.management_port + number}"
     consensus = values.get("consensus.use", "solo")

@@ -32,12 +32,15 @@ def check(nodes: Iterable[Node], registry: Registry) -> None:
             )
     for name, listener in found:
         address = listener.address
-        if fault := _fault(address):
-            free = _free_http_port([each for _name, each in found])
-            raise ConfigError(
-                f"{name} cannot listen on {address.host}:{address.port}: {fault}; stop the process that uses it, or "
-                f'move all ports with --http-port {free}, or with make: make up ARGS="--http-port {free}"'
-            )
+        if not (fault := _fault(address)):
+            continue
+        is_etcd = listener.transport == "etcd"
+        free = _free_first_port([each for _name, each in found if (each.transport == "etcd") == is_etcd])
+        what, option = ("these ports", f"--etcd-port {free}") if is_etcd else ("all ports", f"--http-port {free}")
+        raise ConfigError(
+            f"{name} cannot listen on {address.host}:{address.port}: {fault}; stop the process that uses it, or "
+            f'move {what} with {option}, or with make: make up ARGS="{option}"'
+        )
 
 
 def moved(node: Node, registry: Registry) -> str:
@@ -69,7 +72,9 @@ def url(config: Config, listener: Bound) -> str:
     if address.port == -1:
         return address.host
     settings = next(each.settings for each in config.transports if each.name == listener.transport)
-    scheme = "https" if listener.transport == "http" and settings.get("tls_cert_file") else listener.transport
+    scheme = listener.transport
+    if scheme in {"http", "etcd"}:
+        scheme = "https" if settings.get("tls_cert_file") else "http"
     host = _reached_at(address)
     return f"{scheme}://{f'[{host}]' if ':' in host else host}:{address.port}"
 
@@ -95,9 +100,9 @@ def _fault(address: Address, offset: int = 0) -> str:
     return "the port is in use" if error.errno == errno.EADDRINUSE else str(error.strerror)
 
 
-def _free_http_port(found: Sequence[Bound]) -> int:
-    """Return the first HTTP port, in steps of 100, that leaves all listeners on free ports."""
-    first = next((each.address.port for each in found if each.what == "http"), HTTP_PORT)
+def _free_first_port(found: Sequence[Bound]) -> int:
+    """Return a port for the first node's clients, in steps of 100, that leaves all listeners on free ports."""
+    first = next((each.address.port for each in found if each.what in {"http", "etcd"}), HTTP_PORT)
     for step in range(100, 10_000, 100):
         if not any(_fault(each.address, step) for each in found):
             return first + step

@@ -83,6 +83,15 @@ def up(
             help="Management port of the first node; the other nodes follow. Default: 2080 below the client port.",
         ),
     ] = None,
+    etcd_port: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=65_000,
+            help="Also serve etcd's clients: at this port on the first node, such as 2379; the other nodes follow. "
+            "Later runs keep it.",
+        ),
+    ] = None,
     fresh: Annotated[
         bool, typer.Option("--fresh", help="First remove the nodes and data of an earlier run.")
     ] = False,
@@ -107,7 +116,7 @@ def up(
     alone.
     """
     registry = installed_plugins()
-    wanted = Wanted(nodes, storage, consensus, http_port, management_port, restored=restore is not None)
+    wanted = Wanted(nodes, storage, consensus, http_port, management_port, restored=restore is not None, etcd_port=etcd_port)
     if not any(data_dir.glob("node*")):
         _rehearse(wanted, registry, data_dir)
     with ExitStack() as held:
@@ -264,4 +273,7 @@ def to_paste(rows: Sequence[Row]) -> list[str]:
         if nodes[0].get(what, usual) != usual
     ]
     write, read = nodes[0]["http"], nodes[:2][-1]["http"]
-    return ["Try it:", *elsewhere, f"  curl -X PUT -d world {write}/v1/kv/hello", f"  curl {read}/v1/kv/hello"]
+    lines = ["Try it:", *elsewhere, f"  curl -X PUT -d world {write}/v1/kv/hello", f"  curl {read}/v1/kv/hello"]
+    if endpoints := ",".join(node["etcd"] for node in nodes if "etcd" in node):
+        lines.append(f"  etcdctl --endpoints {endpoints} get hello")
+    return lines

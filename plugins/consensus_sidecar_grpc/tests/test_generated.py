@@ -9,7 +9,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.version import Version
 
-from tools.protocol import ROOT, STUBS, made
+from tools.protocol import ROOT, SIDECAR
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -19,16 +19,15 @@ else:
 
 def test_the_stubs_are_current() -> None:
     """After changing proto/consensus.proto, run `python -m tools.protocol`."""
-    there = {path.name: path.read_text("utf-8") for path in STUBS.glob("consensus_pb2*")}
-    assert made() == there
+    assert SIDECAR.made() == SIDECAR.committed()
 
 
 def test_the_libraries_are_as_new_as_the_stubs_ask() -> None:
     """The stubs refuse older libraries at import, so pip must not choose those."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     floors = {each.name: str(each.specifier) for each in map(Requirement, project["dependencies"])}
-    protobuf = _found(STUBS / "consensus_pb2.py", r"# Protobuf Python Version: (.*)")
-    grpcio = _found(STUBS / "consensus_pb2_grpc.py", r"GRPC_GENERATED_VERSION = '(.*)'")
+    protobuf = _found(SIDECAR.stubs / "consensus_pb2.py", r"# Protobuf Python Version: (.*)")
+    grpcio = _found(SIDECAR.stubs / "consensus_pb2_grpc.py", r"GRPC_GENERATED_VERSION = '(.*)'")
     assert floors["protobuf"] == f">={Version(protobuf)}"
     assert floors["grpcio"] == f">={Version(grpcio)}"
 

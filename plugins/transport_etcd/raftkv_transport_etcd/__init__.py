@@ -1,0 +1,13 @@
+"""A transport that serves etcd's clients: gRPC and the JSON gateway of etcd 3.4, on one port.
+
+plugin.py      the settings, and the registration
+transport.py   one worker: accepts connections, checks deadlines, stops
+connections/   HTTP/2 and HTTP/1.1, with their limits; they know nothing of etcd
+calls/         gRPC and JSON on top of either
+services/      etcd's methods, on a `Store`
+failures.py    errors as etcd's clients expect them
+"""
+
+__version__ = "0.1.2"
+
+__all__ = ["__version__"]

@@ -1,0 +1,1 @@
+"""Turns exchanges into calls of methods: as gRPC, or as JSON like etcd's gateway."""

@@ -1,0 +1,113 @@
+"""Converts between messages and the JSON of etcd's gateway: bytes in base64, 64-bit numbers as strings, no zeros.
+
+protobuf's own `json_format` is slower, and it guesses: it takes a key that is not base64, or a misspelt compare
+target, for something else without an error.
+"""
+
+from __future__ import annotations
+
+import binascii
+import re
+from base64 import b64decode
+from collections.abc import Callable
+from functools import cache
+from typing import Any, Final
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+
+from raftkv_core.errors import InvalidRequest
+from raftkv_transport_etcd.services.kinds import RequestT
+
+__all__ = ["document_of", "message_of"]
+
+DEPTH_MAX: Final = 100
+"""protobuf's own limit on nested messages."""
+
+_NUMBER: Final = re.compile(r"-?[0-9]{1,20}")
+_URL_SAFE: Final = str.maketrans("-_", "+/")
+
+# The types of descriptors differ between protobuf's implementations, hence `Any`.
+
+
+def document_of(message: Message) -> dict[str, Any]:
+    document = {}
+    for field, value in message.ListFields():
+        name, write = _writer(field)
+        document[name] = write(value)
+    return document
+
+
+@cache
+def _writer(field: Any) -> tuple[str, Callable[[Any], Any]]:
+    writers: dict[int, Callable[[Any], Any]] = {
+        FieldDescriptor.TYPE_MESSAGE: document_of,
+        FieldDescriptor.TYPE_BYTES: lambda value: binascii.b2a_base64(value, newline=False).decode(),
+        FieldDescriptor.TYPE_INT64: str,
+        FieldDescriptor.TYPE_UINT64: str,
+        FieldDescriptor.TYPE_ENUM: lambda value: field.enum_type.values_by_number[value].name,
+    }
+    write = writers.get(field.type, lambda value: value)
+    return field.name, (lambda values: [*map(write, values)]) if field.is_repeated else write
+
+
+def message_of(kind: type[RequestT], document: Any) -> RequestT:
+    """Raises InvalidRequest. Unknown members and null are ignored, as etcd does."""
+    arguments = _arguments(kind.DESCRIPTOR, document, 0)
+    try:
+        return kind(**arguments)
+    except (ValueError, TypeError) as error:  # a number out of range, or text that is not Unicode
+        raise InvalidRequest(f"the request is not a {kind.__name__}: {error}", code="malformed") from None
+
+
+def _arguments(descriptor: Any, document: Any, depth: int) -> dict[str, Any]:
+    if not isinstance(document, dict):
+        raise InvalidRequest(f"a {descriptor.name} must be a JSON object", code="malformed")
+    if depth > DEPTH_MAX:
+        raise InvalidRequest(f"the request has more than {DEPTH_MAX} levels", code="malformed")
+    fields, arguments = _fields(descriptor), {}
+    for name, value in document.items():
+        field = fields.get(name)
+        if field is None or value is None:
+            continue
+        if not field.is_repeated:
+            arguments[field.name] = _value(field, value, depth)
+        elif isinstance(value, list):
+            arguments[field.name] = [_value(field, each, depth) for each in value]
+        else:
+            raise InvalidRequest(f'"{field.name}" must be a list', code="malformed")
+    return arguments
+
+
+@cache
+def _fields(descriptor: Any) -> dict[str, Any]:
+    return {name: field for field in descriptor.fields for name in (field.name, field.json_name)}
+
+
+def _value(field: Any, value: Any, depth: int) -> Any:
+    kind, is_text = field.type, isinstance(value, str)
+    if kind == FieldDescriptor.TYPE_MESSAGE:
+        return _arguments(field.message_type, value, depth + 1)
+    if kind == FieldDescriptor.TYPE_BYTES:
+        return _bytes(field.name, value)
+    if kind == FieldDescriptor.TYPE_BOOL:
+        fits, expected = isinstance(value, bool), "true or false"
+    elif kind == FieldDescriptor.TYPE_STRING:
+        fits, expected = is_text, "a string"
+    elif kind == FieldDescriptor.TYPE_ENUM:
+        names = field.enum_type.values_by_name
+        fits, expected = type(value) is int or (is_text and value in [*names]), f"one of {', '.join(names)}"
+    else:
+        value = int(value) if is_text and _NUMBER.fullmatch(value) else value
+        fits, expected = type(value) is int, "a whole number"
+    if not fits:
+        raise InvalidRequest(f'"{field.name}" must be {expected}', code="malformed")
+    return value
+
+
+def _bytes(name: str, value: Any) -> bytes:
+    try:
+        text = value.replace("\n", "")  # the `base64` command breaks its lines
+        return b64decode(text.translate(_URL_SAFE) if "-" in text or "_" in text else text, validate=True)
+    except (AttributeError, ValueError):
+        raise InvalidRequest(f'"{name}" must be in base64, with padding', code="malformed") from None

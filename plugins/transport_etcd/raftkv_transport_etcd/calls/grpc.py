@@ -1,0 +1,81 @@
+"""gRPC on HTTP/2: each message has a prefix with its length, and the trailers carry the status."""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Final
+
+from google.protobuf.message import DecodeError, Message
+
+from raftkv_core.errors import InvalidRequest
+from raftkv_core.limits import COMMAND_BYTES_MAX
+from raftkv_transport_etcd.connections.exchange import Exchange
+from raftkv_transport_etcd.connections.heads import Fields
+from raftkv_transport_etcd.failures import Failure, printable
+from raftkv_transport_etcd.services.kinds import RequestT
+
+__all__ = ["Grpc"]
+
+_PREFIX: Final = Struct(">BL")
+"""Whether the message is compressed, and its length."""
+_TYPE: Final = b"content-type", b"application/grpc"
+_BEGIN: Final = Fields(200, _TYPE)
+_OK: Final = Fields(None, (b"grpc-status", b"0"))
+_NOTHING: Final = Fields(200, _TYPE, (b"grpc-status", b"0"))
+
+
+class Grpc:
+    """A `Coding`."""
+
+    def request(self, exchange: Exchange, kind: type[RequestT]) -> RequestT:
+        body = exchange.body
+        if len(body) < 5 or _PREFIX.unpack_from(body)[1] != len(body) - 5:
+            raise InvalidRequest("this method takes exactly one message", code="malformed")
+        return _message(kind, body[5:], body[0])
+
+    def requests(self, exchange: Exchange, kind: type[RequestT], most: int) -> list[RequestT]:
+        found: list[RequestT] = []
+        body, at = exchange.body, 0
+        while len(found) < most and len(body) - at >= 5:
+            is_compressed, length = _PREFIX.unpack_from(body, at)
+            if length > COMMAND_BYTES_MAX:
+                raise InvalidRequest(f"a message has more than {COMMAND_BYTES_MAX} bytes", code="command_too_large")
+            if at + 5 + length > len(body):
+                break
+            found.append(_message(kind, body[at + 5 : at + 5 + length], is_compressed))
+            at += 5 + length
+        exchange.take(at)
+        if not found and exchange.is_complete and exchange.body:
+            raise InvalidRequest("the stream ends within a message", code="malformed")
+        return found
+
+    def answer(self, exchange: Exchange, response: Message) -> None:
+        serialized = response.SerializeToString()
+        exchange.answer(_BEGIN, _PREFIX.pack(0, len(serialized)) + serialized, _OK)
+
+    def send(self, exchange: Exchange, response: bytes, _kind: type[Message]) -> None:
+        if not exchange.has_begun:
+            exchange.begin(_BEGIN)
+        exchange.send(_PREFIX.pack(0, len(response)) + response)
+
+    def end(self, exchange: Exchange) -> None:
+        if exchange.has_begun:
+            exchange.end(_OK)
+        else:
+            exchange.answer(_NOTHING, b"")
+
+    def refuse(self, exchange: Exchange, failure: Failure) -> None:
+        said = (b"grpc-status", b"%d" % failure.status), (b"grpc-message", printable(failure.text)), *failure.ours
+        if exchange.has_begun:
+            exchange.end(Fields(None, *said))
+        else:
+            exchange.answer(Fields(200, _TYPE, *said), b"")
+
+
+def _message(kind: type[RequestT], serialized: bytes | bytearray, is_compressed: int) -> RequestT:
+    if is_compressed:
+        raise InvalidRequest("requests must not be compressed; turn compression off", code="unimplemented")
+    try:
+        return kind.FromString(bytes(serialized))
+    except DecodeError:
+        raise InvalidRequest(f"the message is not a {kind.__name__}", code="malformed") from None

@@ -1,0 +1,113 @@
+"""Runs a method for an exchange: checks the credentials, decodes, calls, and encodes the response or the error."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import nullcontext
+from typing import Any, Final, Generic
+
+from raftkv_core.errors import InvalidRequest
+from raftkv_transport_etcd.calls.coding import Coding
+from raftkv_transport_etcd.connections.exchange import Exchange
+from raftkv_transport_etcd.failures import failure_of
+from raftkv_transport_etcd.rights import Door, LimitedStore, Unauthorized
+from raftkv_transport_etcd.services.kinds import RequestT, Streaming, Unary
+from raftkv_transport_etcd.services.node import Node
+
+__all__ = ["CodedRoute", "StreamRoute", "UnaryRoute"]
+
+RECEIVED_MAX: Final = 256
+"""Requests of a stream that are handled before other clients get their turn."""
+
+
+class CodedRoute:
+    """The part of a `Route` that does not depend on the method."""
+
+    is_stream = is_write = waits = False
+
+    def __init__(self, coding: Coding, door: Door) -> None:
+        self.coding = coding
+        self._door = door
+
+    def admit(self, exchange: Exchange) -> LimitedStore:
+        """Return the store with the client's rights."""
+        head, connection = exchange.head, exchange.connection
+        if head.is_from_browser and not head.token:  # any page can make a browser send a POST, also to loopback
+            raise InvalidRequest("a request from a web page needs a token", code="foreign_origin")
+        try:
+            return self._door.enter(head.token, connection.subject, connection.address)
+        except Unauthorized as error:
+            if head.token:
+                raise
+            raise Unauthorized(str(error), code="no_token") from None
+
+    def refuse(self, exchange: Exchange, error: Exception) -> None:
+        exchange.worker.figures["failures_total"] += 1
+        self.coding.refuse(exchange, failure_of(error, needs_leader=exchange.head.needs_leader))
+
+
+class UnaryRoute(CodedRoute):
+    def __init__(self, coding: Coding, door: Door, method: Unary[Any]) -> None:
+        super().__init__(coding, door)
+        self._method = method
+        self.is_write, self.waits = method.kind == "write", method.kind == "wait"
+
+    async def run(self, exchange: Exchange) -> None:
+        method, coding = self._method, self.coding
+        try:
+            try:
+                store = self.admit(exchange)
+            except Unauthorized:
+                if method.answer_stranger is None:
+                    raise
+                response = await method.answer_stranger(coding.request(exchange, method.request))
+            else:
+                response = await method.answer(store, coding.request(exchange, method.request))
+            coding.answer(exchange, response)
+        except Exception as error:  # noqa: BLE001 - the client is told, and a defect is logged
+            self.refuse(exchange, error)
+
+
+class StreamRoute(CodedRoute):
+    is_stream = waits = True
+
+    def __init__(self, coding: Coding, door: Door, method: Streaming[Any], node: Node) -> None:
+        super().__init__(coding, door)
+        self._method = method
+        self._node = node
+
+    async def run(self, exchange: Exchange) -> None:
+        try:
+            with self._node.needing_leader(exchange.fail) if exchange.head.needs_leader else nullcontext():
+                await self._method.serve(self.admit(exchange), _Call(exchange, self.coding, self._method))
+            self.coding.end(exchange)
+        except Exception as error:  # noqa: BLE001 - the client is told, and a defect is logged
+            self.refuse(exchange, error)
+
+
+class _Call(Generic[RequestT]):
+    """A `Call` on an exchange."""
+
+    def __init__(self, exchange: Exchange, coding: Coding, method: Streaming[RequestT]) -> None:
+        self._exchange = exchange
+        self._coding = coding
+        self._method = method
+        self.drained = exchange.drained
+        self.fail = exchange.fail
+
+    async def receive(self) -> list[RequestT]:
+        exchange = self._exchange
+        if exchange.body:
+            await asyncio.sleep(0)
+        while not (found := self._coding.requests(exchange, self._method.request, RECEIVED_MAX)):
+            if exchange.is_complete:
+                break
+            await exchange.arrival()
+        return found
+
+    def send(self, response: bytes) -> None:
+        self._coding.send(self._exchange, response, self._method.response)
+
+    @property
+    def is_congested(self) -> bool:
+        return self._exchange.is_congested

@@ -1,0 +1,199 @@
+"""One client's socket: tells HTTP/2 from HTTP/1.1, counts unread answers, and closes the socket when time is up."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Protocol, cast
+
+from raftkv_core.serving.shared import Figures
+from raftkv_transport_etcd.connections.frames import PREFACE
+from raftkv_transport_etcd.plugin import EtcdSettings
+from raftkv_transport_etcd.rights import subject_of
+
+__all__ = ["Connection", "Version", "Worker"]
+
+_logger = logging.getLogger("raftkv.transport")
+
+
+class Worker:
+    """What the connections of one worker share: their limits, and how much of each is in use."""
+
+    def __init__(self, settings: EtcdSettings, figures: Figures) -> None:
+        self.settings = settings
+        self.figures = figures
+        self.loop = asyncio.get_running_loop()
+        self.connections: set[Connection] = set()
+        self.running: dict[object, asyncio.Task[None]] = {}
+        """Exchanges whose route runs. A write stays here after its client has left."""
+        self.open_count = 0
+        """Exchanges that a client still sends or waits for."""
+        self.bodies_bytes = 0
+        self.unread_bytes = 0
+        self.is_stopping = False
+
+    def limit_unread(self) -> None:
+        """Close the connections with the most unread bytes, until the rest is within the limit."""
+        while self.unread_bytes > self.settings.answers_bytes_max:
+            max(self.connections, key=lambda each: each.unread_bytes).drop("it left too many answers unread")
+
+
+class Version(Protocol):
+    """A version of HTTP, on one connection."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no exchange is open."""
+
+    def feed(self, data: bytes) -> None: ...
+
+    def resume(self) -> None:
+        """Go on sending: the socket has room again."""
+
+    def expire(self, now: float) -> None:
+        """End the exchanges whose time is up."""
+
+    def shut_down(self) -> None:
+        """Take no further requests, and close the connection after the last answer."""
+
+    def lost(self) -> None:
+        """Close all exchanges."""
+
+
+class Connection(asyncio.Protocol):
+    """While the socket is full, nothing is read from it, so a client that does not read cannot ask for more."""
+
+    write: Callable[[bytes], None]
+
+    def __init__(
+        self, worker: Worker, http1: Callable[[Connection], Version], http2: Callable[[Connection], Version]
+    ) -> None:
+        self.worker = worker
+        self._http1, self._http2 = http1, http2
+        self.is_full = False
+        self.is_closing = False
+        self.unread_bytes = 0
+        self.idle_since: float | None = None
+        """When a check first saw it idle. Each request resets it."""
+        self.address = self.subject = ""
+        """The client's IP address, and the common name in its certificate."""
+        self._full_since: float | None = None
+        self._buffered_bytes = self._stuck_bytes = 0
+        self._version: Version | None = None
+        self._feed: Callable[[bytes], None] = self._choose_version
+        self._first = b""
+
+    # ---------------------------------------------------------------- for the event loop
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self.write = self.transport.write
+        self.address = (transport.get_extra_info("peername") or [""])[0]
+        self.subject = subject_of(transport.get_extra_info("peercert"))
+        self.worker.connections.add(self)
+        self.worker.figures["connections"] += 1
+
+    def data_received(self, data: bytes) -> None:
+        self._feed(data)
+
+    def pause_writing(self) -> None:
+        self.is_full = True
+        if not self.is_closing:
+            self.transport.pause_reading()
+
+    def resume_writing(self) -> None:
+        self.is_full, self._full_since = False, None
+        self.count_buffered()
+        if not self.is_closing:
+            self.transport.resume_reading()
+            if self._version is not None:
+                self._version.resume()
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        if self not in self.worker.connections:
+            return
+        self._end()
+        self.worker.connections.remove(self)
+        self.worker.figures["connections"] -= 1
+        self.worker.unread_bytes -= self.unread_bytes
+        self.unread_bytes = self._buffered_bytes = 0
+
+    # ---------------------------------------------------------------- for versions of HTTP
+
+    def count_unread(self, more_bytes: int) -> None:
+        """Note bytes that wait for the client, or no longer wait. More of them may close this connection."""
+        if self in self.worker.connections:
+            self.unread_bytes += more_bytes
+            self.worker.unread_bytes += more_bytes
+            if more_bytes > 0:
+                self.worker.limit_unread()
+
+    def count_buffered(self) -> None:
+        """Note what the socket has not taken."""
+        before, self._buffered_bytes = self._buffered_bytes, self.transport.get_write_buffer_size() * self.is_full
+        self.count_unread(self._buffered_bytes - before)
+
+    def close(self) -> None:
+        """Close the socket, after what was written."""
+        if not self.is_closing:
+            self._end()
+            self.transport.close()
+
+    def drop(self, reason: str) -> None:
+        """Close the socket at once, because of the client's fault."""
+        self.blame(reason)
+        self.abort()
+
+    def blame(self, reason: str) -> None:
+        self.worker.figures["connections_dropped_total"] += 1
+        _logger.debug("closed the connection of %s: %s", self.address, reason)
+
+    # ---------------------------------------------------------------- for the transport
+
+    def expire(self, now: float) -> None:
+        """Check the deadlines. Each counts from the first check that saw its state, so requests read no clock."""
+        settings, version = self.worker.settings, self._version
+        if self.is_full or self.is_closing:
+            before, self._stuck_bytes = self._stuck_bytes, self.transport.get_write_buffer_size()
+            if self._full_since is None or self._stuck_bytes < before:
+                self._full_since = now
+            if now - self._full_since >= settings.write_timeout_s:
+                self.drop(f"it read nothing for {settings.write_timeout_s:g} s")
+        elif version is not None and not version.is_idle:
+            version.expire(now)
+        else:
+            self.idle_since = self.idle_since or now
+            if now - self.idle_since >= (settings.request_timeout_s if version is None else settings.keepalive_s):
+                self.shut_down()
+
+    def shut_down(self) -> None:
+        if self._version is None:
+            self.close()
+        elif not self.is_closing:
+            self._version.shut_down()
+
+    def abort(self) -> None:
+        self.connection_lost(None)
+        self.transport.abort()
+
+    # ---------------------------------------------------------------- steps
+
+    def _choose_version(self, data: bytes) -> None:
+        data = self._first = self._first + data
+        if len(data) < len(PREFACE) and PREFACE.startswith(data):
+            return
+        self._first = b""
+        self._version = self._http2(self) if data.startswith(PREFACE) else self._http1(self)
+        self._feed = self._version.feed
+        self._feed(data.removeprefix(PREFACE))
+
+    def _end(self) -> None:
+        self.is_closing = True
+        self.write = self._feed = _discard
+        if self._version is not None:
+            self._version.lost()
+
+
+def _discard(_data: bytes) -> None:
+    """Stand in for reading and writing once the connection ends."""

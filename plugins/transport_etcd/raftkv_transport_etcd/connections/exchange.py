@@ -1,0 +1,238 @@
+"""One request and its answer, over either version of HTTP.
+
+A connection calls `open`, then `feed` for each part of the body, then `complete`; or `close` at any time. The route
+runs in a task: at once if it serves a stream, otherwise when the body is complete.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from typing import Final, Protocol
+
+from raftkv_core.errors import InvalidRequest, Overloaded, RequestError, node_stopping
+from raftkv_transport_etcd.connections.connection import Connection
+from raftkv_transport_etcd.connections.heads import Fields, Head
+
+__all__ = ["BODY_BYTES_MAX", "Exchange", "Route"]
+
+BODY_BYTES_MAX: Final = 3 << 20
+"""Limit on a request, and on what a stream has sent ahead: the largest command, in base64."""
+SMALL_BYTES: Final = 4 << 10
+"""A body up to this size is accepted although large ones have used up `bodies_bytes_max`."""
+CONGESTED_BYTES: Final = 1 << 20
+"""With more unread bytes, a stream produces nothing further."""
+
+
+class Route(Protocol):
+    """Serves the exchanges of one path."""
+
+    is_stream: bool
+    """It reads the body while it arrives."""
+    is_write: bool
+    """It runs to its end although the client has left."""
+    waits: bool
+    """It may run for any time, so a stop does not wait for it."""
+
+    def admit(self, exchange: Exchange) -> object:
+        """Raise a RequestError if the client may not even send the body."""
+
+    async def run(self, exchange: Exchange) -> None:
+        """Answer. It raises nothing."""
+
+    def refuse(self, exchange: Exchange, error: Exception) -> None:
+        """End the answer with an error, also after it has begun."""
+
+
+class Exchange(ABC):
+    """Methods that send do nothing once the answer has ended or the client has left."""
+
+    # The class holds what most exchanges never change, because setting it would cost each request a microsecond.
+    body: bytes | bytearray = b""
+    """What has arrived and was not taken."""
+    is_complete = False
+    """The client has sent everything."""
+    has_begun = False
+    """The headers of the answer are sent."""
+    is_answered = False
+    """Nothing more can be added to the answer."""
+    is_closed = False
+    _held_bytes = 0
+    _is_running = False
+    _seen_at: float | None = None
+    _arrival: asyncio.Future[None] | None = None
+    _drainage: asyncio.Event | None = None
+
+    def __init__(self, connection: Connection, head: Head, route: Route) -> None:
+        self.connection = connection
+        self.head = head
+        self.worker = connection.worker
+        self.route = route
+
+    # ---------------------------------------------------------------- for routes
+
+    @abstractmethod
+    def answer(self, fields: Fields, body: bytes, trailers: Fields | None = None) -> None:
+        """Send a whole answer. Only HTTP/2 sends trailers."""
+
+    @abstractmethod
+    def begin(self, fields: Fields) -> None:
+        """Begin an answer of unknown length."""
+
+    @abstractmethod
+    def send(self, data: bytes) -> None:
+        """Add to the answer. It never waits, so check `is_congested`."""
+
+    @abstractmethod
+    def end(self, trailers: Fields | None = None) -> None:
+        """End the answer, after what was added."""
+
+    @property
+    @abstractmethod
+    def unread_bytes(self) -> int: ...
+
+    @property
+    def is_congested(self) -> bool:
+        return self.unread_bytes > CONGESTED_BYTES
+
+    async def drained(self) -> None:
+        """Wait until the exchange is not congested."""
+        while self.is_congested:
+            self._drainage = self._drainage or asyncio.Event()
+            await self._drainage.wait()
+
+    async def arrival(self) -> None:
+        """Wait until more of the body, or its end, has arrived."""
+        self._arrival = self.worker.loop.create_future()
+        await self._arrival
+
+    def take(self, length: int) -> None:
+        """Remove the start of the body, which a stream has read."""
+        if isinstance(self.body, bytearray):
+            del self.body[:length]
+        else:
+            self.body = self.body[length:]
+        self._hold(min(self._held_bytes, len(self.body)))
+
+    def fail(self, error: Exception) -> None:
+        """End the answer with an error, and stop the route."""
+        if not self.is_answered:
+            self.route.refuse(self, error)
+        self._interrupt()
+
+    # ---------------------------------------------------------------- for connections
+
+    def open(self) -> None:
+        worker = self.worker
+        worker.figures["requests_total"] += 1
+        worker.open_count += 1
+        most = worker.settings.streams_max
+        try:
+            if worker.is_stopping:
+                raise node_stopping()
+            if worker.open_count > most or len(worker.running) >= most:
+                raise Overloaded(f"this worker has {most} open requests and streams; retry later")
+            if self.route.is_stream:
+                self.route.admit(self)
+                self._start()
+        except RequestError as error:
+            self.fail(error)
+
+    def feed(self, data: bytes) -> None:
+        if self.is_answered:
+            return
+        if not self.body and len(data) <= SMALL_BYTES:
+            self.body = data
+        else:
+            try:
+                self._append(data)
+            except RequestError as error:
+                self.fail(error)
+        if self._arrival is not None:
+            self._wake()
+
+    def complete(self) -> None:
+        self.is_complete = True
+        if self.route.is_stream:
+            self._wake()
+        elif not self.is_answered:
+            self._start()
+
+    def close(self) -> None:
+        """Forget the exchange, because its answer is sent or its client has left."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        self.worker.open_count -= 1
+        if not self.is_answered:
+            self.is_answered = True
+            self._interrupt()
+        if self._held_bytes and self not in self.worker.running:
+            self._hold(0)
+
+    def expire(self, now: float) -> None:
+        """Refuse a request that arrives too slowly. Time counts from the first call."""
+        if self.is_complete or self.route.is_stream:
+            return
+        timeout_s = self.worker.settings.request_timeout_s
+        if self._seen_at is None:
+            self._seen_at = now
+        elif now - self._seen_at >= timeout_s:
+            self.fail(InvalidRequest(f"the request was not complete after {timeout_s:g} s", code="request_timeout"))
+
+    def shut_down(self) -> None:
+        """Refuse the exchange, unless it is a complete request that will be answered soon."""
+        if self.route.waits or not self.is_complete:
+            self.fail(node_stopping())
+
+    def relieve(self) -> None:
+        """Wake those who wait in `drained`."""
+        if self._drainage is not None and not self.is_congested:
+            self._drainage.set()
+            self._drainage = None
+
+    # ---------------------------------------------------------------- steps
+
+    def _append(self, data: bytes) -> None:
+        length = len(self.body) + len(data)
+        if length > BODY_BYTES_MAX:
+            raise InvalidRequest(f"the request has more than {BODY_BYTES_MAX} bytes", code="command_too_large")
+        if length > SMALL_BYTES:
+            if not self._held_bytes:
+                self.route.admit(self)
+            if self.worker.bodies_bytes + len(data) > self.worker.settings.bodies_bytes_max:
+                raise Overloaded("this worker is receiving too many large requests; retry later")
+            self._hold(length)
+        if not isinstance(self.body, bytearray):
+            self.body = bytearray(self.body)
+        self.body += data
+
+    def _hold(self, length: int) -> None:
+        self.worker.bodies_bytes += length - self._held_bytes
+        self._held_bytes = length
+
+    def _wake(self) -> None:
+        arrival, self._arrival = self._arrival, None
+        if arrival is not None and not arrival.done():
+            arrival.set_result(None)
+
+    def _start(self) -> None:
+        self.worker.running[self] = self.worker.loop.create_task(self._run())
+
+    async def _run(self) -> None:
+        self._is_running = True
+        try:
+            if self.route.is_write or not self.is_answered:
+                await self.route.run(self)
+        finally:
+            self._is_running = False
+            del self.worker.running[self]
+            if self._held_bytes:
+                self.body = b""
+                self._hold(0)
+
+    def _interrupt(self) -> None:
+        """Cancel the route. A task that has not started is left alone: it would skip its `finally`."""
+        if self._is_running and not self.route.is_write:
+            self._is_running = False
+            self.worker.running[self].cancel()

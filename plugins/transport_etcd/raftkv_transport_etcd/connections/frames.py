@@ -1,0 +1,60 @@
+"""The numbers and layouts of HTTP/2 (RFC 9113) that this server uses."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from struct import Struct
+from typing import Final
+
+PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+
+DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
+END_STREAM, ACK, END_HEADERS, PADDED, PRIORITIZED = 1, 1, 4, 8, 32
+HEADER_TABLE_SIZE, ENABLE_PUSH, MAX_STREAMS, INITIAL_WINDOW, MAX_FRAME_SIZE, MAX_HEADER_LIST = range(1, 7)
+
+FRAME_BYTES_MAX: Final = 16_384
+"""The size that every peer accepts. This server neither sends nor accepts larger frames."""
+FIRST_WINDOW: Final = 65_535
+NUMBER_MAX: Final = (1 << 31) - 1
+"""The largest window and the largest stream id."""
+
+FRAME_HEAD: Final = Struct(">LBL")
+"""Length << 8 | type, flags, stream id."""
+NUMBER: Final = Struct(">L")
+SETTING: Final = Struct(">HL")
+
+
+class Code(IntEnum):
+    """Why a stream or a connection ends."""
+
+    NO_ERROR = 0
+    PROTOCOL_ERROR = 1
+    FLOW_CONTROL_ERROR = 3
+    STREAM_CLOSED = 5
+    FRAME_SIZE_ERROR = 6
+    REFUSED_STREAM = 7
+    COMPRESSION_ERROR = 9
+    ENHANCE_YOUR_CALM = 11
+
+
+class Violation(Exception):
+    """The client broke the protocol or a limit, so its connection ends."""
+
+    def __init__(self, code: Code, reason: str) -> None:
+        super().__init__(reason)
+        self.code = code
+
+
+def frame(kind: int, flags: int, stream_id: int, payload: bytes | bytearray = b"") -> bytes:
+    return FRAME_HEAD.pack(len(payload) << 8 | kind, flags, stream_id) + payload
+
+
+def unpadded(flags: int, payload: bytes, skip: int = 0) -> bytes:
+    """Return the content of DATA or HEADERS, without padding and without its first `skip` bytes."""
+    end = len(payload)
+    if flags & PADDED:
+        skip += 1
+        end -= payload[0] if payload else 0
+    if end < skip:
+        raise Violation(Code.PROTOCOL_ERROR, "a frame is shorter than its padding")
+    return payload[skip:end]

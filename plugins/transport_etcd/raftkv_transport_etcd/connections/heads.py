@@ -1,0 +1,76 @@
+"""The headers of requests and of answers, in a form that serves both versions of HTTP."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from http import HTTPStatus
+from typing import Final, NamedTuple
+
+__all__ = ["HEAD_BYTES_MAX", "Fields", "Head", "head_of", "varint"]
+
+HEAD_BYTES_MAX: Final = 16 << 10
+"""Limit on the headers of a request, both compressed and expanded."""
+
+
+class Head(NamedTuple):
+    """What matters in the headers of a request."""
+
+    method: bytes
+    path: bytes
+    """Without the query."""
+    is_grpc: bool
+    token: bytes
+    """b"" if there is none."""
+    needs_leader: bool
+    """The client wants a stream to end when this node has no leader."""
+    is_from_browser: bool
+
+
+def head_of(method: bytes, target: bytes, headers: Iterable[tuple[bytes, bytes]]) -> Head:
+    """Pick from headers whose names are in lower case."""
+    found = dict(headers)
+    token = found.get(b"token") or found.get(b"authorization") or found.get(b"grpc-metadata-token", b"")
+    if token[:7].lower() == b"bearer ":
+        token = token[7:]
+    return Head(
+        method,
+        target.partition(b"?")[0],
+        found.get(b"content-type", b"").startswith(b"application/grpc"),
+        token.strip(),
+        b"true" in (found.get(b"hasleader"), found.get(b"grpc-metadata-hasleader")),
+        b"origin" in found,
+    )
+
+
+class Fields:
+    """The headers or trailers of an answer, encoded once. Values must be printable ASCII."""
+
+    __slots__ = ("block", "lines")
+
+    def __init__(self, status: int | None, *fields: tuple[bytes, bytes]) -> None:
+        """`status` is None for trailers."""
+        # Each block says that it uses no dynamic table, so the client may ask for a table of any size at any time.
+        block = b"\x20"
+        lines = b""
+        if status is not None:
+            block += b"\x88" if status == 200 else b"\x08\x03%d" % status
+            lines = b"HTTP/1.1 %d %b\r\n" % (status, HTTPStatus(status).phrase.encode())
+        self.block = block + b"".join(b"\0" + _literal(name) + _literal(value) for name, value in fields)
+        """For HTTP/2."""
+        self.lines = lines + b"".join(b"%b: %b\r\n" % field for field in fields)
+        """For HTTP/1.1."""
+
+
+def _literal(text: bytes) -> bytes:
+    length = len(text)
+    return (bytes([length]) if length < 127 else b"\x7f" + varint(length - 127)) + text
+
+
+def varint(number: int) -> bytes:
+    """Encode a number that is not negative with seven bits a byte, as HPACK and protobuf do."""
+    encoded = bytearray()
+    while number > 127:
+        encoded.append(number & 127 | 128)
+        number >>= 7
+    encoded.append(number)
+    return bytes(encoded)

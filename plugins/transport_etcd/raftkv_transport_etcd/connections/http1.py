@@ -1,0 +1,229 @@
+"""HTTP/1.1 for the JSON gateway, on one connection: one request at a time, in the order of their arrival."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import httptools
+
+from raftkv_transport_etcd.connections.connection import Connection
+from raftkv_transport_etcd.connections.exchange import BODY_BYTES_MAX, Exchange, Route
+from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Fields, Head, head_of
+
+__all__ = ["Http1"]
+
+AHEAD_BYTES_MAX: Final = 64 << 10
+"""What a client may send before the previous request is answered."""
+UNUSED_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
+"""How much of a refused body is read. A client that is still sending would lose the refusal if the socket closed."""
+STEP_BYTES: Final = 4 << 10
+"""The parser gets this much at a time, because it has no limit on headers itself."""
+
+
+class Request(Exchange):
+    """An exchange on an HTTP/1.1 connection."""
+
+    def __init__(self, http1: Http1, head: Head, *, keeps_alive: bool, has_chunks: bool) -> None:
+        Exchange.__init__(self, http1.connection, head, http1.route(head))
+        self._http1 = http1
+        self.keeps_alive = keeps_alive
+        self._has_chunks = has_chunks
+
+    def answer(self, fields: Fields, body: bytes, _trailers: Fields | None = None) -> None:
+        if not self.is_answered:
+            self._finish(self._start_of(fields, b"content-length: %d\r\n" % len(body)) + body)
+
+    def begin(self, fields: Fields) -> None:
+        if not self.is_answered:
+            self.has_begun = True
+            self.keeps_alive &= self._has_chunks
+            self._write(self._start_of(fields, b"transfer-encoding: chunked\r\n" * self._has_chunks))
+
+    def send(self, data: bytes) -> None:
+        """Send one chunk, which some clients parse by itself."""
+        if not self.is_answered:
+            self._write(b"%x\r\n%b\r\n" % (len(data), data) if self._has_chunks else data)
+
+    def end(self, _trailers: Fields | None = None) -> None:
+        if not self.is_answered:
+            self._finish(b"0\r\n\r\n" * self._has_chunks)
+
+    @property
+    def unread_bytes(self) -> int:
+        return self.connection.unread_bytes
+
+    def _start_of(self, fields: Fields, length: bytes) -> bytes:
+        keeps = self.keeps_alive and not self.worker.is_stopping
+        return b"%b%bconnection: %b\r\n\r\n" % (fields.lines, length, b"keep-alive" if keeps else b"close")
+
+    def _write(self, data: bytes) -> None:
+        self.connection.write(data)
+        if self.connection.is_full:
+            self.connection.count_buffered()
+
+    def _finish(self, last: bytes) -> None:
+        self.is_answered = True
+        self._write(last)
+        self.close()
+        self._http1.go_on()
+
+
+class Http1:
+    """Reads requests. The methods that begin with `on_` are the parser's callbacks."""
+
+    def __init__(self, route: Callable[[Head], Route], connection: Connection) -> None:
+        self.route = route
+        self.connection = connection
+        self._parser = httptools.HttpRequestParser(self)
+        self._request: Request | None = None
+        self._ahead: deque[Callable[[], None]] = deque()
+        """The steps of requests that arrived before an earlier one was answered."""
+        self._target = b""
+        self._headers: list[tuple[bytes, bytes]] = []
+        self._ahead_bytes = self._unused_bytes = self._unparsed_bytes = 0
+        self._is_receiving = self._is_ending = self._is_going_on = False
+        self._receiving_since: float | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        return self._request is None and not self._is_receiving
+
+    def feed(self, data: bytes) -> None:
+        for at in range(0, len(data), STEP_BYTES):
+            step = data[at : at + STEP_BYTES]
+            self._unparsed_bytes += len(step)
+            try:
+                self._parser.feed_data(step)
+            except httptools.HttpParserUpgrade:
+                self._reject(400, "this server does not upgrade connections; use HTTP/1.1, or HTTP/2 from the start")
+            except httptools.HttpParserCallbackError:
+                raise
+            except httptools.HttpParserError:
+                self._reject(400, "malformed request; this port serves gRPC, and JSON over HTTP")
+            self._ahead_bytes = self._ahead_bytes + len(step) if self._ahead else 0
+            if self._unparsed_bytes > HEAD_BYTES_MAX + STEP_BYTES:
+                self._reject(431, f"headers have more than {HEAD_BYTES_MAX} bytes")
+            elif self._ahead_bytes > AHEAD_BYTES_MAX or self._unused_bytes > UNUSED_BYTES_MAX:
+                self._reject(413, "the client sent too much without reading the answer")
+            if self.connection.is_closing:
+                return
+
+    def resume(self) -> None:
+        if self._request is not None:
+            self._request.relieve()
+        self.go_on()
+
+    def go_on(self) -> None:
+        """Begin the next request, if the last one was both received and answered."""
+        if self._is_going_on:
+            return
+        self._is_going_on = True
+        while not self.connection.is_closing:
+            request = self._request
+            if request is not None and request.is_closed and (request.is_complete or self._is_ending):
+                self._request = None
+                if self._is_ending or not request.keeps_alive:
+                    self.connection.close()
+            elif self._ahead and not self._must_wait():
+                self._ahead.popleft()()
+            else:
+                break
+        self._is_going_on = False
+
+    def expire(self, now: float) -> None:
+        request = self._request
+        if not self._is_receiving or self._ahead or (request and request.route.is_stream and not request.is_closed):
+            return
+        timeout_s = self.connection.worker.settings.request_timeout_s
+        self._receiving_since = self._receiving_since or now
+        if now - self._receiving_since >= timeout_s:
+            self._reject(408, f"the request was not complete after {timeout_s:g} s")
+
+    def shut_down(self) -> None:
+        self._is_ending = True
+        if self._request is None:
+            self.connection.close()
+        else:
+            self._request.shut_down()
+            self.go_on()
+
+    def lost(self) -> None:
+        self._ahead.clear()
+        if self._request is not None:
+            self._request.close()
+
+    # ---------------------------------------------------------------- the parser
+
+    def on_message_begin(self) -> None:
+        self._target, self._headers = b"", []
+        self._is_receiving, self._receiving_since = True, None
+        self.connection.idle_since = None
+
+    def on_url(self, part: bytes) -> None:
+        self._target += part
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._headers.append((name.lower(), value))
+
+    def on_headers_complete(self) -> None:
+        self._unparsed_bytes = 0
+        parser = self._parser
+        if parser.should_upgrade():
+            return
+        head = head_of(parser.get_method(), self._target, self._headers)._replace(is_grpc=False)
+        has_chunks = parser.get_http_version() == "1.1"
+        request = Request(self, head, keeps_alive=parser.should_keep_alive(), has_chunks=has_chunks)
+        expects = has_chunks and (b"expect", b"100-continue") in self._headers
+        self._step(partial(self._open, request, expects=expects))
+
+    def on_body(self, part: bytes) -> None:
+        self._unparsed_bytes = 0
+        self._step(partial(self._feed_body, part))
+
+    def on_message_complete(self) -> None:
+        self._is_receiving, self._unparsed_bytes = False, 0
+        if not self._parser.should_upgrade():
+            self._step(self._complete)
+
+    # ---------------------------------------------------------------- steps
+
+    def _must_wait(self) -> bool:
+        return self.connection.is_full if self._request is None else self._request.is_complete
+
+    def _step(self, step: Callable[[], None]) -> None:
+        if self._ahead or self._must_wait():
+            self._ahead.append(step)
+        elif not self.connection.is_closing:
+            step()
+
+    def _open(self, request: Request, *, expects: bool) -> None:
+        self._request, self._unused_bytes = request, 0
+        if expects:
+            self.connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        request.open()
+
+    def _feed_body(self, part: bytes) -> None:
+        assert self._request is not None
+        self._unused_bytes += len(part) * self._request.is_answered
+        self._request.feed(part)
+
+    def _complete(self) -> None:
+        assert self._request is not None
+        self._request.complete()
+        self.go_on()
+
+    def _reject(self, status: int, reason: str) -> None:
+        """Close the connection. The reason is sent unless the client could take it for another request's answer."""
+        if self.connection.is_closing:
+            return
+        request = self._request
+        if not self._ahead and not (request and (request.is_complete or request.has_begun or request.is_answered)):
+            fields = Fields(status, (b"content-type", b"text/plain"), (b"connection", b"close"))
+            self.connection.write(
+                b"%bcontent-length: %d\r\n\r\n%b\n" % (fields.lines, len(reason) + 1, reason.encode())
+            )
+        self.connection.blame(reason)
+        self.connection.close()

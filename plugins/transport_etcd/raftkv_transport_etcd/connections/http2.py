@@ -1,0 +1,267 @@
+"""The receiving half of HTTP/2, for one connection.
+
+A general library costs ten times as much for each call. This server needs little of the protocol: it pushes nothing,
+ignores priorities, and keeps no table for the headers that it sends.
+
+Floods are limited by credit. Each frame that asks for no answer costs some, and so does each stream that is refused
+or reset. Answers and time earn it back. A connection without credit is closed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from raftkv_transport_etcd.connections import frames
+from raftkv_transport_etcd.connections.connection import Connection
+from raftkv_transport_etcd.connections.exchange import Route
+from raftkv_transport_etcd.connections.frames import (
+    ACK,
+    CONTINUATION,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    FRAME_BYTES_MAX,
+    FRAME_HEAD,
+    HEADERS,
+    NUMBER,
+    NUMBER_MAX,
+    PADDED,
+    PRIORITIZED,
+    SETTING,
+    Code,
+    Violation,
+    frame,
+    unpadded,
+)
+from raftkv_transport_etcd.connections.header_blocks import HeaderBlocks
+from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Head
+from raftkv_transport_etcd.connections.http2_streams import RECEIVE_WINDOW, Sender, Stream
+
+__all__ = ["CREDIT_MAX", "STREAMS_MAX", "Http2"]
+
+STREAMS_MAX: Final = 1_000
+"""Open streams of one connection."""
+CONNECTION_WINDOW: Final = 16 << 20
+CREDIT_MAX: Final = 4 * STREAMS_MAX
+"""Enough to cancel all streams at once, several times."""
+CREDIT_PER_S: Final = 500
+SETTINGS_COST: Final = 100
+"""One SETTINGS frame may change the window of every stream."""
+
+_OURS: Final = {
+    frames.HEADER_TABLE_SIZE: 0,
+    frames.MAX_STREAMS: STREAMS_MAX,
+    frames.INITIAL_WINDOW: RECEIVE_WINDOW,
+    frames.MAX_HEADER_LIST: HEAD_BYTES_MAX,
+}
+_GREETING: Final = frame(frames.SETTINGS, 0, 0, b"".join(SETTING.pack(*each) for each in _OURS.items())) + frame(
+    frames.WINDOW_UPDATE, 0, 0, NUMBER.pack(CONNECTION_WINDOW - frames.FIRST_WINDOW)
+)
+_LENGTHS: Final = {frames.PRIORITY: 5, frames.RST_STREAM: 4, frames.PING: 8, frames.WINDOW_UPDATE: 4}
+_unpack: Final = FRAME_HEAD.unpack_from
+
+
+class Http2(Sender):
+    """Reads the frames that follow the client's preface."""
+
+    def __init__(self, route: Callable[[Head], Route], connection: Connection) -> None:
+        super().__init__(connection, CREDIT_MAX)
+        self._route = route
+        self._blocks = HeaderBlocks()
+        self._rest = b""
+        self._unfinished: tuple[int, int, bytes] | None = None
+        """Stream id, flags and start of a header block that CONTINUATION frames complete."""
+        self._last_id = 0
+        self._received_bytes = 0
+        self._credited_at = connection.worker.loop.time()
+        connection.write(_GREETING)
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._streams
+
+    def feed(self, data: bytes) -> None:
+        if self._rest:
+            data = self._rest + data
+        at, end = 0, len(data)
+        self.credit = min(self.credit, CREDIT_MAX + 4 * len(self._streams))
+        try:
+            while end - at >= 9 and not self.connection.is_closing:
+                both, flags, stream_id = _unpack(data, at)
+                kind, after = both & 255, at + 9 + (both >> 8)
+                if both >> 8 > FRAME_BYTES_MAX:
+                    raise Violation(Code.FRAME_SIZE_ERROR, f"a frame has more than {FRAME_BYTES_MAX} bytes")
+                if after > end:
+                    break
+                payload, at = data[at + 9 : after], after
+                if self._unfinished is not None:
+                    self._continue(kind, flags, stream_id & NUMBER_MAX, payload)
+                elif kind == DATA:
+                    self._data(flags, stream_id & NUMBER_MAX, payload)
+                elif kind == HEADERS:
+                    self._headers(flags, stream_id & NUMBER_MAX, payload)
+                else:
+                    self._control(kind, flags, stream_id & NUMBER_MAX, payload)
+        except Violation as violation:
+            self._go_away(violation.code, str(violation))
+            self.connection.blame(str(violation))
+            self.connection.close()
+        self._rest = data[at:]
+
+    def expire(self, now: float) -> None:
+        for stream in [*self._streams.values()]:
+            stream.expire(now)
+        self.has_moved = False
+
+    def shut_down(self) -> None:
+        if not self._is_ending:
+            self._is_ending = True
+            self._go_away(Code.NO_ERROR, "")
+        for stream in [*self._streams.values()]:
+            stream.shut_down()
+        if not self._streams:
+            self.connection.close()
+
+    def lost(self) -> None:
+        for stream in [*self._streams.values()]:
+            stream.close()
+
+    # ---------------------------------------------------------------- requests
+
+    def _headers(self, flags: int, stream_id: int, block: bytes) -> None:
+        if flags & (PADDED | PRIORITIZED):
+            block = unpadded(flags, block, 5 if flags & PRIORITIZED else 0)
+        if not flags & END_HEADERS:
+            self._unfinished = stream_id, flags & END_STREAM, block
+            return
+        head = self._blocks.known.get(block) or self._blocks.decode(block)
+        if not stream_id & 1:
+            raise Violation(Code.PROTOCOL_ERROR, "a client's streams have odd ids")
+        if stream_id <= self._last_id:
+            self._trailers(flags, stream_id)
+            return
+        self._last_id = stream_id
+        if head is None or len(self._streams) >= STREAMS_MAX or self._is_ending:
+            self._spend(1)
+            code = Code.PROTOCOL_ERROR if head is None else Code.REFUSED_STREAM
+            self.connection.write(frame(frames.RST_STREAM, 0, stream_id, NUMBER.pack(code)))
+            return
+        self.connection.idle_since = None
+        stream = self._streams[stream_id] = Stream(self, stream_id, head, self._route(head))
+        stream.open()
+        if flags & END_STREAM:
+            stream.complete()
+
+    def _continue(self, kind: int, flags: int, stream_id: int, more: bytes) -> None:
+        assert self._unfinished is not None
+        (expected_id, first_flags, block), self._unfinished = self._unfinished, None
+        if kind != CONTINUATION or stream_id != expected_id:
+            raise Violation(Code.PROTOCOL_ERROR, "another frame interrupts a header block")
+        if len(block) + len(more) > HEAD_BYTES_MAX:
+            raise Violation(Code.ENHANCE_YOUR_CALM, f"headers have more than {HEAD_BYTES_MAX} bytes")
+        self._spend(1)
+        self._headers(first_flags | flags & END_HEADERS, stream_id, block + more)
+
+    def _trailers(self, flags: int, stream_id: int) -> None:
+        self._spend(1)
+        if (stream := self._streams.get(stream_id)) is None:
+            return
+        if stream.is_complete:
+            stream.reset(Code.STREAM_CLOSED)
+        elif flags & END_STREAM:
+            stream.complete()
+        else:
+            stream.reset(Code.PROTOCOL_ERROR)
+
+    def _data(self, flags: int, stream_id: int, payload: bytes) -> None:
+        length = len(payload)
+        self._received_bytes += length
+        if self._received_bytes > CONNECTION_WINDOW >> 2:  # the limits on bodies protect memory, not this window
+            self.connection.write(frame(frames.WINDOW_UPDATE, 0, 0, NUMBER.pack(self._received_bytes)))
+            self._received_bytes = 0
+        stream = self._streams.get(stream_id)
+        if stream is None or stream.is_complete:
+            self._spend(1)
+            if (stream := self._stream(stream_id)) is not None:
+                stream.reset(Code.STREAM_CLOSED)
+            return
+        if flags & PADDED:
+            payload = unpadded(flags, payload)
+            stream.reopen(length - len(payload))
+        if payload and not stream.is_answered:
+            stream.feed(payload)
+        else:
+            self._spend(0 if flags & END_STREAM else 1)
+        if flags & END_STREAM:
+            stream.complete()
+
+    # ---------------------------------------------------------------- other frames
+
+    def _control(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        self._spend(1)
+        if len(payload) != _LENGTHS.get(kind, len(payload)):
+            raise Violation(Code.FRAME_SIZE_ERROR, f"a frame of type {kind} has the wrong length")
+        is_misplaced = stream_id and kind in (frames.PING, frames.SETTINGS, frames.GOAWAY)
+        if is_misplaced or kind in (frames.PUSH_PROMISE, CONTINUATION):
+            raise Violation(Code.PROTOCOL_ERROR, f"a frame of type {kind} is not allowed here")
+        if kind == frames.WINDOW_UPDATE:
+            self._widen(stream_id, NUMBER.unpack(payload)[0] & NUMBER_MAX)
+        elif kind == frames.PING and not flags & ACK:
+            self.connection.write(frame(frames.PING, ACK, 0, payload))
+        elif kind == frames.RST_STREAM and (stream := self._stream(stream_id)) is not None:
+            stream.close()
+        elif kind == frames.SETTINGS and not flags & ACK:
+            self._settings(payload)
+
+    def _widen(self, stream_id: int, more: int) -> None:
+        if not more:
+            raise Violation(Code.PROTOCOL_ERROR, "a window update of 0")
+        if not stream_id:
+            self.window = _checked(self.window + more)
+            self.has_moved = True
+            self.resume()
+        elif (stream := self._stream(stream_id)) is not None:
+            stream.window = _checked(stream.window + more)
+            stream.flush()
+
+    def _settings(self, payload: bytes) -> None:
+        self._spend(SETTINGS_COST)
+        if len(payload) % SETTING.size:
+            raise Violation(Code.FRAME_SIZE_ERROR, "SETTINGS has the wrong length")
+        theirs = dict(SETTING.iter_unpack(payload))
+        frame_bytes = theirs.get(frames.MAX_FRAME_SIZE, FRAME_BYTES_MAX)
+        if theirs.get(frames.ENABLE_PUSH, 0) > 1 or not FRAME_BYTES_MAX <= frame_bytes < 1 << 24:
+            raise Violation(Code.PROTOCOL_ERROR, "a setting is out of range")
+        more = _checked(theirs.get(frames.INITIAL_WINDOW, self.first_window)) - self.first_window
+        self.first_window += more
+        self.connection.write(frame(frames.SETTINGS, ACK, 0))
+        if more:
+            for stream in [*self._streams.values()]:
+                stream.window = _checked(stream.window + more)
+                stream.flush()
+
+    def _stream(self, stream_id: int) -> Stream | None:
+        """Return an open stream, or None for one that is closed."""
+        if not stream_id & 1 or stream_id > self._last_id:
+            raise Violation(Code.PROTOCOL_ERROR, f"stream {stream_id} was never opened")
+        return self._streams.get(stream_id)
+
+    def _spend(self, cost: int) -> None:
+        self.credit -= cost
+        if self.credit >= 0:
+            return
+        before, self._credited_at = self._credited_at, self.connection.worker.loop.time()
+        self.credit += min(CREDIT_MAX, int((self._credited_at - before) * CREDIT_PER_S))
+        if self.credit < 0:
+            raise Violation(Code.ENHANCE_YOUR_CALM, "too many frames that ask for no answer")
+
+    def _go_away(self, code: Code, reason: str) -> None:
+        payload = NUMBER.pack(self._last_id) + NUMBER.pack(code) + reason.encode()
+        self.connection.write(frame(frames.GOAWAY, 0, 0, payload))
+
+
+def _checked(window: int) -> int:
+    if window > NUMBER_MAX:
+        raise Violation(Code.FLOW_CONTROL_ERROR, "a window is too large")
+    return window

@@ -1,0 +1,208 @@
+"""The sending half of HTTP/2: answers wait here until the client's windows and the socket have room."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv_core.errors import Unavailable
+from raftkv_transport_etcd.connections.connection import Connection
+from raftkv_transport_etcd.connections.exchange import BODY_BYTES_MAX, Exchange, Route
+from raftkv_transport_etcd.connections.frames import (
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    FIRST_WINDOW,
+    FRAME_BYTES_MAX,
+    FRAME_HEAD,
+    HEADERS,
+    NUMBER,
+    RST_STREAM,
+    WINDOW_UPDATE,
+    Code,
+    frame,
+)
+from raftkv_transport_etcd.connections.heads import Fields, Head
+
+__all__ = ["RECEIVE_WINDOW", "Sender", "Stream"]
+
+RECEIVE_WINDOW: Final = BODY_BYTES_MAX + FRAME_BYTES_MAX
+"""Above the limit of a body, so that a request that is too large gets an error instead of waiting."""
+REWARD: Final = 4
+"""Credit for an answer or a large frame. Go's client follows each with a ping and window updates."""
+REWARDED_BYTES: Final = 1_024
+"""Smaller frames earn no credit, or a client could open its window byte by byte for ever."""
+
+_pack: Final = FRAME_HEAD.pack
+
+
+class Sender:
+    """What the streams of one connection share."""
+
+    def __init__(self, connection: Connection, credit: int) -> None:
+        self.connection = connection
+        self.window = self.first_window = FIRST_WINDOW
+        self.credit = credit
+        """See `http2.py`."""
+        self.in_line: dict[Stream, None] = {}
+        """Streams that have something to send, and a window of their own for it."""
+        self.has_moved = False
+        """The client has opened the connection's window since the last check."""
+        self._streams: dict[int, Stream] = {}
+        self._will_flush = self._is_ending = False
+
+    def resume(self) -> None:
+        """Let the streams in line send, until the connection has no more room."""
+        self._will_flush = False
+        while self.in_line and self.window > 0 and not self.connection.is_full:
+            stream = next(iter(self.in_line))
+            del self.in_line[stream]
+            stream.flush()
+
+    def flush_soon(self, stream: Stream) -> None:
+        """Send the stream's data after this turn of the loop, so that many messages share a frame."""
+        self.in_line[stream] = None
+        if not self._will_flush:
+            self._will_flush = True
+            self.connection.worker.loop.call_soon(self.resume)
+
+    def forget(self, stream: Stream) -> None:
+        del self._streams[stream.id]
+        if self._is_ending and not self._streams:
+            self.connection.close()
+
+
+class Stream(Exchange):
+    """An exchange on an HTTP/2 connection."""
+
+    _pending: bytearray | None = None
+    _trailers: Fields | None = None
+    _stalled_since: float | None = None
+    _taken_bytes = 0
+
+    def __init__(self, sender: Sender, stream_id: int, head: Head, route: Route) -> None:
+        Exchange.__init__(self, sender.connection, head, route)
+        self._sender = sender
+        self.id = stream_id
+        self.window = sender.first_window
+
+    def answer(self, fields: Fields, body: bytes, trailers: Fields | None = None) -> None:
+        if self.is_answered:
+            return
+        sender, length, stream_id = self._sender, len(body), self.id
+        fits = length <= sender.window and length <= self.window and length <= FRAME_BYTES_MAX
+        if not length:
+            self.is_answered = True
+            self._finish(frame(HEADERS, END_HEADERS | END_STREAM, stream_id, fields.block))
+        elif fits and trailers is not None and not self.connection.is_full:
+            self.is_answered = True
+            sender.window -= length
+            sender.credit += REWARD
+            first, last = fields.block, trailers.block
+            parts = (
+                _pack(len(first) << 8 | HEADERS, END_HEADERS, stream_id),
+                first,
+                _pack(length << 8, 0, stream_id),
+                body,
+                _pack(len(last) << 8 | HEADERS, END_HEADERS | END_STREAM, stream_id),
+                last,
+            )
+            self._finish(b"".join(parts))
+        else:
+            self.begin(fields)
+            self.send(body)
+            self.end(trailers)
+
+    def begin(self, fields: Fields) -> None:
+        if not self.is_answered:
+            self.has_begun = True
+            self.connection.write(frame(HEADERS, END_HEADERS, self.id, fields.block))
+
+    def send(self, data: bytes) -> None:
+        if self.is_answered:
+            return
+        self._sender.credit += REWARD
+        if self._pending:
+            self._pending += data
+        else:
+            self._pending = bytearray(data)
+            self._sender.flush_soon(self)
+        self.connection.count_unread(len(data))
+
+    def end(self, trailers: Fields | None = None) -> None:
+        if not self.is_answered:
+            self.is_answered, self._trailers = True, trailers
+            self.flush()
+
+    @property
+    def unread_bytes(self) -> int:
+        return len(self._pending or b"")
+
+    def take(self, length: int) -> None:
+        super().take(length)
+        self.reopen(length)
+
+    def reopen(self, length: int) -> None:
+        """Let the client send this many more bytes."""
+        self._taken_bytes += length
+        if self._taken_bytes >= FRAME_BYTES_MAX and not self.is_closed:
+            self.connection.write(frame(WINDOW_UPDATE, 0, self.id, NUMBER.pack(self._taken_bytes)))
+            self._taken_bytes = 0
+
+    def flush(self) -> None:
+        """Send what there is room for. If only the connection lacks room, get in line for it."""
+        sender, connection, pending = self._sender, self.connection, self._pending
+        while pending and self.window > 0:
+            if connection.is_full or sender.window <= 0:
+                sender.in_line[self] = None
+                break
+            length = min(len(pending), self.window, sender.window, FRAME_BYTES_MAX)
+            self.window -= length
+            sender.window -= length
+            sender.credit += REWARD * (length >= REWARDED_BYTES)
+            self._stalled_since = None
+            connection.write(frame(DATA, 0, self.id, pending[:length]))
+            del pending[:length]
+            connection.count_unread(-length)
+        self.relieve()
+        if not pending and self.is_answered and not self.is_closed:
+            if self._trailers is None:
+                self._finish(frame(DATA, END_STREAM, self.id))
+            else:
+                self._finish(frame(HEADERS, END_HEADERS | END_STREAM, self.id, self._trailers.block))
+
+    def expire(self, now: float) -> None:
+        super().expire(now)
+        if not self._pending or (self.window > 0 and self._sender.has_moved):  # it may wait behind other streams
+            self._stalled_since = None
+            return
+        self._stalled_since = self._stalled_since or now
+        timeout_s = self.worker.settings.write_timeout_s
+        if now - self._stalled_since < timeout_s:
+            return
+        self._discard()
+        if not self.is_answered:  # trailers need no window
+            self.fail(Unavailable(f"the client read nothing for {timeout_s:g} s; read faster", code="slow_client"))
+        self.reset(Code.ENHANCE_YOUR_CALM)
+
+    def reset(self, code: Code) -> None:
+        if not self.is_closed:
+            self.connection.write(frame(RST_STREAM, 0, self.id, NUMBER.pack(code)))
+            self.close()
+
+    def close(self) -> None:
+        if not self.is_closed:
+            Exchange.close(self)
+            if self._pending is not None:
+                self._discard()
+            self._sender.forget(self)
+
+    def _finish(self, last: bytes) -> None:
+        if not self.is_complete:
+            last += frame(RST_STREAM, 0, self.id, NUMBER.pack(Code.NO_ERROR))
+        self.connection.write(last)
+        self.close()
+
+    def _discard(self) -> None:
+        self.connection.count_unread(-self.unread_bytes)
+        self._pending = None
+        self._sender.in_line.pop(self, None)

@@ -1,0 +1,109 @@
+"""Errors as etcd's clients expect them.
+
+Clients compare both the status and the text, so where etcd has the same error, they get exactly its text. Our own
+code, outcome and sentence travel beside it, in the headers `raftkv-code`, `raftkv-outcome` and `raftkv-detail`.
+"""
+
+from __future__ import annotations
+
+import logging
+from enum import IntEnum
+from typing import Final, NamedTuple
+from urllib.parse import quote
+
+from raftkv_core import errors
+from raftkv_core.serving import told
+
+__all__ = ["Failure", "GrpcStatus", "failure_of", "printable"]
+
+TEXT_CHARACTERS_MAX: Final = 600
+"""Clients limit the size of headers."""
+
+_logger = logging.getLogger("raftkv.transport")
+
+
+class GrpcStatus(IntEnum):
+    UNKNOWN = 2
+    INVALID_ARGUMENT = 3
+    NOT_FOUND = 5
+    PERMISSION_DENIED = 7
+    RESOURCE_EXHAUSTED = 8
+    FAILED_PRECONDITION = 9
+    OUT_OF_RANGE = 11
+    UNIMPLEMENTED = 12
+    UNAVAILABLE = 14
+    UNAUTHENTICATED = 16
+
+
+_TOO_LARGE: Final = GrpcStatus.INVALID_ARGUMENT, "etcdserver: request is too large"
+
+_BY_CODE: Final = {
+    "empty_key": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: key is not provided"),
+    "key_not_found": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: key not found"),
+    "value_provided": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: value is provided"),
+    "lease_provided": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: lease is provided"),
+    "txn_too_large": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: too many operations in txn request"),
+    "duplicate_key": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request"),
+    "bad_sort": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: invalid sort option"),
+    "value_too_large": _TOO_LARGE,
+    "command_too_large": _TOO_LARGE,
+    "compacted": (GrpcStatus.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"),
+    "future_revision": (GrpcStatus.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision"),
+    "lease_not_found": (GrpcStatus.NOT_FOUND, "etcdserver: requested lease not found"),
+    "lease_exists": (GrpcStatus.FAILED_PRECONDITION, "etcdserver: lease already exists"),
+    "ttl_too_large": (GrpcStatus.OUT_OF_RANGE, "etcdserver: too large lease TTL"),
+    "no_such_member": (GrpcStatus.FAILED_PRECONDITION, "etcdserver: bad leader transferee"),
+    "no_leader": (GrpcStatus.UNAVAILABLE, "etcdserver: no leader"),
+    "no_token": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: user name is empty"),
+    "unauthorized": (GrpcStatus.UNAUTHENTICATED, "etcdserver: invalid auth token"),
+    "bad_password": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"),
+    "forbidden": (GrpcStatus.PERMISSION_DENIED, "etcdserver: permission denied"),
+    "auth_off": (GrpcStatus.FAILED_PRECONDITION, "etcdserver: authentication is not enabled"),
+    "not_elected": (GrpcStatus.UNKNOWN, "election: not leader"),
+    "nobody_elected": (GrpcStatus.UNKNOWN, "election: no leader"),
+    "claim_lost": (GrpcStatus.UNKNOWN, "mutex: session is expired"),
+    # etcd has nothing like these, so the text is ours.
+    "too_large": (GrpcStatus.INVALID_ARGUMENT, ""),
+    "unimplemented": (GrpcStatus.UNIMPLEMENTED, ""),
+    "no_such_route": (GrpcStatus.NOT_FOUND, ""),
+    "foreign_origin": (GrpcStatus.PERMISSION_DENIED, ""),
+    "internal_error": (GrpcStatus.UNKNOWN, ""),
+}
+_BY_KIND: Final[dict[type[Exception], tuple[GrpcStatus, str]]] = {
+    errors.InvalidRequest: (GrpcStatus.INVALID_ARGUMENT, ""),
+    errors.Overloaded: (GrpcStatus.RESOURCE_EXHAUSTED, "etcdserver: too many requests"),
+    errors.NoSpace: (GrpcStatus.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
+    errors.Unavailable: (GrpcStatus.UNAVAILABLE, ""),
+    errors.NotApplied: (GrpcStatus.UNAVAILABLE, ""),
+    errors.OutcomeUnknown: (GrpcStatus.UNAVAILABLE, "etcdserver: request timed out"),
+    errors.Compacted: _BY_CODE["compacted"],
+}
+
+
+class Failure(NamedTuple):
+    status: GrpcStatus
+    text: str
+    ours: tuple[tuple[bytes, bytes], ...]
+    """The headers with our code, outcome and sentence."""
+
+
+def failure_of(error: Exception, *, needs_leader: bool = False) -> Failure:
+    """Describe any exception, and log one that is a defect.
+
+    Only a client that `needs_leader` is told that there is none: Go's client gives a watch up after that text, and
+    resumes it after any other.
+    """
+    if not isinstance(error, errors.RequestError):
+        _logger.error("a request failed", exc_info=error)
+    known = told(error)
+    code = "no_leader" if needs_leader and known.code == errors.Unavailable.code else known.code
+    detail = str(known)[:TEXT_CHARACTERS_MAX]
+    otherwise = GrpcStatus.UNAVAILABLE if known.retryable else GrpcStatus.FAILED_PRECONDITION, ""
+    status, text = _BY_CODE.get(code) or _BY_KIND.get(type(known), otherwise)
+    ours = {b"raftkv-code": known.code, b"raftkv-outcome": known.outcome, b"raftkv-detail": detail}
+    return Failure(status, text or f"raftkv: {detail}", tuple((name, printable(each)) for name, each in ours.items()))
+
+
+def printable(text: str) -> bytes:
+    """Make text fit for a header, by the percent-encoding of gRPC."""
+    return quote(text, safe=" !\"#$&'()*+,/:;<=>?@[\\]^`{|}", errors="replace").encode()

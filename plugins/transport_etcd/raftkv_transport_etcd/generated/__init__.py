@@ -1,0 +1,1 @@
+"""Made from ../../proto by `python -m tools.protocol`; not edited by hand."""

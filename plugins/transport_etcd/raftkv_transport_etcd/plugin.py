@@ -1,0 +1,82 @@
+"""Registers this plugin with the core, without importing protobuf.
+
+[transport]
+use = ["http", "etcd"]
+[transport.etcd]
+bind = "127.0.0.1:2379"
+"""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import replace
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from raftkv_core.addresses import Address
+from raftkv_core.hookspecs import Listener, Register, hookimpl
+from raftkv_core.listening import Seconds
+from raftkv_core.serving import ServingSettings, in_workers
+
+__all__ = ["ETCD", "EtcdSettings", "raftkv_register_transport"]
+
+
+class EtcdSettings(ServingSettings, kw_only=True):
+    """The settings in `[transport.etcd]`."""
+
+    transport = "etcd"
+    counts = ("connections_dropped_total", "failures_total", "watches")
+
+    bind: Annotated[str, Meta(description="address for etcd's clients, host:port")] = "127.0.0.1:2379"
+    advertise: Annotated[str, Meta(description="address in the list of members, host:port; empty: bind")] = ""
+    streams_max: Annotated[
+        int, Meta(description="open requests and streams per worker; further ones are refused", ge=1)
+    ] = 20_000
+    watches_max: Annotated[int, Meta(description="watches per worker; further ones are refused", ge=1)] = 50_000
+    bodies_bytes_max: Annotated[
+        int, Meta(description="maximum size of all large requests in one worker; more are refused", ge=4 << 20)
+    ] = 64 << 20
+    answers_bytes_max: Annotated[
+        int,
+        Meta(
+            description="maximum size of unread answers in one worker; beyond it, the slowest connection is closed",
+            ge=4 << 20,
+        ),
+    ] = 256 << 20
+    progress_s: Annotated[
+        Seconds, Meta(description="time without events after which a watch with progress_notify gets the revision")
+    ] = 15.0
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.advertise:
+            self._address("advertise")
+
+    @property
+    def client_url(self) -> str:
+        """The URL of this node in the list of members. The machine's name stands for a bind to all addresses."""
+        host, port = Address.parse(self.advertise or self.bind)
+        if host in {"", "*", "0.0.0.0", "::"}:  # noqa: S104 - only compared
+            host = socket.gethostname()
+        scheme = "https" if self.tls_cert_file else "http"
+        return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
+
+
+_PLAIN: Final = in_workers(
+    EtcdSettings,
+    load="raftkv_transport_etcd.transport:EtcdTransport",
+    summary="etcd's v3 protocol: gRPC and the JSON gateway, in separate processes",
+)
+
+
+def _listeners(settings: EtcdSettings) -> list[Listener]:
+    return [replace(each, name="etcd", advertise=settings.advertise) for each in _PLAIN.listeners(settings)]
+
+
+ETCD: Final = replace(_PLAIN, listeners=_listeners)
+
+
+@hookimpl
+def raftkv_register_transport(register: Register) -> None:
+    register(ETCD)

@@ -1,0 +1,32 @@
+"""The Auth service. etcd's users are our names, and their passwords are our tokens."""
+
+from __future__ import annotations
+
+from raftkv_core.errors import InvalidRequest
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.rights import Door, Unauthorized
+from raftkv_transport_etcd.services.node import Node
+
+__all__ = ["Auth"]
+
+
+class Auth:
+    def __init__(self, node: Node, door: Door) -> None:
+        self._node = node
+        self._door = door
+
+    async def authenticate(self, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
+        """Return the password as the token, which thus works on every node and does not expire. A token from the
+        token file has no name, so it goes with any user."""
+        if self._door.is_open:
+            raise InvalidRequest("this listener needs no user and password", code="auth_off")
+        try:
+            is_right = self._door.enter(request.password.encode(), "").name in ("", request.name)
+        except Unauthorized:
+            is_right = False
+        if not is_right:
+            raise InvalidRequest("the password is not a token of this user", code="bad_password")
+        return pb.AuthenticateResponse(header=self._node.header(self._node.newest_told), token=request.password)
+
+    async def status(self, _request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
+        return pb.AuthStatusResponse(header=self._node.header(self._node.newest_told), enabled=not self._door.is_open)

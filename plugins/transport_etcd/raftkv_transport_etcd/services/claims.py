@@ -1,0 +1,162 @@
+"""The Lock and Election services.
+
+A claim is the key `NAME/LEASE`, as in `raftkv_core.claims` and in the recipes of etcd's clients, so all of them
+exclude each other. The oldest claim holds the name. Here the client brings the lease, and keeps it alive itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from itertools import groupby
+from typing import Final
+
+from raftkv_core.claims.claims import CLAIMS_MOST
+from raftkv_core.errors import Compacted, InvalidRequest, Overloaded, Refused, RequestError
+from raftkv_core.interfaces.transport import Store
+from raftkv_core.machine import commands
+from raftkv_core.machine.commands import Operation, Operator, Target
+from raftkv_core.machine.records import decode_record
+from raftkv_core.values import Outcome, Record, carried_out
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.rights import LimitedStore
+from raftkv_transport_etcd.services.kinds import Call
+from raftkv_transport_etcd.services.leases import Leases
+from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.rows import key_value, span_of
+
+__all__ = ["Claims"]
+
+FEW_CLAIMS: Final = 128
+"""The store reads so many rows without a thread."""
+SESSION_S: Final = 60
+"""Time to live of the lease that a client gets if it names none, as in etcd."""
+
+
+class Claims:
+    def __init__(self, node: Node, leases: Leases) -> None:
+        self._node = node
+        self._leases = leases
+
+    async def lock(self, store: LimitedStore, request: pb.LockRequest) -> pb.LockResponse:
+        claim, revision = await self._hold(store, request.name, request.lease, b"")
+        return pb.LockResponse(header=self._node.header(revision), key=claim.key)
+
+    async def unlock(self, store: Store, request: pb.UnlockRequest) -> pb.UnlockResponse:
+        outcome = carried_out(await store.propose(commands.delete(request.key)))
+        return pb.UnlockResponse(header=self._node.header(outcome.revision))
+
+    async def campaign(self, store: LimitedStore, request: pb.CampaignRequest) -> pb.CampaignResponse:
+        claim, revision = await self._hold(store, request.name, request.lease, request.value)
+        return pb.CampaignResponse(header=self._node.header(revision), leader=claim)
+
+    async def proclaim(self, store: Store, request: pb.ProclaimRequest) -> pb.ProclaimResponse:
+        claim = _named(request.leader)
+        outcome = await _if_standing(store, claim, commands.op_put(claim.key, request.value, lease=claim.lease))
+        if not outcome.payload[0]:
+            raise Refused("this claim has ended; campaign again", code="not_elected")
+        return pb.ProclaimResponse(header=self._node.header(outcome.revision))
+
+    async def resign(self, store: Store, request: pb.ResignRequest) -> pb.ResignResponse:
+        claim = _named(request.leader)
+        outcome = await _if_standing(store, claim, commands.op_delete(claim.key))
+        return pb.ResignResponse(header=self._node.header(outcome.revision))
+
+    async def leader(self, store: Store, request: pb.LeaderRequest) -> pb.LeaderResponse:
+        claims, revision = await _look(store, request.name)
+        if not claims:
+            raise Refused("nobody campaigns for this name", code="nobody_elected")
+        return self._leader(claims, revision)
+
+    async def observe(self, store: Store, call: Call[pb.LeaderRequest]) -> None:
+        """Send the leader, and then each new leader and each value that a leader proclaims."""
+        if not (requests := await call.receive()):
+            raise InvalidRequest("the request is missing", code="malformed")
+        name = requests[0].name
+        claims, after = await _look(store, name)
+        told = pb.KeyValue()
+
+        def tell(revision: int) -> None:
+            if claims and (response := self._leader(claims, revision)).kv != told:
+                told.CopyFrom(response.kv)
+                call.send(response.SerializeToString())
+
+        tell(after)
+        async for page in store.watch(after, start=name + b"/", end=name + b"0", is_patient=False):
+            for revision, changes in groupby(page.changes, lambda change: change.revision):
+                for change in changes:
+                    if change.record is None:
+                        del claims[change.key]
+                    else:
+                        claims[change.key] = change.record
+                tell(revision)
+                await call.drained()
+
+    def _leader(self, claims: dict[bytes, Record], revision: int) -> pb.LeaderResponse:
+        key = min(claims, key=lambda key: claims[key].create_revision)
+        return pb.LeaderResponse(header=self._node.header(revision), kv=key_value(key, claims[key]))
+
+    async def _hold(self, store: LimitedStore, name: bytes, lease: int, value: bytes) -> tuple[pb.LeaderKey, int]:
+        """Claim a name and wait until the claim holds it. Returns the claim, and the revision at which it does.
+
+        A claim that is given up is removed, unless a later request has put it again, or it may hold the name for an
+        earlier one.
+        """
+        store.require_range("write", name + b"/", name + b"0")
+        lease = lease or (await self._leases.grant(store, pb.LeaseGrantRequest(TTL=SESSION_S))).ID
+        key = name + b"/%x" % lease
+        put = asyncio.ensure_future(store.propose(commands.put(key, value, lease=lease, want_previous=True)))
+        has_waited = False
+        try:
+            outcome = carried_out(await asyncio.shield(put))
+            token = outcome.revision if outcome.payload is None else decode_record(outcome.payload).create_revision
+            while True:
+                claims, revision = await _look(store, name)
+                if key not in claims or claims[key].create_revision != token:
+                    raise Refused("the claim was removed, or its lease ended, while it waited", code="claim_lost")
+                older = [
+                    (each.create_revision, other) for other, each in claims.items() if each.create_revision < token
+                ]
+                if not older:
+                    store.require_range("write", name + b"/", name + b"0")
+                    return pb.LeaderKey(name=name, key=key, rev=token, lease=lease), revision
+                has_waited = True
+                await _until_deleted(store, max(older)[1], revision)
+        except (RequestError, asyncio.CancelledError):
+            with suppress(RequestError):  # then the claim ends with its lease
+                outcome = carried_out(await put)
+                if has_waited or outcome.payload is None:
+                    is_ours = commands.compare(key, Target.MOD, Operator.EQUAL, outcome.revision)
+                    await self._node.store.propose(commands.txn([is_ours], [commands.op_delete(key)]))
+            raise
+
+
+async def _look(store: Store, name: bytes) -> tuple[dict[bytes, Record], int]:
+    """Return the claims on a name, and the revision of that state."""
+    found = await store.range(name + b"/", name + b"0", limit=FEW_CLAIMS)
+    if found.more:
+        found = await store.range(name + b"/", name + b"0", limit=CLAIMS_MOST)
+    if found.more:
+        raise Overloaded(f"this name has more than {CLAIMS_MOST} claims; retry later")
+    return dict(found.rows), found.info.revision
+
+
+async def _until_deleted(store: Store, key: bytes, after: int) -> None:
+    """Wait for the end of one claim, so that a release wakes only the next waiter. Also returns after some seconds
+    without a change, for the waiter to see whether its own claim has ended."""
+    start, end = span_of(key, b"")
+    with suppress(Compacted):
+        async for page in store.watch(after, start=start, end=end, is_patient=False):
+            if not page.changes or any(change.record is None for change in page.changes):
+                return
+
+
+def _named(claim: pb.LeaderKey) -> pb.LeaderKey:
+    if not claim.key or claim.rev <= 0:
+        raise InvalidRequest('"leader" must be what the campaign returned', code="malformed")
+    return claim
+
+
+async def _if_standing(store: Store, claim: pb.LeaderKey, operation: Operation) -> Outcome:
+    stands = commands.compare(claim.key, Target.CREATE, Operator.EQUAL, claim.rev)
+    return carried_out(await store.propose(commands.txn([stands], [operation])))

@@ -1,0 +1,108 @@
+"""The Cluster and Maintenance services."""
+
+from __future__ import annotations
+
+import zlib
+from struct import Struct
+from typing import Final
+
+from raftkv_core.errors import InvalidRequest
+from raftkv_core.interfaces.transport import Store
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.rights import LimitedStore
+from raftkv_transport_etcd.services.node import Node, id_of
+from raftkv_transport_etcd.services.paging import Pages
+
+__all__ = ["VERSION", "Cluster"]
+
+VERSION: Final = "3.4.23"
+"""The release of etcd whose answers are copied. Clients choose paths and features by it."""
+
+_ROW_HEAD: Final = Struct(">HLQQQQ")
+
+
+class Cluster:
+    def __init__(self, node: Node, client_url: str) -> None:
+        self._node = node
+        self._client_url = client_url
+
+    async def members(self, store: Store, _request: pb.MemberListRequest) -> pb.MemberListResponse:
+        response = pb.MemberListResponse()
+        urls = await store.client_urls("etcd")
+        for each in await store.members():
+            member_id = id_of(each.node_id)
+            response.members.add(
+                ID=member_id,
+                name=each.node_id,
+                peerURLs=[f"http://{each.address}"],
+                clientURLs=[self._client_url] if member_id == self._node.member_id else urls.get(each.node_id, []),
+                isLearner=each.role == "learner",
+            )
+        response.header.CopyFrom(self._node.header(0))  # etcd leaves the revision out here
+        return response
+
+    async def members_for_strangers(self, request: pb.MemberListRequest) -> pb.MemberListResponse:
+        """List only where clients are served. etcd needs no token here, and clients ask before they log in."""
+        response = await self.members(self._node.store, request)
+        for member in response.members:
+            del member.peerURLs[:]
+        return response
+
+    async def status(self, store: Store, _request: pb.StatusRequest) -> pb.StatusResponse:
+        said = await store.status()
+        return pb.StatusResponse(
+            header=self._node.header(said["revision"]),
+            version=VERSION,
+            dbSize=said["space"]["used_bytes"],
+            dbSizeInUse=said["space"]["used_bytes"],
+            leader=id_of(said["leader"]) if said["leader"] else 0,
+            raftIndex=said["commit_index"],
+            raftTerm=said["term"],
+            raftAppliedIndex=said["applied_index"],
+            errors=said["reasons"] + said["alarms"],
+            isLearner=said["role"] == "learner",
+        )
+
+    async def alarm(self, store: LimitedStore, request: pb.AlarmRequest) -> pb.AlarmResponse:
+        """Report this node's alarms. They begin and end with their cause, so disarming finds none to disarm."""
+        if request.action != pb.AlarmRequest.GET:
+            store.require("admin")
+        if request.action == pb.AlarmRequest.ACTIVATE:
+            raise InvalidRequest("clients cannot raise alarms; a node raises its own", code="unimplemented")
+        said = await store.status()
+        response = pb.AlarmResponse(header=self._node.header(said["revision"]))
+        if request.action == pb.AlarmRequest.GET and said["space"]["low"] and request.alarm in (pb.NONE, pb.NOSPACE):
+            response.alarms.add(memberID=self._node.member_id, alarm=pb.NOSPACE)
+        return response
+
+    async def hash(self, store: LimitedStore, _request: pb.HashRequest) -> pb.HashResponse:
+        store.require("admin")
+        said = await store.status()
+        return pb.HashResponse(header=self._node.header(said["revision"]), hash=int(said["digest"][-8:], 16))
+
+    async def hash_kv(self, store: LimitedStore, request: pb.HashKVRequest) -> pb.HashKVResponse:
+        """Hash this node's keys as they were at a revision, so that nodes can be compared while clients write."""
+        store.require("admin")
+        at = request.revision if request.revision > 0 else None
+        pages = Pages(store, (b"", None), revision=at, level="stale", min_revision=self._node.newest_told)
+        checksum = 0
+        async for rows in pages:
+            for key, (created, modified, version, lease, value, _attributes) in rows:
+                head = _ROW_HEAD.pack(len(key), len(value), created, modified, version, lease)
+                checksum = zlib.crc32(value, zlib.crc32(head + key, checksum))
+        compacted = store.standing().compacted or -1  # etcd's word for "never"
+        return pb.HashKVResponse(header=self._node.header(pages.revision), hash=checksum, compact_revision=compacted)
+
+    async def defragment(self, store: LimitedStore, _request: pb.DefragmentRequest) -> pb.DefragmentResponse:
+        """Do nothing: storage reuses free space by itself, and maintenance scripts expect success."""
+        store.require("admin")
+        return pb.DefragmentResponse(header=self._node.header(self._node.newest_told))
+
+    async def move_leader(self, store: LimitedStore, request: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
+        store.require("admin")
+        members = {id_of(each.node_id): each for each in await store.members()}
+        if request.targetID not in members:
+            raise InvalidRequest(f"no member has the id {request.targetID:x}", code="no_such_member")
+        if members[request.targetID].role != "leader":
+            await store.transfer_leadership(members[request.targetID].node_id)
+        return pb.MoveLeaderResponse(header=self._node.header(self._node.newest_told))

@@ -1,0 +1,82 @@
+"""Encodes changes as the events of watch responses, once for all watches of a process.
+
+Serialized fields of a protobuf message may be joined in any order. A response is therefore a header, a watch's id and
+a run of events, and only the id differs between watches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from raftkv_core.values import Change
+from raftkv_transport_etcd.connections.heads import varint
+from raftkv_transport_etcd.generated.etcd_pb2 import Event, KeyValue, WatchCreateRequest, WatchResponse
+from raftkv_transport_etcd.services.node import FIRST_KEY
+from raftkv_transport_etcd.services.rows import key_value
+
+__all__ = ["Events", "Taste"]
+
+RUN_BYTES: Final = 1 << 20
+"""A longer run is split, because clients limit the size of a message."""
+KEPT_BYTES_MAX: Final = 2 << 20
+KEPT_OVERHEAD_BYTES: Final = 200
+
+_EVENT_TAG: Final = bytes([WatchResponse.EVENTS_FIELD_NUMBER << 3 | 2])
+_FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
+
+
+class Taste(NamedTuple):
+    """The options of a watch that decide how its events look."""
+
+    wants_puts: bool
+    wants_deletes: bool
+    wants_previous: bool
+    takes_fragments: bool
+
+    @classmethod
+    def of(cls, request: WatchCreateRequest) -> Taste:
+        filters = set(request.filters)
+        puts, deletes = WatchCreateRequest.NOPUT not in filters, WatchCreateRequest.NODELETE not in filters
+        return cls(puts, deletes, request.prev_kv, request.fragment)
+
+
+class Events:
+    """Remembers the latest events, for watches of overlapping ranges."""
+
+    def __init__(self) -> None:
+        self._kept: dict[tuple[int, int, bytes, bool], bytes] = {}
+        self._kept_bytes = 0
+
+    def runs(self, changes: Sequence[Change], taste: Taste) -> list[bytes]:
+        """Return the events for one response each; [] if none is wanted. Only fragments split a revision."""
+        runs: list[bytes] = []
+        run = bytearray()
+        revision = 0
+        for change in changes:
+            if not (taste.wants_deletes if change.record is None else taste.wants_puts) or change.key == FIRST_KEY:
+                continue
+            event = self._event(change, wants_previous=taste.wants_previous)
+            splits = change.revision == revision
+            if run and len(run) + len(event) > RUN_BYTES and (taste.takes_fragments or not splits):
+                runs.append(bytes(run) + _FRAGMENT * splits)
+                run.clear()
+            run += event
+            revision = change.revision
+        return [*runs, bytes(run)] if run else runs
+
+    def _event(self, change: Change, *, wants_previous: bool) -> bytes:
+        revision, sub, key, record, previous = change
+        name = revision, sub, key, wants_previous and previous is not None
+        if (encoded := self._kept.get(name)) is not None:
+            return encoded
+        serialized = Event(
+            type=Event.DELETE if record is None else Event.PUT,
+            kv=KeyValue(key=key, mod_revision=revision) if record is None else key_value(key, record),
+            prev_kv=key_value(key, previous) if wants_previous and previous is not None else None,
+        ).SerializeToString()
+        if self._kept_bytes > KEPT_BYTES_MAX:
+            self._kept, self._kept_bytes = {}, 0
+        encoded = self._kept[name] = _EVENT_TAG + varint(len(serialized)) + serialized
+        self._kept_bytes += len(encoded) + KEPT_OVERHEAD_BYTES
+        return encoded

@@ -1,0 +1,115 @@
+"""The KV service."""
+
+from __future__ import annotations
+
+from raftkv_core.errors import Compacted, Unavailable
+from raftkv_core.interfaces.consensus import Level
+from raftkv_core.interfaces.transport import Store
+from raftkv_core.machine import commands
+from raftkv_core.machine.records import decode_record
+from raftkv_core.values import carried_out
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.rights import LimitedStore
+from raftkv_transport_etcd.services import transactions
+from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.paging import Pages
+from raftkv_transport_etcd.services.rows import (
+    Row,
+    add_rows,
+    check_range,
+    decoded,
+    fill,
+    is_in_key_order,
+    key_value,
+    span_of,
+)
+
+__all__ = ["Keys"]
+
+
+class Keys:
+    """Each write is one command."""
+
+    def __init__(self, node: Node, range_bytes_max: int) -> None:
+        self._node = node
+        self._range_bytes_max = range_bytes_max
+
+    async def range(self, store: Store, request: pb.RangeRequest) -> pb.RangeResponse:
+        check_range(request)
+        key, node = request.key, self._node
+        level: Level = "stale" if request.serializable else "linearizable"
+        least = node.newest_told if level == "stale" else None
+        at = request.revision if request.revision > 0 else None
+        if request.range_end:
+            rows, count, revision = await self._rows(store, request, level, at, least)
+        else:
+            record, info = await store.get(key, level=level, revision=at, min_revision=least)
+            rows = [] if record is None else [(key, record)]
+            count, revision = len(rows), info.revision
+        if not revision:
+            node.header(await node.revision())
+            return await self.range(store, request)
+        response = pb.RangeResponse(header=node.header(revision))
+        fill(response, request, rows, count)
+        return response
+
+    async def _rows(
+        self, store: Store, request: pb.RangeRequest, level: Level, at: int | None, least: int | None
+    ) -> tuple[list[Row], int, int]:
+        """Return the rows that `fill` needs, the count and the store's revision."""
+        in_order = is_in_key_order(request)
+        pages = Pages(
+            store,
+            span_of(request.key, request.range_end),
+            revision=at,
+            level=level,
+            min_revision=least,
+            limit=0 if request.count_only else request.limit if in_order and request.limit > 0 else None,
+            keys_only=request.keys_only and request.sort_target != pb.RangeRequest.VALUE,
+            reverse=in_order and request.sort_order == pb.RangeRequest.DESCEND,
+        )
+        try:
+            return await pages.rows(self._range_bytes_max), pages.count, pages.revision
+        except Compacted:
+            if at is not None or not pages.revision:
+                raise
+            raise Unavailable("history was compacted while the range was read; retry", code="overtaken") from None
+
+    async def put(self, store: Store, request: pb.PutRequest) -> pb.PutResponse:
+        if request.ignore_value or request.ignore_lease or request.lease < 0:
+            outcome = carried_out(await store.propose(commands.txn([], [transactions.put(request)])))
+            _succeeded, (previous,) = outcome.payload
+        else:
+            command = commands.put(request.key, request.value, lease=request.lease, want_previous=request.prev_kv)
+            outcome = carried_out(await store.propose(command))
+            previous = outcome.payload
+        header = self._node.header(outcome.revision)
+        if previous is None:
+            return pb.PutResponse(header=header)
+        return pb.PutResponse(header=header, prev_kv=key_value(request.key, decode_record(previous)))
+
+    async def delete_range(self, store: Store, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
+        if request.range_end:
+            outcome = carried_out(await store.propose(commands.txn([], [transactions.delete(request)])))
+            _succeeded, ((deleted, rows),) = outcome.payload
+        else:
+            outcome = carried_out(await store.propose(commands.delete(request.key, want_previous=request.prev_kv)))
+            deleted, rows = outcome.payload
+        response = pb.DeleteRangeResponse(header=self._node.header(outcome.revision), deleted=deleted)
+        add_rows(response.prev_kvs, decoded(rows))
+        return response
+
+    async def txn(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse:
+        outcome = carried_out(await store.propose(transactions.command_of(request)))
+        if not outcome.revision:  # so it changed nothing
+            await self._node.revision()
+            return await self.txn(store, request)
+        return transactions.response_to(request, outcome.payload, self._node.header(outcome.revision))
+
+    async def compact(self, store: LimitedStore, request: pb.CompactionRequest) -> pb.CompactionResponse:
+        store.require("admin")
+        compacted = (await store.status())["compacted_revision"]
+        if request.revision < 0 or 0 < compacted >= request.revision:  # the store would accept it
+            raise Compacted(f"history is already compacted up to revision {compacted}")
+        outcome = carried_out(await store.propose(commands.compact(request.revision)))
+        return pb.CompactionResponse(header=self._node.header(outcome.revision))

@@ -1,0 +1,60 @@
+"""What a method is: one request with one answer, or a stream of both."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Generic, Literal, Protocol, TypeVar
+
+from google.protobuf.message import Message
+
+from raftkv_transport_etcd.rights import LimitedStore
+
+__all__ = ["Call", "Method", "RequestT", "Streaming", "Unary"]
+
+RequestT = TypeVar("RequestT", bound=Message)
+
+
+class Call(Protocol[RequestT]):
+    """A stream, over gRPC or as JSON. Its task is cancelled when the client leaves."""
+
+    async def receive(self) -> list[RequestT]:
+        """Wait for the next requests, in order. Returns [] when the client will send no more."""
+
+    def send(self, response: bytes) -> None:
+        """Send a serialized response. It never waits, so check `is_congested`."""
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether the client is far behind with reading."""
+
+    async def drained(self) -> None:
+        """Wait until the stream is not congested."""
+
+    def fail(self, error: Exception) -> None:
+        """End the stream from another task."""
+
+
+@dataclass(frozen=True)
+class Unary(Generic[RequestT]):
+    path: str
+    routes: str
+    """Paths of the JSON gateway, after `/v3/`, separated by spaces."""
+    request: type[RequestT]
+    answer: Callable[[LimitedStore, RequestT], Awaitable[Message]]
+    kind: Literal["read", "write", "wait"] = "read"
+    """A write runs on when its client leaves. A wait may take any time."""
+    answer_stranger: Callable[[RequestT], Awaitable[Message]] | None = None
+    """Answers a client without valid credentials. None: such a client is refused."""
+
+
+@dataclass(frozen=True)
+class Streaming(Generic[RequestT]):
+    path: str
+    routes: str
+    request: type[RequestT]
+    response: type[Message]
+    serve: Callable[[LimitedStore, Call[RequestT]], Awaitable[None]]
+
+
+Method = Unary[Any] | Streaming[Any]

@@ -1,0 +1,87 @@
+"""The Lease service. etcd counts in whole seconds."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv_core.errors import InvalidRequest, Refused
+from raftkv_core.interfaces.transport import Store
+from raftkv_core.limits import LEASE_TTL_MS_MAX
+from raftkv_core.machine import commands
+from raftkv_core.machine.drawing import Drawing
+from raftkv_core.values import carried_out
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.services.kinds import Call
+from raftkv_transport_etcd.services.node import Node
+
+__all__ = ["Leases"]
+
+TTL_S_MIN: Final = 2
+"""As in etcd with its default election timeout."""
+TTL_S_REFUSED: Final = 9_000_000_000
+"""etcd refuses more. Below it, a time beyond the store's limit is shortened, and the response says so."""
+PAGE_LEASES: Final = 2_000
+ID_MAX: Final = (1 << 63) - 1
+
+
+class Leases:
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    async def grant(self, store: Store, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
+        if request.TTL > TTL_S_REFUSED:
+            raise InvalidRequest(f"a lease lives at most {LEASE_TTL_MS_MAX // 1_000} s", code="ttl_too_large")
+        lease, ttl_s = request.ID or Drawing()(), min(max(TTL_S_MIN, request.TTL), LEASE_TTL_MS_MAX // 1_000)
+        outcome = carried_out(await store.propose(commands.lease_grant(lease, ttl_s * 1_000)))
+        return pb.LeaseGrantResponse(header=self._node.header(outcome.revision), ID=lease, TTL=ttl_s)
+
+    async def revoke(self, store: Store, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
+        if request.ID <= 0:
+            raise Refused(f"no lease has the id {request.ID}", code="lease_not_found")
+        outcome = carried_out(await store.propose(commands.lease_revoke(request.ID)))
+        return pb.LeaseRevokeResponse(header=self._node.header(outcome.revision))
+
+    async def keep_alive(self, store: Store, call: Call[pb.LeaseKeepAliveRequest]) -> None:
+        """Renew all leases that are waiting with one command: Go's client sends all of its own on one stream."""
+        while requests := await call.receive():
+            ttls_ms: dict[int, int] = {}
+            if leases := [*{request.ID for request in requests if request.ID > 0}]:
+                outcome = carried_out(await store.propose(commands.lease_keepalive(leases)))
+                revision, ttls_ms = outcome.revision, dict(zip(leases, outcome.payload, strict=True))
+            else:
+                revision = await self._node.local_revision()
+            header = self._node.header(revision)
+            for request in requests:
+                ttl_s = _whole_seconds(ttls_ms.get(request.ID, 0))
+                call.send(pb.LeaseKeepAliveResponse(header=header, ID=request.ID, TTL=ttl_s).SerializeToString())
+            await call.drained()
+
+    async def time_to_live(self, store: Store, request: pb.LeaseTimeToLiveRequest) -> pb.LeaseTimeToLiveResponse:
+        if request.ID > 0:
+            lease, info = await store.lease(request.ID)
+            revision = info.revision
+        else:
+            lease, revision = None, await self._node.local_revision()
+        header = self._node.header(revision)
+        if lease is None:
+            return pb.LeaseTimeToLiveResponse(header=header, ID=request.ID, TTL=-1)
+        return pb.LeaseTimeToLiveResponse(
+            header=header,
+            ID=request.ID,
+            TTL=lease.left_ms // 1_000,
+            grantedTTL=_whole_seconds(lease.ttl_ms),
+            keys=lease.keys if request.keys else [],
+        )
+
+    async def leases(self, store: Store, _request: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
+        found: list[pb.LeaseStatus] = []
+        while True:
+            page, info = await store.leases(found[-1].ID + 1 if found else 1, limit=PAGE_LEASES)
+            found += [pb.LeaseStatus(ID=each.lease) for each in page]
+            if len(page) < PAGE_LEASES or found[-1].ID == ID_MAX:
+                return pb.LeaseLeasesResponse(header=self._node.header(info.revision), leases=found)
+
+
+def _whole_seconds(ttl_ms: int) -> int:
+    """Round down, but not to 0, which means that the lease has ended. Other transports grant parts of seconds."""
+    return max(1, ttl_ms // 1_000) if ttl_ms else 0

@@ -1,0 +1,102 @@
+"""All methods that are served, with their paths for gRPC and for the JSON gateway."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from google.protobuf.message import Message
+
+from raftkv_core.serving.shared import Figures
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.plugin import EtcdSettings
+from raftkv_transport_etcd.rights import Door
+from raftkv_transport_etcd.services.auth import Auth
+from raftkv_transport_etcd.services.claims import Claims
+from raftkv_transport_etcd.services.cluster import Cluster
+from raftkv_transport_etcd.services.keys import Keys
+from raftkv_transport_etcd.services.kinds import Method, RequestT, Streaming, Unary
+from raftkv_transport_etcd.services.leases import Leases
+from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.watches import Watches
+
+__all__ = ["methods_of", "remedy_for"]
+
+KV, WATCH, LEASE = "etcdserverpb.KV", "etcdserverpb.Watch", "etcdserverpb.Lease"
+CLUSTER, MAINTENANCE, AUTH = "etcdserverpb.Cluster", "etcdserverpb.Maintenance", "etcdserverpb.Auth"
+LOCK, ELECTION = "v3lockpb.Lock", "v3electionpb.Election"
+
+_REMEDIES: Final = {
+    (f"/{AUTH}/", "/v3/auth/"): "users and roles cannot be managed here; use `raftkv token`",
+    (f"/{CLUSTER}/", "/v3/cluster/"): "members cannot be changed here; use `raftkv members`",
+    (f"/{MAINTENANCE}/Snapshot", "/v3/maintenance/snapshot"): "there are no snapshots for etcd; use `raftkv backup`",
+}
+
+
+def methods_of(node: Node, door: Door, settings: EtcdSettings, figures: Figures) -> list[Method]:
+    keys, leases = Keys(node, settings.answers_bytes_max // 2), Leases(node)
+    watches, claims = Watches(node, settings, figures), Claims(node, leases)
+    cluster, auth = Cluster(node, settings.client_url), Auth(node, door)
+    return [
+        Unary(f"{KV}/Range", "kv/range", pb.RangeRequest, keys.range),
+        Unary(f"{KV}/Put", "kv/put", pb.PutRequest, keys.put, "write"),
+        Unary(f"{KV}/DeleteRange", "kv/deleterange", pb.DeleteRangeRequest, keys.delete_range, "write"),
+        Unary(f"{KV}/Txn", "kv/txn", pb.TxnRequest, keys.txn, "write"),
+        Unary(f"{KV}/Compact", "kv/compaction", pb.CompactionRequest, keys.compact, "write"),
+        Streaming(f"{WATCH}/Watch", "watch", pb.WatchRequest, pb.WatchResponse, watches.serve),
+        Unary(f"{LEASE}/LeaseGrant", "lease/grant", pb.LeaseGrantRequest, leases.grant, "write"),
+        Unary(f"{LEASE}/LeaseRevoke", "lease/revoke kv/lease/revoke", pb.LeaseRevokeRequest, leases.revoke, "write"),
+        Streaming(
+            f"{LEASE}/LeaseKeepAlive",
+            "lease/keepalive",
+            pb.LeaseKeepAliveRequest,
+            pb.LeaseKeepAliveResponse,
+            leases.keep_alive,
+        ),
+        Unary(
+            f"{LEASE}/LeaseTimeToLive",
+            "lease/timetolive kv/lease/timetolive",
+            pb.LeaseTimeToLiveRequest,
+            leases.time_to_live,
+        ),
+        Unary(f"{LEASE}/LeaseLeases", "lease/leases kv/lease/leases", pb.LeaseLeasesRequest, leases.leases),
+        Unary(
+            f"{CLUSTER}/MemberList",
+            "cluster/member/list",
+            pb.MemberListRequest,
+            cluster.members,
+            answer_stranger=cluster.members_for_strangers,
+        ),
+        Unary(f"{MAINTENANCE}/Status", "maintenance/status", pb.StatusRequest, cluster.status),
+        Unary(f"{MAINTENANCE}/Alarm", "maintenance/alarm", pb.AlarmRequest, cluster.alarm),
+        Unary(f"{MAINTENANCE}/Hash", "maintenance/hash", pb.HashRequest, cluster.hash),
+        Unary(f"{MAINTENANCE}/HashKV", "maintenance/hashkv", pb.HashKVRequest, cluster.hash_kv),
+        Unary(f"{MAINTENANCE}/Defragment", "maintenance/defragment", pb.DefragmentRequest, cluster.defragment),
+        Unary(
+            f"{MAINTENANCE}/MoveLeader",
+            "maintenance/transfer-leadership",
+            pb.MoveLeaderRequest,
+            cluster.move_leader,
+            "write",
+        ),
+        _for_all(f"{AUTH}/Authenticate", "auth/authenticate", pb.AuthenticateRequest, auth.authenticate),
+        _for_all(f"{AUTH}/AuthStatus", "auth/status", pb.AuthStatusRequest, auth.status),
+        Unary(f"{LOCK}/Lock", "lock/lock", pb.LockRequest, claims.lock, "wait"),
+        Unary(f"{LOCK}/Unlock", "lock/unlock", pb.UnlockRequest, claims.unlock, "write"),
+        Unary(f"{ELECTION}/Campaign", "election/campaign", pb.CampaignRequest, claims.campaign, "wait"),
+        Unary(f"{ELECTION}/Proclaim", "election/proclaim", pb.ProclaimRequest, claims.proclaim, "write"),
+        Unary(f"{ELECTION}/Leader", "election/leader", pb.LeaderRequest, claims.leader),
+        Streaming(f"{ELECTION}/Observe", "election/observe", pb.LeaderRequest, pb.LeaderResponse, claims.observe),
+        Unary(f"{ELECTION}/Resign", "election/resign", pb.ResignRequest, claims.resign, "write"),
+    ]
+
+
+def _for_all(
+    path: str, routes: str, request: type[RequestT], answer: Callable[[RequestT], Awaitable[Message]]
+) -> Method:
+    return Unary(path, routes, request, lambda _store, asked: answer(asked), answer_stranger=answer)
+
+
+def remedy_for(path: str) -> str:
+    """Return what to do instead of calling a method of etcd that is left out; "" for any other path."""
+    return next((remedy for starts, remedy in _REMEDIES.items() if path.startswith(starts)), "")

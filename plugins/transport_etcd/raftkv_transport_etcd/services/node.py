@@ -1,0 +1,97 @@
+"""What all services know about the node: the header of responses, the current revision, and its leader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import xxhash
+
+from raftkv_core.errors import RequestError, Unavailable
+from raftkv_core.interfaces.transport import Store
+from raftkv_core.machine import commands
+from raftkv_core.values import carried_out
+from raftkv_transport_etcd.generated.etcd_pb2 import ResponseHeader
+
+__all__ = ["FIRST_KEY", "Node", "id_of"]
+
+FIRST_KEY: Final = b"\0etcd"
+"""Put and deleted in one transaction, to give an empty store its first revision."""
+LOOK_S: Final = 1.0
+LEADERLESS_LOOKS: Final = 3
+"""Streams that need a leader end after this many looks without one, so that they outlast an election."""
+
+
+def id_of(node_id: str) -> int:
+    """Return the number that stands for a member."""
+    return xxhash.xxh3_64_intdigest(node_id.encode())
+
+
+class Node:
+    """It uses the store without any client's rights."""
+
+    def __init__(self, store: Store, node_id: str) -> None:
+        self.store = store
+        self.member_id = id_of(node_id)
+        self.newest_told = 0
+        """The newest revision in any response. etcd's serializable reads never go back behind it."""
+        self._history_id = b""
+        self._cluster_id = 0
+        self._need_leader: set[Callable[[Exception], None]] = set()
+
+    def header(self, revision: int) -> ResponseHeader:
+        """Make a response's header. The cluster's id follows the history, because terms start again with a new one,
+        and Patroni refuses a lower term from the same cluster."""
+        term, history_id, _compacted = self.store.standing()
+        if history_id != self._history_id:
+            self._history_id, self._cluster_id = history_id, xxhash.xxh3_64_intdigest(history_id)
+        if revision > self.newest_told:  # noqa: PLR1730 - each response passes here, and `max` is slower
+            self.newest_told = revision
+        return ResponseHeader(
+            cluster_id=self._cluster_id, member_id=self.member_id, revision=revision, raft_term=term
+        )
+
+    async def revision(self) -> int:
+        """Return the current revision, which is at least 1.
+
+        An empty store has revision 0 and an empty etcd has 1. Clients take 0 for "none", and would miss changes when
+        they watch from there.
+        """
+        _record, info = await self.store.get(FIRST_KEY)
+        if info.revision:
+            return info.revision
+        both = [commands.op_put(FIRST_KEY, b""), commands.op_delete(FIRST_KEY)]
+        once = commands.txn([], both, idempotency_key=b"etcd: first revision")  # all workers may try
+        return carried_out(await self.store.propose(once)).revision
+
+    async def local_revision(self) -> int:
+        """Return a recent revision, which needs no quorum."""
+        _record, info = await self.store.get(FIRST_KEY, level="stale", min_revision=self.newest_told)
+        return info.revision or await self.revision()
+
+    @contextmanager
+    def needing_leader(self, fail: Callable[[Exception], None]) -> Iterator[None]:
+        """Within the block, call `fail` if the node has no leader for some seconds."""
+        self._need_leader.add(fail)
+        try:
+            yield
+        finally:
+            self._need_leader.discard(fail)
+
+    async def watch_leader(self) -> None:
+        """Serve `needing_leader`, until cancelled."""
+        missed = 0
+        while True:
+            await asyncio.sleep(LOOK_S)
+            missed = missed + 1 if self._need_leader and not await self._has_leader() else 0
+            if missed >= LEADERLESS_LOOKS:
+                for fail in [*self._need_leader]:
+                    fail(Unavailable("this node has no leader; use another node", code="no_leader"))
+
+    async def _has_leader(self) -> bool:
+        try:
+            return (await self.store.status())["leader"] is not None
+        except RequestError:
+            return False

@@ -1,0 +1,108 @@
+"""Reads a range of any size from one revision, page by page, so that other clients are served in between."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Final
+
+from raftkv_core.errors import InvalidRequest
+from raftkv_core.interfaces.consensus import Level
+from raftkv_core.interfaces.transport import Range, Store
+from raftkv_core.reading.ranges import Range as Span
+from raftkv_transport_etcd.services.rows import Row, span_of
+
+__all__ = ["Pages"]
+
+FIRST_ROWS: Final = 128
+"""Most ranges fit, and the store reads so many without a thread."""
+ROWS_MAX: Final = 2_000
+PAGE_BYTES: Final = 4 << 20
+"""The size that later pages aim at."""
+ROW_BYTES: Final = 200
+"""Memory that a row takes besides its key and value."""
+
+
+class Pages:
+    """`revision` None means the newest. Iterate once, or call `rows`."""
+
+    def __init__(
+        self,
+        store: Store,
+        span: Span,
+        *,
+        revision: int | None = None,
+        level: Level = "linearizable",
+        min_revision: int | None = None,
+        limit: int | None = None,
+        keys_only: bool = False,
+        reverse: bool = False,
+    ) -> None:
+        self._store = store
+        self._start, self._end = span
+        self._revision = revision
+        self._level = level
+        self._min_revision = min_revision
+        self._limit = limit
+        self._keys_only = keys_only
+        self._reverse = reverse
+        self.revision = 0
+        """The store's revision when the first page was read."""
+        self.count = 0
+        """The rows of the whole range, also those beyond the limit. Known after the last page."""
+        self._bytes = 0
+
+    async def rows(self, bytes_max: int) -> list[Row]:
+        """Return all rows, up to the limit. Raises InvalidRequest if they have more than `bytes_max`."""
+        found: list[Row] = []
+        async for rows in self:
+            found += rows
+            if self._bytes > bytes_max:
+                raise InvalidRequest(
+                    f"the range has more than {bytes_max} bytes; read it in parts, with a limit and in key order",
+                    code="too_large",
+                )
+        return found
+
+    async def __aiter__(self) -> AsyncIterator[list[Row]]:
+        if self._limit == 0:
+            self.count = await self._count_rest()
+            return
+        size = FIRST_ROWS
+        while True:
+            page = await self._read(size if self._limit is None else min(size, self._limit - self.count))
+            page_bytes = sum(ROW_BYTES + len(key) + len(record.value) for key, record in page.rows)
+            self._bytes += page_bytes
+            self.count += len(page.rows)
+            yield page.rows
+            if not page.more:
+                return
+            self._go_past(page.rows[-1][0])
+            if self.count == self._limit:
+                self.count += await self._count_rest()
+                return
+            size = max(1, min(ROWS_MAX, PAGE_BYTES * len(page.rows) // page_bytes))
+
+    async def _count_rest(self) -> int:
+        return (await self._read(0, count=True)).count or 0
+
+    async def _read(self, limit: int, *, count: bool = False) -> Range:
+        page = await self._store.range(
+            self._start,
+            self._end,
+            level=self._level,
+            revision=self._revision,
+            min_revision=self._min_revision,
+            limit=limit,
+            keys_only=self._keys_only,
+            count=count,
+            reverse=self._reverse,
+        )
+        self.revision = self.revision or page.info.revision
+        self._level, self._revision = "stale", self._revision or self.revision  # this node has that revision now
+        return page
+
+    def _go_past(self, key: bytes) -> None:
+        if self._reverse:
+            self._end = key
+        else:
+            self._start, _end = span_of(key + b"\0", b"\0")

@@ -1,0 +1,106 @@
+"""Ranges as etcd describes them, and the choice of rows from one: filters, order and limit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
+
+from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
+
+from raftkv_core.errors import InvalidRequest
+from raftkv_core.limits import KEY_BYTES_MAX
+from raftkv_core.machine.records import decode_record
+from raftkv_core.reading.ranges import Range, above_prefix
+from raftkv_core.values import Record
+from raftkv_transport_etcd.generated.etcd_pb2 import KeyValue, RangeRequest, RangeResponse
+
+__all__ = ["Row", "add_rows", "check_range", "decoded", "fill", "is_in_key_order", "key_value", "span_of"]
+
+Row = tuple[bytes, Record]
+
+_ORDERS: Final[dict[int, Callable[[Row], Any]]] = {
+    RangeRequest.KEY: lambda row: row[0],
+    RangeRequest.VERSION: lambda row: row[1].version,
+    RangeRequest.CREATE: lambda row: row[1].create_revision,
+    RangeRequest.MOD: lambda row: row[1].mod_revision,
+    RangeRequest.VALUE: lambda row: row[1].value,
+}
+
+
+def span_of(key: bytes, range_end: bytes) -> Range:
+    """Return the store's bounds. An empty `range_end` means one key, and a NUL means no end. If no key can be in the
+    range, start and end are equal."""
+    start = b"" if key == b"\0" and range_end else _storable(key)
+    end = None if range_end == b"\0" else _storable(range_end or key + b"\0")
+    if start is None:
+        return key[:KEY_BYTES_MAX], key[:KEY_BYTES_MAX]
+    return (start, start) if end is not None and end <= start else (start, end)
+
+
+def _storable(bound: bytes) -> bytes | None:
+    """Return a bound that is no longer than a key and has the same keys before it; None if all keys are before it."""
+    return bound if len(bound) <= KEY_BYTES_MAX else above_prefix(bound[:KEY_BYTES_MAX])
+
+
+def check_range(request: RangeRequest) -> None:
+    if not request.key:
+        raise InvalidRequest("the key must not be empty", code="empty_key")
+    if request.sort_target not in _ORDERS or not RangeRequest.NONE <= request.sort_order <= RangeRequest.DESCEND:
+        raise InvalidRequest("unknown sort order or sort target", code="bad_sort")
+
+
+def is_in_key_order(request: RangeRequest) -> bool:
+    """Return whether the request wants the first or last rows of its range, so that the others need not be read."""
+    return request.sort_target == RangeRequest.KEY and not _has_filters(request)
+
+
+def _has_filters(request: RangeRequest) -> bool:
+    return bool(
+        request.min_mod_revision
+        or request.max_mod_revision
+        or request.min_create_revision
+        or request.max_create_revision
+    )
+
+
+def fill(response: RangeResponse, request: RangeRequest, rows: Sequence[Row], count: int) -> None:
+    """Put the rows that the request chooses into the response. `count` is that of the whole range. `rows` are all
+    rows in ascending order, or, if `is_in_key_order`, at least the chosen ones."""
+    response.count = count
+    if request.count_only:
+        return
+    if _has_filters(request):
+        rows = [row for row in rows if _passes(request, row[1])]
+        count = len(rows)
+    if request.sort_target or request.sort_order == RangeRequest.DESCEND:
+        rows = sorted(rows, key=_ORDERS[request.sort_target], reverse=request.sort_order == RangeRequest.DESCEND)
+    if 0 < request.limit < count:
+        rows, response.more = rows[: request.limit], True
+    add_rows(response.kvs, rows, keys_only=request.keys_only)
+
+
+def _passes(request: RangeRequest, record: Record) -> bool:
+    modified, created = record.mod_revision, record.create_revision
+    is_modified_then = request.min_mod_revision <= modified <= (request.max_mod_revision or modified)
+    return is_modified_then and request.min_create_revision <= created <= (request.max_create_revision or created)
+
+
+def add_rows(
+    field: RepeatedCompositeFieldContainer[KeyValue], rows: Iterable[Row], *, keys_only: bool = False
+) -> None:
+    add = field.add
+    for key, (created, modified, version, lease, value, _attributes) in rows:
+        kept = b"" if keys_only else value
+        add(key=key, create_revision=created, mod_revision=modified, version=version, value=kept, lease=lease)
+
+
+def key_value(key: bytes, record: Record) -> KeyValue:
+    created, modified, version, lease, value, _attributes = record
+    return KeyValue(
+        key=key, create_revision=created, mod_revision=modified, version=version, value=value, lease=lease
+    )
+
+
+def decoded(rows: Iterable[Sequence[bytes]] | None) -> list[Row]:
+    """Decode the rows in the outcome of a command."""
+    return [(key, decode_record(row)) for key, row in rows or ()]

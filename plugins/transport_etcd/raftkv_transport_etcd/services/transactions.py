@@ -1,0 +1,221 @@
+"""Translates etcd's transactions into commands, and their outcomes back. It refuses what etcd refuses."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from raftkv_core.errors import InvalidRequest, Refused
+from raftkv_core.limits import WIDE_PARTS_MAX
+from raftkv_core.machine import commands
+from raftkv_core.machine.commands import Compare, Operation, Operator, Target
+from raftkv_core.machine.records import decode_record
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.services.rows import (
+    add_rows,
+    check_range,
+    decoded,
+    fill,
+    is_in_key_order,
+    key_value,
+    span_of,
+)
+
+__all__ = ["command_of", "delete", "put", "response_to"]
+
+OPERATIONS_MAX: Final = 128
+"""etcd's default. Nested transactions get what the enclosing ones leave."""
+
+_TARGETS: Final = {
+    pb.Compare.VERSION: (Target.VERSION, "version"),
+    pb.Compare.CREATE: (Target.CREATE, "create_revision"),
+    pb.Compare.MOD: (Target.MOD, "mod_revision"),
+    pb.Compare.VALUE: (Target.VALUE, "value"),
+    pb.Compare.LEASE: (Target.LEASE, "lease"),
+}
+_OPERATORS: Final = {
+    pb.Compare.EQUAL: Operator.EQUAL,
+    pb.Compare.GREATER: Operator.GREATER,
+    pb.Compare.LESS: Operator.LESS,
+    pb.Compare.NOT_EQUAL: Operator.NOT_EQUAL,
+}
+
+# ---------------------------------------------------------------- requests
+
+
+def command_of(request: pb.TxnRequest) -> bytes:
+    """Raises InvalidRequest."""
+    _count(request, OPERATIONS_MAX)
+    parts = _parts(request)
+    _check_writes(request.success)
+    _check_writes(request.failure)
+    return commands.txn(*parts)
+
+
+def _count(request: pb.TxnRequest, most: int) -> int:
+    """Return the number of all compares and operations, after checking the limits."""
+    lengths = len(request.compare), len(request.success), len(request.failure)
+    if max(lengths) > most:
+        raise InvalidRequest(
+            f"a transaction has at most {OPERATIONS_MAX} operations in a branch", code="txn_too_large"
+        )
+    total = sum(lengths)
+    for each in (*request.success, *request.failure):
+        if each.HasField("request_txn"):
+            total += _count(each.request_txn, most - max(lengths))
+        if total > WIDE_PARTS_MAX:
+            raise InvalidRequest(f"a transaction has at most {WIDE_PARTS_MAX} parts in all", code="txn_too_large")
+    return total
+
+
+def _parts(request: pb.TxnRequest) -> tuple[list[Compare], list[Operation], list[Operation]]:
+    compares = [made for each in request.compare for made in _compares(each)]
+    return compares, [*map(_operation, request.success)], [*map(_operation, request.failure)]
+
+
+def _compares(compare: pb.Compare) -> list[Compare]:
+    if compare.target not in _TARGETS or compare.result not in _OPERATORS:
+        raise InvalidRequest("a compare has an unknown target or result", code="bad_compare")
+    key, end = _bounds(compare.key, compare.range_end)
+    (target, field), operator = _TARGETS[compare.target], _OPERATORS[compare.result]
+    operand = getattr(compare, field)
+    if target != Target.VALUE and operand < 0:  # every key's number is greater
+        if operator in (Operator.GREATER, Operator.NOT_EQUAL):
+            return []
+        operator, operand = Operator.LESS, 0
+    made = [commands.compare(key, target, operator, operand, end=end)]
+    if (target, operator, end) == (Target.VALUE, Operator.NOT_EQUAL, None):  # for etcd, a missing key fails it too
+        made.append(commands.compare(key, Target.VERSION, Operator.GREATER, 0))
+    return made
+
+
+def _operation(each: pb.RequestOp) -> Operation:
+    match each.WhichOneof("request"):
+        case "request_put":
+            return put(each.request_put)
+        case "request_range":
+            return _range(each.request_range)
+        case "request_delete_range":
+            return delete(each.request_delete_range)
+        case "request_txn":
+            return commands.op_txn(*_parts(each.request_txn))
+    raise InvalidRequest("an operation of the transaction is empty", code="key_not_found")
+
+
+def put(request: pb.PutRequest) -> Operation:
+    key, value, lease = _key(request.key), request.value, request.lease
+    if request.ignore_value and value:
+        raise InvalidRequest("a put with ignore_value must have no value", code="value_provided")
+    if request.ignore_lease and lease:
+        raise InvalidRequest("a put with ignore_lease must have no lease", code="lease_provided")
+    if lease < 0:
+        raise Refused("no lease has a negative id", code="lease_not_found")
+    if not request.ignore_value and not request.ignore_lease:
+        return commands.op_put(key, value, lease=lease, want_previous=request.prev_kv)
+    return commands.op_put_keeping(
+        key,
+        None if request.ignore_value else value,
+        lease=None if request.ignore_lease else lease,
+        want_previous=request.prev_kv,
+    )
+
+
+def delete(request: pb.DeleteRangeRequest) -> Operation:
+    key, end = _bounds(request.key, request.range_end)
+    if end is None:
+        return commands.op_delete(key, want_previous=request.prev_kv)
+    return commands.op_delete_range(key, end, want_previous=request.prev_kv)
+
+
+def _range(request: pb.RangeRequest) -> Operation:
+    check_range(request)
+    if _is_one_key(request):
+        return commands.op_get(request.key)
+    wants_first = request.limit > 0 and is_in_key_order(request) and request.sort_order != pb.RangeRequest.DESCEND
+    return commands.op_range(
+        *_bounds(request.key, request.range_end),
+        revision=max(0, request.revision),
+        limit=0 if request.count_only else request.limit if wants_first else None,
+        keys_only=request.keys_only and request.sort_target != pb.RangeRequest.VALUE,
+        count=True,
+    )
+
+
+def _is_one_key(request: pb.RangeRequest) -> bool:
+    return not request.range_end and request.revision <= 0
+
+
+def _bounds(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
+    """Return key and end as commands take them: None for one key, b"" for no end."""
+    if not range_end:
+        return _key(key), None
+    start, end = span_of(_key(key), range_end)
+    return start, end or b""
+
+
+def _key(key: bytes) -> bytes:
+    if not key:
+        raise InvalidRequest("the key must not be empty", code="empty_key")
+    return key
+
+
+def _check_writes(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], list[tuple[bytes, bytes]]]:
+    """Refuse a branch that may put a key twice, or put and delete it. Return the keys that it may put, and the ranges
+    that it may delete."""
+    puts: set[bytes] = set()
+    deleting = (each.request_delete_range for each in branch if each.HasField("request_delete_range"))
+    deletes = [(each.key, each.range_end or each.key + b"\0") for each in deleting]
+
+    def claim(keys: set[bytes]) -> None:
+        if keys & puts or any(start <= key < end for start, end in deletes for key in keys):
+            raise InvalidRequest("a transaction must not write a key twice", code="duplicate_key")
+        puts.update(keys)
+
+    for each in branch:
+        if each.HasField("request_txn"):
+            then, otherwise = _check_writes(each.request_txn.success), _check_writes(each.request_txn.failure)
+            claim(then[0] | otherwise[0])  # only one of them runs, so both may put the same key
+            deletes += then[1] + otherwise[1]
+    for each in branch:
+        if each.HasField("request_put"):
+            claim({each.request_put.key})
+    return puts, deletes
+
+
+# ---------------------------------------------------------------- responses
+
+
+def response_to(request: pb.TxnRequest, payload: Any, header: pb.ResponseHeader) -> pb.TxnResponse:
+    """Operations before the first change report the revision before the transaction, as in etcd."""
+    response = pb.TxnResponse(header=header)
+    steps: list[tuple[pb.ResponseHeader, bool]] = []
+    _answer(response, request, payload, steps)
+    first_change = next((number for number, (_header, changes) in enumerate(steps) if changes), 0)
+    for number, (own, _changes) in enumerate(steps):
+        own.revision = header.revision - (number < first_change)
+    return response
+
+
+def _answer(
+    response: pb.TxnResponse, request: pb.TxnRequest, payload: Any, steps: list[tuple[pb.ResponseHeader, bool]]
+) -> None:
+    """Fill the response. Add each operation's header to `steps`, with whether it changed something."""
+    response.succeeded, results = payload
+    for each, result in zip(request.success if response.succeeded else request.failure, results, strict=True):
+        said = response.responses.add()
+        match each.WhichOneof("request"):
+            case "request_put":
+                if result is not None:
+                    said.response_put.prev_kv.CopyFrom(key_value(each.request_put.key, decode_record(result)))
+                steps.append((said.response_put.header, True))
+            case "request_delete_range":
+                said.response_delete_range.deleted, rows = result
+                add_rows(said.response_delete_range.prev_kvs, decoded(rows))
+                steps.append((said.response_delete_range.header, said.response_delete_range.deleted > 0))
+            case "request_range":
+                rows, _more, count = (result, False, len(result)) if _is_one_key(each.request_range) else result
+                fill(said.response_range, each.request_range, decoded(rows), count)
+                steps.append((said.response_range.header, False))
+            case _:
+                said.response_txn.header.SetInParent()  # etcd leaves it empty
+                _answer(said.response_txn, each.request_txn, result, steps)

@@ -1,0 +1,178 @@
+"""The Watch service: many watches on one stream. Each first catches up by itself, then joins its `Followers`."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from raftkv_core.errors import Compacted
+from raftkv_core.reading.survivors import surviving_changes
+from raftkv_core.serving.shared import Figures
+from raftkv_core.values import ChangesPage
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.plugin import EtcdSettings
+from raftkv_transport_etcd.rights import Forbidden, LimitedStore
+from raftkv_transport_etcd.services.followers import Followers, Watch
+from raftkv_transport_etcd.services.kinds import Call
+from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.rows import span_of
+
+__all__ = ["Watches"]
+
+NO_WATCH: Final = -1
+"""The id in a response that is for the whole stream, or that refuses a watch."""
+PROGRESS_ATTEMPTS: Final = 3
+
+_DENIED: Final = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
+
+
+class Watches:
+    """What the streams of one process share."""
+
+    def __init__(self, node: Node, settings: EtcdSettings, figures: Figures) -> None:
+        self.node = node
+        self.followers = Followers(node, settings.progress_s)
+        self.figures = figures
+        self.most = settings.watches_max
+
+    async def serve(self, store: LimitedStore, call: Call[pb.WatchRequest]) -> None:
+        await _Stream(self, store, call).serve()
+
+
+class _Stream:
+    def __init__(self, shared: Watches, store: LimitedStore, call: Call[pb.WatchRequest]) -> None:
+        self._shared = shared
+        self._node = shared.node
+        self._store = store
+        self._call = call
+        self._watches: dict[int, tuple[Watch, asyncio.Task[None]]] = {}
+        self._next_id = 0
+        self._reading = asyncio.Lock()
+        """One watch reads the history at a time, so that the stream holds one page and not one for each."""
+
+    async def serve(self) -> None:
+        try:
+            while requests := await self._call.receive():
+                for request in requests:
+                    await self._call.drained()
+                    match request.WhichOneof("request_union"):
+                        case "create_request":
+                            await self._create(request.create_request)
+                        case "cancel_request":
+                            self._cancel(request.cancel_request.watch_id)
+                        case "progress_request":
+                            await self._tell_progress()
+            if self._watches:  # the client has closed its side and still listens
+                await asyncio.wait([task for _watch, task in self._watches.values()])
+        finally:
+            for watch_id in [*self._watches]:
+                self._forget(watch_id).cancel()
+
+    # ---------------------------------------------------------------- requests
+
+    async def _create(self, request: pb.WatchCreateRequest) -> None:
+        first = request.start_revision
+        revision = await (self._node.local_revision() if first > 0 else self._node.revision())
+        span = span_of(request.key or b"\0", request.range_end)
+        if reason := self._refusal(request.watch_id, *span):
+            self._send(
+                revision, pb.WatchResponse(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=reason)
+            )
+            return
+        watch_id = request.watch_id or self._free_id()
+        watch = Watch(self._call, watch_id, request, span, first - 1 if first > 0 else revision)
+        self._send(revision, pb.WatchResponse(watch_id=watch_id, created=True))
+        self._watches[watch_id] = watch, asyncio.ensure_future(self._run(watch_id, watch, revision))
+        self._shared.figures["watches"] += 1
+
+    def _refusal(self, watch_id: int, start: bytes, end: bytes | None) -> str:
+        if start == end:
+            return "mvcc: watcher range is empty"
+        if watch_id and (watch_id in self._watches or watch_id == NO_WATCH):
+            return "mvcc: duplicate watch ID provided on the WatchStream"
+        if self._shared.figures["watches"] >= self._shared.most:
+            return f"raftkv: this worker has {self._shared.most} watches; retry later, or raise watches_max"
+        try:
+            self._store.require_range("read", start, end)
+        except Forbidden:
+            return _DENIED
+        return ""
+
+    def _free_id(self) -> int:
+        while self._next_id in self._watches:
+            self._next_id += 1
+        self._next_id += 1
+        return self._next_id - 1
+
+    def _cancel(self, watch_id: int) -> None:
+        if watch_id in self._watches:
+            self._forget(watch_id).cancel()
+            self._send(self._node.newest_told, pb.WatchResponse(watch_id=watch_id, canceled=True))
+
+    async def _tell_progress(self) -> None:
+        """Send a revision that all watches have reached and none has passed, because clients resume all of them from
+        it. Like etcd, send nothing if there is none; the client asks again."""
+        revision = await self._node.revision()
+        for _attempt in range(PROGRESS_ATTEMPTS):
+            for watch_id, (watch, _task) in [*self._watches.items()]:
+                with suppress(Compacted, Forbidden):  # the watch's own task reports these
+                    while watch.after < revision and watch_id in self._watches and await self._read(watch):
+                        pass
+            watches = [watch for watch, _task in self._watches.values()]
+            revision = max([revision, *(watch.sent for watch in watches)])
+            if all(watch.after >= revision for watch in watches):
+                self._send(revision, pb.WatchResponse(watch_id=NO_WATCH))
+                return
+
+    # ---------------------------------------------------------------- one watch
+
+    async def _run(self, watch_id: int, watch: Watch, revision: int) -> None:
+        """`revision` is the store's when the watch began."""
+        try:
+            await self._read_first(watch)
+            while True:
+                if watch.after >= revision:
+                    await self._shared.followers.follow(self._store, watch)
+                if not await self._read(watch):
+                    revision = watch.after
+                await asyncio.sleep(0)  # reading may never have had to wait
+        except Compacted as error:
+            self._forget(watch_id)
+            ended = pb.WatchResponse(watch_id=watch_id, canceled=True, compact_revision=error.compacted)
+            self._send(self._node.newest_told, ended)
+        except Forbidden:
+            self._forget(watch_id)
+            self._send(
+                self._node.newest_told, pb.WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=_DENIED)
+            )
+        except Exception as error:  # noqa: BLE001 - clients resume all their watches on a new stream
+            self._call.fail(error)
+
+    async def _read_first(self, watch: Watch) -> None:
+        """Read the first page. etcd also serves a watch that starts exactly at the compacted revision."""
+        try:
+            await self._read(watch)
+        except Compacted as error:
+            if error.compacted != watch.after + 1:
+                raise
+            changes = await surviving_changes(self._store, error.compacted, *watch.span)
+            self._shared.followers.deliver(ChangesPage(changes, error.compacted), [watch])
+
+    async def _read(self, watch: Watch) -> bool:
+        """Deliver the next page of the history. Returns False if there was none."""
+        async with self._reading:
+            await self._call.drained()
+            after, (start, end) = watch.after, watch.span
+            page = await self._store.changes(after, start=start, end=end)
+            if page.revision > after:
+                self._shared.followers.deliver(page, [watch])
+            return page.revision > after
+
+    def _forget(self, watch_id: int) -> asyncio.Task[None]:
+        self._shared.figures["watches"] -= 1
+        return self._watches.pop(watch_id)[1]
+
+    def _send(self, revision: int, response: pb.WatchResponse) -> None:
+        response.header.CopyFrom(self._node.header(revision))
+        self._call.send(response.SerializeToString())

@@ -1,0 +1,84 @@
+"""The transport on a loop in this process, before the real state machine in memory."""
+
+from __future__ import annotations
+
+from contextlib import closing, contextmanager
+
+from raftkv_transport_etcd.plugin import ETCD, EtcdSettings
+from raftkv_transport_etcd.services.methods import methods_of
+from raftkv_transport_etcd.transport import EtcdTransport
+
+from plugins.transport_etcd.tests.clients import Grpc, Json
+from raftkv_core.addresses import Address
+from raftkv_core.testing.ports import free_ports
+from raftkv_core.testing.transport_host import InProcessHost
+from raftkv_core.testing.transport_kit import eventually
+
+METHODS = {each.path.partition(".")[2]: each for each in methods_of(None, None, EtcdSettings(), None)}
+ROUTES = {name: each.routes.split()[0] for name, each in METHODS.items()}
+FACTS = {"commit_index": 8, "applied_index": 7, "alarms": [], "digest": "00000000000000ff", "compacted_revision": 0}
+"""What a node's status has beyond that of the kit's store."""
+
+
+class Hosted(EtcdTransport):
+    node_id = "node1"
+
+
+class Server:
+    def __init__(self, host):
+        self.host, self.store, self.call = host, host.store, host.loop.call
+        self.address = Address.parse(host.settings.bind)
+        self.worker = host._transport._worker
+        self.clients = []
+
+    def keep(self, client):
+        """Close it after the test."""
+        self.clients.append(client)
+        return client
+
+    def grpc(self, **options):
+        return self.keep(Grpc(self.address, **options))
+
+    def json(self, **options):
+        return self.keep(Json(self.address, ROUTES, **options))
+
+    def put(self, *keys, value=b"v"):
+        """Write directly to the store, one revision for each key."""
+        self.call(lambda: [self.store.put(key, value) for key in keys])
+
+    def apply(self, command):
+        outcome = self.call(lambda: self.store.apply(command))
+        assert not outcome.status, outcome
+        return outcome
+
+    def in_use(self):
+        """Return what clients hold in the worker; nothing once all have left."""
+        worker = self.worker
+        held = {
+            "connections": len(worker.connections),
+            "open": worker.open_count,
+            "running": len(worker.running),
+            "bodies": worker.bodies_bytes,
+            "unread": worker.unread_bytes,
+            "watches": worker.figures["watches"],
+        }
+        return {name: count for name, count in held.items() if count}
+
+
+@contextmanager
+def serving(**options):
+    """Serve, and check in the end that the clients' departure frees everything."""
+    settings = EtcdSettings(bind=f"127.0.0.1:{free_ports(1)[0]}", **options)
+    with closing(InProcessHost(Hosted, ETCD, settings)) as host:
+        host.store.facts |= FACTS
+        host.start()
+        server = Server(host)
+        try:
+            yield server
+        finally:
+            for client in server.clients:
+                client.close()
+        server.call(host.store.calm)
+        eventually(lambda: not server.in_use(), "the release of all that clients held")
+        host.stop(1.0)
+        assert (host.left(), host.misused) == ([], [])
