@@ -8,7 +8,6 @@ import json
 import os
 import signal
 import socket
-import ssl
 import subprocess
 import sys
 import threading
@@ -42,6 +41,9 @@ PROGRAM = Path(__file__).with_name("serve_machine_store.py")
 
 CERTIFICATE = str(Path(__file__).with_name("certificate.pem"))
 """For localhost, with its key, signed by itself; good until 2119."""
+CLIENT_CERTIFICATE = str(Path(__file__).with_name("client_certificate.pem"))
+"""The same for a client whose subject is `app.example`."""
+EXPIRED_CERTIFICATE = str(Path(__file__).with_name("expired_certificate.pem"))
 
 
 class Answer(NamedTuple):
@@ -156,9 +158,7 @@ class Served(Endpoint):
         def connection() -> asyncio.Protocol:
             return self.hub(server_state=self.state)
 
-        if settings.tls_cert_file:
-            self.hub.tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-            self.hub.tls.load_cert_chain(settings.tls_cert_file, settings.tls_key_file)
+        self.hub.tls = settings.tls()
         servers = [await self.loop.create_server(connection, sock=each) for each in sockets]
         self._ready.set()
         await self._stop.wait()

@@ -124,9 +124,34 @@ class TestExport:
         with served.connect() as connection:
             connection.sendall(b"GET /v1/export HTTP/1.0\r\n\r\n")
             assert connection.recv(1)
-            served.call(lambda: [each.shutdown() for each in list(served.state.connections)])
+            served.call(lambda: [each.transport.abort() for each in list(served.state.connections)])
             with pytest.raises(ConnectionResetError):
                 list(iter(partial(connection.recv, 1 << 20), b""))
+
+    @pytest.mark.parametrize("version", [b"1.1", b"1.0"])
+    @pytest.mark.parametrize("event", ["half-closed at once", "half-closed later", "the node stops"])
+    def test_it_ends_whole(self, serve: Callable[..., Any], eventually: Any, version: bytes, event: str) -> None:
+        """A client that closes its sending side gets the whole export, and so does one whose node stops."""
+        served = serve(page_bytes_max=1 << 20)
+        served.call(lambda: served.store.set_up(**{f"k{number:03}": b"v" * 100_000 for number in range(100)}))
+
+        def for_each(act: Callable[[Any], Any]) -> Any:
+            return served.call(lambda: [act(each) for each in list(served.state.connections)])
+
+        with served.connect() as connection:
+            connection.sendall(b"GET /v1/export HTTP/%b\r\nHost: localhost\r\n\r\n" % version)
+            if event == "half-closed at once":
+                connection.shutdown(socket.SHUT_WR)
+            eventually(lambda: for_each(lambda each: each.is_write_paused) == [True], "a full buffer")
+            if event == "half-closed later":
+                connection.shutdown(socket.SHUT_WR)
+            elif event == "the node stops":
+                for_each(lambda each: each.shutdown())
+            tail = b""
+            while part := connection.recv(1 << 20):
+                tail = tail[-50:] + part
+                for_each(lambda each: each.is_write_paused or each.expire(served.loop.time() + 5))
+        assert b'"rows":100}\n' in tail
 
 
 class TestLoad:
@@ -155,6 +180,11 @@ class TestLoad:
         assert served.get("/v1/kv?count&limit=0").json()["count"] == 600
         largest = max(map(len, served.store.commands))
         assert 256 << 10 < largest < 300 << 10, "transactions are bounded, and not tiny"
+
+    def test_a_byte_order_mark_is_accepted_and_leased_keys_are_counted(self, served: Any) -> None:
+        """Editors on Windows add the mark. Keys with a lease are not imported, and the answer says so."""
+        body = b'\xef\xbb\xbf{"key":"a","value":"1"}\n{"key":"b","value":"2","lease":"5d"}\n'
+        assert load(served, body).json() == {"revision": 1, "written": 1, "skipped": 1}
 
     def test_the_last_line_needs_no_end(self, served: Any) -> None:
         """Empty lines and CR LF are accepted. Without any rows, the answer has the current revision."""

@@ -16,10 +16,12 @@ from typing import Any
 
 import pytest
 from raftkv_transport_http_falcon.connections import connection as connection_module
-from raftkv_transport_http_falcon.connections.reader import Reader
+from raftkv_transport_http_falcon.connections.hub import Hub
+from raftkv_transport_http_falcon.connections.reader import Phase, Reader
 
 from plugins.transport_http_falcon.tests.bad_requests import HOST, MALFORMED, NOT_SERVED
 from plugins.transport_http_falcon.tests.conftest import CERTIFICATE, read_all
+from raftkv_core.testing.deployment import wait_for
 
 
 def answers(received: bytes) -> list[tuple[int, dict[str, str], bytes]]:
@@ -94,6 +96,69 @@ def test_utf_8_in_a_target_in_pieces(served: Any) -> None:
             for part in (request[:first], request[first:cut], request[cut:]):
                 reader.feed(part)
     assert set(taken) == {b"prefix=gr%C3%BC"}
+
+
+OFFER = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABk\r\n"
+
+
+@pytest.mark.parametrize(("query", "offer"), [(b"", OFFER), ("?x=ü".encode(), b""), ("?x=ü".encode(), OFFER)])
+@pytest.mark.parametrize(
+    ("header", "status", "code"),
+    [
+        (b"Content-Length: 5000000\r\n", 413, "value_too_large"),
+        (b"Expect: x\r\n", 417, "expectation_failed"),
+        (HOST, 400, "bad_host"),
+    ],
+)
+def test_early_refusals_keep_their_status(
+    served: Any, query: bytes, offer: bytes, header: bytes, status: int, code: str
+) -> None:
+    """Also if the request is parsed twice, because it offers an upgrade or has UTF-8 in its query."""
+    assert_refused(served.raw(b"PUT /v1/kv/a%b HTTP/1.1\r\n%b\r\n" % (query, HOST + header + offer)), status, code)
+
+
+def test_many_pipelined_offers_of_an_upgrade(served: Any) -> None:
+    """Each is parsed twice, which must not nest."""
+    taken: list[Any] = []
+    reader = Reader(SimpleNamespace(take=lambda scope, *_, **__: taken.append(scope)), served.hub, served.loop, {})
+    reader.feed((b"GET /livez HTTP/1.1\r\n" + HOST + OFFER + b"\r\n") * 1_000)
+    assert len(taken) == 1_000
+
+
+def test_blanks_after_header_values(served: Any) -> None:
+    """They are not part of the value."""
+    put = b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost \r\nExpect: 100-continue \r\nTransfer-Encoding: chunked \r\n\r\n"
+    assert [status for status, _, _ in answers(served.raw(put + b"1\r\nx\r\n0\r\n\r\n"))] == [100, 204]
+
+
+class TestStopping:
+    """A request that is arriving when the node stops gets an answer."""
+
+    PUT = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Content-Length: 10\r\n\r\n12345"
+
+    def stop_during(self, served: Any, connection: socket.socket, begun: bytes, phase: Phase) -> None:
+        connection.sendall(begun)
+        everyone = served.state.connections
+        wait_for(lambda: served.call(lambda: [each._reader.phase for each in everyone]) == [phase], "the request")
+        served.call(lambda: [each.shutdown() for each in list(everyone)])
+
+    def test_an_upload_ends_whole(self, served: Any) -> None:
+        """It is stored and answered, and the request after it is not."""
+        with served.connect() as connection:
+            self.stop_during(served, connection, self.PUT, Phase.BODY)
+            connection.sendall(b"67890" + self.PUT + b"other")
+            [(status, headers, _body)] = answers(read_all(connection))
+        assert (status, headers["connection"]) == (204, "close")
+        assert served.store.record(b"a").value == b"1234567890"
+
+    @pytest.mark.parametrize(("begun", "phase"), [(PUT, Phase.BODY), (PUT[:30], Phase.HEAD)])
+    def test_a_stalled_request_is_refused(self, serve: Callable[..., Any], begun: bytes, phase: Phase) -> None:
+        """The client learns that nothing was applied, before the process is killed."""
+        served = serve(graceful_timeout_s=0.2, keepalive_s=0.1, body_timeout_s=3_600.0)
+        with served.connect() as connection:
+            self.stop_during(served, connection, begun, phase)
+            [(status, _headers, body)] = answers(read_all(connection))
+        assert (status, json.loads(body)["outcome"]) == (503, "not_applied")
 
 
 def test_a_whole_url_as_target(served: Any) -> None:
@@ -420,6 +485,36 @@ class TestConnections:
             response = http.client.HTTPResponse(connection)
             response.begin()
             assert len(json.loads(response.read())["rows"]) == 16
+
+    @pytest.mark.parametrize("tls", [{}, {"tls_cert_file": CERTIFICATE, "tls_key_file": CERTIFICATE}])
+    def test_a_steady_reader_is_not_cut_off(
+        self, serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tls: dict[str, str]
+    ) -> None:
+        """It reads 256 KiB per timeout, far less than the kernel's buffer holds, up to the last byte."""
+        monkeypatch.setattr(Hub, "_sweep", lambda *_: None)  # the test decides when a timeout is over
+
+        def end_timeouts() -> None:
+            for each in list(served.state.connections):
+                each.expire(served.loop.time())
+                each._write_deadline = 0.0
+                each._reader.deadline = each._reader.deadline and 1e-9
+
+        served = serve(**tls, page_bytes_max=16 << 20)
+        served.call(lambda: served.store.set_up(**{f"k{number}": b"v" * (1 << 20) for number in range(6)}))
+        connection = served.connect()
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
+        if tls:
+            context = ssl.create_default_context(cafile=CERTIFICATE)
+            connection = context.wrap_socket(connection, server_hostname="localhost")
+        with connection:
+            connection.sendall(b"GET /v1/kv HTTP/1.1\r\n" + HOST + b"Connection: close\r\n\r\n")
+            response = http.client.HTTPResponse(connection)
+            response.begin()
+            body = b""
+            while part := response.read(256 << 10):
+                body += part
+                served.call(end_timeouts)
+        assert len(json.loads(body)["rows"]) == 6
 
     def test_pipelining_without_reading_is_bounded(
         self, serve: Callable[..., Any], eventually: Callable[..., Any]

@@ -359,3 +359,10 @@ def test_a_bound_on_stale_reads(served: Any) -> None:
     assert served.get("/v1/kv?prefix=a&level=stale&max_lag_ms=0").status == 200
     for query in ("max_lag_ms=250", "level=lease&max_lag_ms=250", "level=stale&max_lag_ms=-1"):
         served.get(f"/v1/kv/a?{query}").assert_problem(400, "bad_parameter")
+
+
+def test_a_weak_etag_is_explained(served: Any) -> None:
+    """nginx with `gzip on` weakens ETags; the 412 names that cause."""
+    etag = served.request("PUT", "/v1/kv/a", b"1").headers["etag"]
+    refused = served.request("PUT", "/v1/kv/a", b"2", {"If-Match": f"W/{etag}"})
+    assert "a proxy that compresses" in refused.assert_problem(412, "precondition_failed")["detail"]

@@ -110,8 +110,19 @@ def test_malformed_transactions_are_named(served: Any, document: Any) -> None:
 def test_an_unknown_field_is_refused_with_those_there_are(served: Any) -> None:
     """A client that sends `if` learns about `compare`."""
     problem = send(served, {"if": [], "then": []}).assert_problem(400, "malformed_body")
-    assert problem["detail"].endswith("no field 'if'; its fields are compare, then, else")
+    assert problem["detail"].endswith("no field 'if'; its fields are compare, then, else. Did you mean 'compare'?")
+    put = {"op": "put", "key": "a", "value": "1"}
+    problem = send(served, {"then": [{**put, "ttl": 5}]}).assert_problem(400, "malformed_body")
+    assert problem["detail"].endswith("Did you mean 'ttl_s'?")
     assert served.store.commands == []
+
+
+def test_the_range_of_a_time_to_live_is_in_plain_digits(served: Any) -> None:
+    """Both in a query and in a transaction."""
+    in_query = served.request("PUT", "/v1/kv/a?ttl_s=0", b"1")
+    in_body = send(served, {"then": [{"op": "put", "key": "a", "value": "1", "ttl_s": 0}]})
+    for answer in (in_query, in_body):
+        assert "ttl_s must be seconds, above 0 and up to 316,224,000" in answer.json()["detail"]
 
 
 def test_what_is_wrong_among_many_puts_is_named(served: Any) -> None:

@@ -25,6 +25,7 @@ from raftkv_transport_http_falcon.api.parameters import RANGE, READ
 from raftkv_transport_http_falcon.api.ranges import above, continued, read_range
 from raftkv_transport_http_falcon.api.requests import Request, read_options
 from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.connections.exchange import FINITE
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
 __all__ = ["ExportResource"]
@@ -51,6 +52,7 @@ class ExportResource(Resource):
         options.update(level="stale", min_revision=options["revision"])  # the first page was fresh enough
         resp.set_headers(read_headers(first.info))
         resp.content_type = NDJSON
+        req.scope[FINITE] = True
         may_go_on = partial(self._service.gate.check, req.fields)
         following = partial(read, limit=_PAGE_ROWS, **options)
         resp.stream = _lines(first, following, end, revision=options["revision"], may_go_on=may_go_on)

@@ -228,6 +228,8 @@ def _not_met(req: Request, present: Record | RequestError | None) -> Problem:
         detail = "the key is not at the requested revision; read it again"
     elif present is None:
         detail = "the key does not exist"
+    elif req.text_field(b"if-match").startswith("W/"):
+        detail = "If-Match never matches a weak ETag; a proxy that compresses answers adds the W/, so remove it"
     elif b"if-match" in req.fields:
         detail = f"the key is at revision {present.mod_revision}, not at the requested one"
     else:

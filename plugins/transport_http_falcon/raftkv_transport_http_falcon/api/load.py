@@ -11,6 +11,7 @@ imported unchanged.
 from __future__ import annotations
 
 import asyncio
+from codecs import BOM_UTF8
 from collections.abc import AsyncIterator
 from typing import Final
 
@@ -41,6 +42,10 @@ _BYTES: Final = 256 << 10
 """Size of the lines at which a transaction is sent."""
 _AT_ONCE_MAX: Final = 8
 """Concurrent imports in one worker; each takes a few MiB."""
+
+_LEASED: Final[Operation] = ()
+"""Stands for a key with a lease, which is skipped: it belongs to the client that renews the lease, which sets it
+again itself."""
 
 assert _PUTS <= TXN_OPERATIONS_MAX
 
@@ -74,7 +79,8 @@ class ImportResource(Resource):
         if not load.written:
             load.revision = (await self._service.store.range(b"", None, limit=1, keys_only=True)).info.revision
         resp.set_header("raftkv-revision", str(load.revision))
-        respond(req, resp, {"revision": load.revision, "written": load.written})
+        skipped = {"skipped": load.skipped} if load.skipped else {}
+        respond(req, resp, {"revision": load.revision, "written": load.written, **skipped})
 
 
 class _Import:
@@ -82,6 +88,7 @@ class _Import:
 
     def __init__(self, store: Store, timeout_s: float | None) -> None:
         self.written = 0
+        self.skipped = 0
         self.revision = 0
         self._store = store
         self._timeout_s = timeout_s
@@ -94,6 +101,9 @@ class _Import:
             if isinstance(put, Problem):
                 await self._finish()
                 raise self._stopped(put, line)
+            if put is _LEASED:
+                self.skipped += 1
+                continue
             self._waiting.append((line, put))
             size += line_bytes
             if len(self._waiting) >= _PUTS or size >= _BYTES:
@@ -151,7 +161,7 @@ async def _puts(inflow: Inflow, line_bytes_max: int) -> AsyncIterator[tuple[int,
             number += 1
             if number % _PUTS == 0:
                 await asyncio.sleep(0)  # lines without a put would otherwise block the event loop
-            put = _put(line)
+            put = _put(line.removeprefix(BOM_UTF8) if number == 1 else line)
             if put is not None:
                 yield number, len(line), put
             if isinstance(put, Problem):
@@ -162,8 +172,7 @@ async def _puts(inflow: Inflow, line_bytes_max: int) -> AsyncIterator[tuple[int,
 
 
 def _put(line: bytes) -> Operation | Problem | None:
-    """Decode a line. Returns None for an empty line, the end line of an export, and keys with a lease: these belong
-    to the client that renews the lease, which sets them again itself."""
+    """Decode a line. Returns None for an empty line and the end line of an export."""
     if not line or line.isspace():
         return None
     try:
@@ -171,7 +180,9 @@ def _put(line: bytes) -> Operation | Problem | None:
         fields = row if isinstance(row, dict) else {}
         if "error" in fields:
             raise Problem(400, "malformed_body", "the export broke off here and is incomplete; export again")
-        return None if "end" in fields or "lease" in fields else put_of_row(row, "the row")
+        if "end" in fields:
+            return None
+        return _LEASED if "lease" in fields else put_of_row(row, "the row")
     except Problem as problem:
         return problem
     except RequestError as error:

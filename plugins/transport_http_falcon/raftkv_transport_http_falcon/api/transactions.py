@@ -12,6 +12,7 @@ from __future__ import annotations
 import base64
 import math
 from collections.abc import Callable, Mapping, Sequence
+from difflib import get_close_matches
 from operator import itemgetter
 from typing import Any, Final
 
@@ -47,6 +48,8 @@ _OPERATORS: Final = {
     "<": Operator.LESS,
     ">": Operator.GREATER,
 }
+_ELSEWHERE: Final = {"if": "compare", "success": "then", "failure": "else", "range_end": "end"}
+"""Our names for the fields of etcd and its clients."""
 _PLAIN_PUT: Final = ("op", "key", "value")
 _PUT: Final = int(commands.Op.PUT)
 _DONE: Final = {"op": "put"}
@@ -102,11 +105,10 @@ class _Table:
     def close(self) -> None:
         if self._left:
             fields = ", ".join(self._asked)
-            raise Problem(
-                400,
-                "malformed_body",
-                f"{self._what} has no field {next(iter(self._left))!r}; its fields are {fields}",
-            )
+            name = next(iter(self._left))
+            detail = f"{self._what} has no field {name[:40]!r}; its fields are {fields}"
+            meant = get_close_matches(_ELSEWHERE.get(name, name[:40]), self._asked, n=1)
+            raise Problem(400, "malformed_body", f"{detail}. Did you mean {meant[0]!r}?" if meant else detail)
 
     def _take(self, name: str, default: Any = None) -> Any:
         self._asked.append(name)
@@ -128,9 +130,9 @@ class _Table:
 
     def milliseconds(self, name: str) -> int:
         """Convert a field in seconds; 0 if it is absent."""
-        if name not in self._left:
+        is_given, seconds = name in self._left, self._take(name)
+        if not is_given:
             return 0
-        seconds = self._take(name)
         if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 < seconds <= TTL_S_MAX:
             raise self._wrong(name, f"seconds, above 0 and up to {TTL_S_MAX:,}")
         return math.ceil(seconds * 1_000)

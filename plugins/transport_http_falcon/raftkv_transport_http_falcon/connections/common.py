@@ -7,6 +7,7 @@ from typing import Any, Final, Protocol
 
 from uvicorn.server import ServerState
 
+from raftkv_transport_http_falcon.connections.tls_failures import FailureLog
 from raftkv_transport_http_falcon.connections.unread import Unread
 from raftkv_transport_http_falcon.metrics import WorkerMetrics
 from raftkv_transport_http_falcon.plugin import HttpSettings
@@ -45,6 +46,7 @@ class Common:
         self.metrics = metrics
         self.bodies_bytes = 0
         self.unread = Unread(limits.answers_bytes_max)
+        self.tls_failures = FailureLog()
         self.server_state = ServerState()
         self._data = data
         self._management = management

@@ -85,6 +85,7 @@ class ServerConnection(asyncio.Protocol):
         self._next_is_due = False
         self._drain_waiter: asyncio.Future[None] | None = None
         self._write_deadline = 0.0
+        self._unread = 0
         self._deaf_bytes = 0
         self._closes_when_read = False
         self._rest: deque[bytes] = deque()
@@ -154,7 +155,7 @@ class ServerConnection(asyncio.Protocol):
         same. If it waits for a lock, it counts as gone, because otherwise a lock could be granted that nobody
         releases."""
         exchange = self._exchange
-        if exchange is None or exchange.state == Exchange.STREAMING or self._is_tls or GIVES_UP in exchange.scope:
+        if exchange is None or exchange.is_endless or self._is_tls or GIVES_UP in exchange.scope:
             return False
         if self._reader.inflow is not None:
             self._refuse(Problem(400, "malformed_request", "the connection ended before the body did"))
@@ -167,9 +168,9 @@ class ServerConnection(asyncio.Protocol):
     def pause_writing(self) -> None:
         self.is_write_paused = True
         self._write_deadline = self.loop.time() + self._limits.write_timeout_s
-        self._unread = self.transport.get_write_buffer_size()
+        self._unread = self._count_unread()
         self.transport.pause_reading()
-        self._note_unread()
+        self.common.unread.note(self, self._unread)
 
     def resume_writing(self) -> None:
         self.is_write_paused = False
@@ -198,12 +199,20 @@ class ServerConnection(asyncio.Protocol):
         while self._rest and not self.is_write_paused:
             self.transport.write(self._rest.popleft())
 
-    def _note_unread(self) -> None:
-        """Report the unread bytes, including those in the kernel's buffer: this process keeps each part of an answer
-        until it is sent completely."""
-        sent = fcntl.ioctl(self.transport.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4))
-        size = int.from_bytes(sent, sys.byteorder) + self.transport.get_write_buffer_size()
-        self.common.unread.note(self, size + sum(map(len, self._rest)))
+    def _count_unread(self) -> int:
+        """Count the unread bytes, including those in the kernel's buffer. That holds megabytes, so a slow client may
+        read for a minute before the kernel takes more from this process."""
+        size = self.transport.get_write_buffer_size() + sum(map(len, self._rest))
+        endpoint = self.transport.get_extra_info("socket")
+        if endpoint is None or endpoint.fileno() < 0:
+            return 0
+        return size + int.from_bytes(fcntl.ioctl(endpoint.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+
+    def _has_read(self) -> bool:
+        """Whether the client has read a part of its answer since the last call. Under TLS the count can also grow,
+        when data moves from a hidden buffer to the kernel's."""
+        before, self._unread = self._unread, self._count_unread()
+        return self._unread not in (0, before)
 
     def give_up(self, reason: str) -> None:
         _logger.warning("the connection of %s was ended: %s", self.transport.get_extra_info("peername"), reason)
@@ -368,36 +377,51 @@ class ServerConnection(asyncio.Protocol):
         elif reader.phase == IDLE:
             self._close()
         elif reader.phase == DEAF:
-            if self._exchange is not None and self._exchange.state == Exchange.WAITING:
-                self.write(_CONTINUE)  # a live client ignores it; if there is none, the connection breaks
-                self._go_deaf(_GONE_AFTER_S)
-            else:
-                self.transport.abort()
+            self._expire_deaf()
         else:
             self._refuse(reader.too_slow())
 
+    def _expire_deaf(self) -> None:
+        """Probe a half-closed client, or give up on a connection that should have closed by now."""
+        exchange = self._exchange
+        if exchange is None or self.transport.is_closing():
+            if self._has_read():
+                self._go_deaf(self._limits.write_timeout_s)
+            else:
+                self.transport.abort()
+        elif exchange.state == Exchange.WAITING:
+            self.write(_CONTINUE)  # a live client ignores it; if there is none, the connection breaks
+            self._go_deaf(_GONE_AFTER_S)
+        elif exchange.is_endless:
+            self.transport.abort()
+        else:
+            self._go_deaf()  # sending the rest shows whether the client is there
+
     def _expire_write(self, now: float) -> None:
         """Close the connection if the client has read nothing for `write_timeout_s`."""
-        unread = self.transport.get_write_buffer_size()
-        if unread < self._unread:
+        if self._has_read():
             self._write_deadline = now + self._limits.write_timeout_s
-            self._unread = unread
-            self._note_unread()
+            self.common.unread.note(self, self._unread)
         elif now >= self._write_deadline:
             self.transport.abort()
 
     def shutdown(self) -> None:
-        """Called when the server stops. Idle connections, streams and requests that wait for a lock end now; other
+        """Called when the server stops. Idle connections, watches and requests that wait for a lock end now; other
         requests still get their answer."""
         exchange = self._exchange
+        problem = from_error(node_stopping())
         if exchange is None:
-            self._close()
-        elif exchange.state == Exchange.STREAMING:
+            if self._reader.phase == Phase.BODY and not self._queue:
+                self._reader.make_last(self._limits.graceful_timeout_s / 2)  # the other half is for the answer
+            elif self._reader.phase == Phase.HEAD:
+                self._refuse(problem)
+            else:
+                self._close()
+        elif exchange.is_endless:
             exchange.abandon()
             self._close()
         else:
             exchange.keep_alive = False
-            problem = from_error(node_stopping())
             if self._reader.inflow is not None:
                 self._refuse(problem)
             elif GIVES_UP in exchange.scope:

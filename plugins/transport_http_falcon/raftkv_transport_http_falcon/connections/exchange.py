@@ -19,7 +19,7 @@ from raftkv_transport_http_falcon.connections.common import Common
 from raftkv_transport_http_falcon.connections.inflow import INFLOW
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, title_of
 
-__all__ = ["BODY", "GIVES_UP", "ROUTE", "SAFE", "STOPPING", "Exchange", "begin", "closing_response"]
+__all__ = ["BODY", "FINITE", "GIVES_UP", "ROUTE", "SAFE", "STOPPING", "Exchange", "begin", "closing_response"]
 
 Scope = dict[str, Any]
 """An ASGI scope, which Falcon reads, with the additional keys below."""
@@ -27,6 +27,10 @@ Scope = dict[str, Any]
 GIVES_UP: Final = "raftkv.gives_up"
 """The key in the scope of a request that may wait for long, and is cancelled when its client disconnects or this node
 stops."""
+
+FINITE: Final = "raftkv.finite"
+"""The key in the scope of a request whose stream ends by itself. Other streams are cut off when the client closes its
+side or this node stops."""
 
 STOPPING: Final = "raftkv.stopping"
 """The key in the scope of a request that was cancelled because this node stops."""
@@ -115,6 +119,11 @@ class Exchange:
     def is_revocable(self) -> bool:
         """Whether it can be cancelled: it changes nothing, or undoes its changes when the client disconnects."""
         return self.scope["method"] in SAFE or GIVES_UP in self.scope
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether it is sending a stream that may never end."""
+        return self.state == self.STREAMING and FINITE not in self.scope
 
     def abandon(self) -> asyncio.Task[None] | None:
         """Called when the connection is closed or must be. Reads are cancelled; writes keep running, because a

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import re
 from enum import IntEnum
 from typing import Any, Final, Protocol
@@ -24,11 +25,12 @@ from urllib.parse import quote, unquote
 
 import httptools
 
+from raftkv_core.errors import node_stopping
 from raftkv_core.limits import VALUE_BYTES_MAX
 from raftkv_transport_http_falcon.connections.common import Common
 from raftkv_transport_http_falcon.connections.exchange import Scope
 from raftkv_transport_http_falcon.connections.inflow import INFLOW, Inflow, Source
-from raftkv_transport_http_falcon.problems import Problem
+from raftkv_transport_http_falcon.problems import Problem, from_error
 
 __all__ = ["KEY_PATH", "Phase", "Reader", "Receiver"]
 
@@ -95,6 +97,7 @@ class Reader:
         "_fields",
         "_head_bytes",
         "_hosts",
+        "_is_stopping",
         "_keep_alive",
         "_limits",
         "_line",
@@ -125,6 +128,7 @@ class Reader:
         self._parser: Any = httptools.HttpRequestParser(self)
         self._line = b""
         """The beginning of a request line that has to be percent-encoded."""
+        self._is_stopping = False
         self.phase = IDLE
         self.deadline = loop.time() + self._limits.header_timeout_s
         self.reserved = 0
@@ -145,13 +149,18 @@ class Reader:
     def feed(self, data: bytes) -> None:
         """Parse received data. Raises Problem for an invalid request; then the connection cannot be read any
         further."""
-        self._read_bytes = len(data)
-        self._phase_before = self.phase
-        try:
-            self._parser.feed_data(data)  # calls the `on_` methods
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
-            self._go_on_after(error, data)
-            return
+        while True:
+            self._read_bytes = len(data)
+            self._phase_before = self.phase
+            try:
+                self._parser.feed_data(data)  # calls the `on_` methods
+                break
+            except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+                data = self._rewritten(error, data)
+            # Parse outside the `except` block: within it, Python would replace the cause of the parser's next error.
+            if not data:
+                return
+            self._parser = httptools.HttpRequestParser(self)
         if self.phase == HEAD:
             self._head_bytes += self._read_bytes
             if self._head_bytes > self._limits.header_bytes_max + _READ_BYTES:
@@ -176,28 +185,38 @@ class Reader:
         """The method of the request that is being read."""
         return str(self._parser.get_method(), "ascii")
 
+    def make_last(self, within_s: float) -> None:
+        """Read the rest of the current body if it arrives `within_s`, and no further request: the server stops."""
+        self._keep_alive = False
+        self._is_stopping = True
+        self.deadline = min(self.deadline or math.inf, self._loop.time() + within_s)
+
     def too_slow(self) -> Problem:
         """The error for a head or a body that did not arrive in time."""
+        if self._is_stopping:
+            return from_error(node_stopping())
         if self.phase == HEAD:
             code, seconds = "header_timeout", self._limits.header_timeout_s
         else:
             code, seconds = "body_timeout", self._limits.body_timeout_s
         return Problem(408, code, f"the request did not arrive within {seconds:g} s", retryable=True)
 
-    def _go_on_after(self, error: Exception, data: bytes) -> None:
-        """Handle an error of the parser: read the request in another way if possible. Otherwise, raises Problem."""
+    def _rewritten(self, error: Exception, data: bytes) -> bytes:
+        """Handle an error of the parser. Returns the request in a form that a new parser accepts, with the data after
+        it, or b"" if there is nothing to parse now. Raises Problem if the request is invalid."""
         if isinstance(error, httptools.HttpParserUpgrade):
-            self._go_on_without_upgrade(data[error.args[0] :])
-        elif isinstance(error, httptools.HttpParserCallbackError):
+            return self._without_upgrade() + data[error.args[0] :]
+        if isinstance(error, httptools.HttpParserCallbackError):
             cause = error.__context__
             if isinstance(cause, Problem):
                 raise cause from None
             _logger.error("a request could not be taken", exc_info=cause)
             raise Problem(500, "internal_error", "the request could not be processed; see the node's log") from cause
-        elif isinstance(error, httptools.HttpParserInvalidURLError) and (line := self._refused_line(data)):
-            self._encode_target(line)
-        elif self.phase != DEAF:  # data after the last request is ignored
+        if isinstance(error, httptools.HttpParserInvalidURLError) and (line := self._refused_line(data)):
+            return self._encode_target(line)
+        if self.phase != DEAF:  # data after the last request is ignored
             raise Problem(400, "malformed_request", f"this is not a valid HTTP/1.1 request: {error}") from error
+        return b""
 
     def _refused_line(self, data: bytes) -> bytes:
         """Return `data` from the start of the request line whose target the parser refused; b"" if it is not
@@ -225,9 +244,9 @@ class Reader:
                 break
         return b""
 
-    def _encode_target(self, data: bytes) -> None:
-        """Parse a request again from its first line, with the target percent-encoded: curl and others encode the
-        path, but not the query. Raises Problem."""
+    def _encode_target(self, data: bytes) -> bytes:
+        """Percent-encode the target in the first line: curl and others encode the path, but not the query. Returns
+        b"" until the line is complete. Raises Problem."""
         line, end, rest = data.partition(b"\r\n")
         if len(line) > self._limits.header_bytes_max:
             raise self._header_too_large()
@@ -235,7 +254,7 @@ class Reader:
             self._line = data
             if not self.deadline:
                 self.deadline = self._loop.time() + self._limits.header_timeout_s
-            return
+            return b""
         try:
             encoded = quote(line.decode(), safe=_ASCII).encode()
         except UnicodeDecodeError:
@@ -245,8 +264,7 @@ class Reader:
                 400, "malformed_request", "a request target must be ASCII or UTF-8, without control characters"
             )
         self._line = b""
-        self._parser = httptools.HttpRequestParser(self)
-        self.feed(encoded + end + rest)
+        return encoded + end + rest
 
     # called by the parser
 
@@ -376,7 +394,7 @@ class Reader:
 
     def on_message_complete(self) -> None:
         if self._upgrading:
-            return  # see _go_on_without_upgrade
+            return  # see _without_upgrade
         if self.inflow is not None:
             inflow, self.inflow = self.inflow, None
             if self.phase != DEAF:
@@ -392,8 +410,8 @@ class Reader:
         reserved, self.reserved = self.reserved, 0
         self._receiver.take(self._scope, bytes(body), keep_alive=self._keep_alive, reserved=reserved)
 
-    def _go_on_without_upgrade(self, rest: bytes) -> None:
-        """Parse a request again without its Upgrade header. At an upgrade, llhttp stops parsing HTTP and skips the
+    def _without_upgrade(self) -> bytes:
+        """Encode the head again without its Upgrade header. At an upgrade, llhttp stops parsing HTTP and skips the
         body, but we support no upgrades. Java's client offers one with every request."""
         scope = self._scope
         lines = [f"{scope['method']} ".encode(), self._target, f" HTTP/{scope['http_version']}\r\n".encode()]
@@ -401,8 +419,7 @@ class Reader:
         options = b",".join(value.lower() for name, value in self._fields if name == b"connection").split(b",")
         if b"close" in [option.strip() for option in options]:
             lines.append(b"connection: close\r\n")
-        self._parser = httptools.HttpRequestParser(self)
-        self.feed(b"".join(lines) + b"\r\n" + rest)
+        return b"".join(lines) + b"\r\n"
 
     def _header_too_large(self) -> Problem:
         limits = self._limits

@@ -1,0 +1,88 @@
+"""Reports failed TLS handshakes to the client and to the log.
+
+By itself, the event loop closes such a connection in silence, and drops the alert that OpenSSL has written. A client
+with an expired certificate would only learn that the node did not answer.
+"""
+
+from __future__ import annotations
+
+import logging
+import ssl
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, Final
+
+__all__ = ["FailureLog", "ReportingContext"]
+
+LOG_AGAIN_S: Final = 10.0
+
+_logger = logging.getLogger("raftkv.http")
+
+
+class ReportingContext:
+    """Stands in for the `SSLContext` of one connection, and passes the error and the alert of a failed handshake to
+    `report`. To the event loop, that handshake then seems to wait for more data."""
+
+    __class__ = ssl.SSLContext  # type: ignore[assignment]  # `start_tls` checks the type; a real one is slow to make
+
+    def __init__(self, context: ssl.SSLContext, report: Callable[[ssl.SSLError, bytes], None]) -> None:
+        self._context = context
+        self._report: Callable[[ssl.SSLError, bytes], None] | None = report
+        self._session: ssl.SSLObject | None = None
+
+    def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, **options: Any) -> ssl.SSLObject:
+        session = self._session = self._context.wrap_bio(incoming, outgoing, **options)
+
+        def do_handshake() -> None:
+            if self._report is not None:
+                try:
+                    ssl.SSLObject.do_handshake(session)
+                except (ssl.SSLWantReadError, ssl.SSLSyscallError):
+                    raise
+                except ssl.SSLError as error:
+                    report, self._report = self._report, None
+                    report(error, outgoing.read())
+                else:
+                    return
+            incoming.read()
+            raise ssl.SSLWantReadError
+
+        vars(session)["do_handshake"] = do_handshake
+        return session
+
+    def detach(self) -> None:
+        """Break the reference cycles, once the handshake is over."""
+        if self._session is not None:
+            del vars(self._session)["do_handshake"]
+        self._session = self._report = None
+
+
+class FailureLog:
+    """Logs each reason at most once in `LOG_AGAIN_S`, because anybody who reaches the port can cause a failure."""
+
+    def __init__(self) -> None:
+        self._quiet_until: dict[str, float] = {}
+        self._unlogged: Counter[str] = Counter()
+
+    def log(self, error: ssl.SSLError, peer: tuple[Any, ...] | None, now: float) -> None:
+        reason = _reason(error)
+        if now < self._quiet_until.get(reason, now):
+            self._unlogged[reason] += 1
+            return
+        self._quiet_until[reason] = now + LOG_AGAIN_S
+        more = self._unlogged.pop(reason, 0)
+        others = f" ({more} more since the last such line)" if more else ""
+        _logger.warning("TLS handshake with %s failed: %s%s", peer[0] if peer else "a client", reason, others)
+
+
+def _reason(error: ssl.SSLError) -> str:
+    """Explain an error. The words are ours or OpenSSL's, never the client's, so there are few different ones."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"its certificate was refused: {error.verify_message}"
+    reason = (error.reason or "unknown reason").lower().replace("_", " ")
+    if reason == "peer did not return a certificate":
+        return "it sent no certificate, and tls_client_ca_file requires one"
+    if reason == "http request":
+        return "it speaks plain HTTP; use https://"
+    _, is_alert, alert = reason.partition("alert ")
+    return f"the client gave up with the alert '{alert}'; it may not trust tls_cert_file" if is_alert else reason

@@ -1,0 +1,102 @@
+"""When a TLS handshake fails, both the client and the node's log say why."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import struct
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from raftkv_transport_http_falcon.connections import tls_failures
+from raftkv_transport_http_falcon.connections.tls_failures import LOG_AGAIN_S, FailureLog
+
+from plugins.transport_http_falcon.tests.conftest import (
+    CERTIFICATE,
+    CLIENT_CERTIFICATE,
+    EXPIRED_CERTIFICATE,
+    read_all,
+)
+
+REQUEST = b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+TLS = {"tls_cert_file": CERTIFICATE, "tls_key_file": CERTIFICATE}
+
+
+def ask(served: Any, context: ssl.SSLContext) -> bytes:
+    with served.connect() as plain, context.wrap_socket(plain, server_hostname="localhost") as secure:
+        secure.sendall(REQUEST)
+        return read_all(secure)
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+@pytest.mark.parametrize(
+    ("trusted", "sent", "alert", "logged"),
+    [
+        (CLIENT_CERTIFICATE, "", "CERTIFICATE_REQUIRED|HANDSHAKE_FAILURE", "it sent no certificate"),
+        (EXPIRED_CERTIFICATE, EXPIRED_CERTIFICATE, "CERTIFICATE_EXPIRED", "was refused: certificate has expired"),
+        (CERTIFICATE, CLIENT_CERTIFICATE, "UNKNOWN_CA", "its certificate was refused: self"),
+    ],
+    ids=["missing", "expired", "untrusted"],
+)
+def test_a_refused_client_gets_an_alert(
+    serve: Callable[..., Any],
+    eventually: Any,
+    caplog: Any,
+    monkeypatch: Any,
+    version: Any,
+    trusted: str,
+    sent: str,
+    alert: str,
+    logged: str,
+) -> None:
+    """The log has one line for three attempts, and no connection stays behind."""
+    served = serve(**TLS, tls_client_ca_file=trusted, header_timeout_s=3_600.0)
+    context = ssl.create_default_context(cafile=CERTIFICATE)
+    context.maximum_version = version
+    if sent:
+        context.load_cert_chain(sent)
+    monkeypatch.setattr(tls_failures, "LOG_AGAIN_S", 3_600.0)
+    for _ in range(3):
+        with pytest.raises(ssl.SSLError, match=alert):
+            ask(served, context)
+    eventually(lambda: served.connections() == 0, "the end of the connections")
+    [line] = caplog.messages
+    assert line.startswith("TLS handshake with 127.0.0.1 failed: ")
+    assert logged in line
+
+
+def test_a_valid_certificate_is_served_in_silence(serve: Callable[..., Any], eventually: Any, caplog: Any) -> None:
+    """Port checks that connect, and then close or reset, leave neither a line in the log nor a connection."""
+    served = serve(**TLS, tls_client_ca_file=CLIENT_CERTIFICATE, header_timeout_s=3_600.0)
+    assert served.raw() == b""
+    eventually(lambda: served.connections() == 0, "the end of the closed one")
+    with served.connect() as connection:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        eventually(lambda: served.connections() == 1, "the connection")
+    eventually(lambda: served.connections() == 0, "the end of the reset one")
+    context = ssl.create_default_context(cafile=CERTIFICATE)
+    context.load_cert_chain(CLIENT_CERTIFICATE)
+    assert ask(served, context).startswith(b"HTTP/1.1 200")
+    assert caplog.messages == []
+
+
+def test_other_mistakes_are_logged(serve: Callable[..., Any], eventually: Any, caplog: Any) -> None:
+    """A client speaks plain HTTP, or does not trust the node."""
+    served = serve(**TLS)
+    assert not served.raw(REQUEST).startswith(b"HTTP")
+    with pytest.raises(ssl.SSLCertVerificationError):
+        ask(served, ssl.create_default_context(cafile=CLIENT_CERTIFICATE))
+    eventually(lambda: len(caplog.messages) == 2, "both lines")
+    assert "plain HTTP; use https://" in caplog.messages[0]
+    assert "alert 'unknown ca'" in caplog.messages[1]
+
+
+def test_the_next_line_counts_those_left_out(caplog: Any) -> None:
+    """An operator sees how often a failure happens."""
+    log, error = FailureLog(), ssl.SSLError()
+    error.reason = "NO_SHARED_CIPHER"
+    for now in (0.0, 1.0, 2.0, LOG_AGAIN_S):
+        log.log(error, ("192.0.2.1", 1), now)
+    line = "TLS handshake with 192.0.2.1 failed: no shared cipher"
+    assert caplog.messages == [line, f"{line} (2 more since the last such line)"]
