@@ -43,11 +43,11 @@ _BYTES: Final = 256 << 10
 _AT_ONCE_MAX: Final = 8
 """Concurrent imports in one worker; each takes a few MiB."""
 
-_LEASED: Final[Operation] = ()
-"""Stands for a key with a lease, which is skipped: it belongs to the client that renews the lease, which sets it
-again itself."""
-
 assert _PUTS <= TXN_OPERATIONS_MAX
+
+
+class _Leased:
+    """A key with a lease. It is skipped: it belongs to the client that renews the lease, which sets it again."""
 
 
 class ImportResource(Resource):
@@ -95,13 +95,13 @@ class _Import:
         self._waiting: list[tuple[int, Operation]] = []
         self._under_way: asyncio.Task[None] | None = None
 
-    async def run(self, puts: AsyncIterator[tuple[int, int, Operation | Problem]]) -> None:
+    async def run(self, puts: AsyncIterator[tuple[int, int, Operation | _Leased | Problem]]) -> None:
         size = 0
         async for line, line_bytes, put in puts:
             if isinstance(put, Problem):
                 await self._finish()
                 raise self._stopped(put, line)
-            if put is _LEASED:
+            if isinstance(put, _Leased):
                 self.skipped += 1
                 continue
             self._waiting.append((line, put))
@@ -146,7 +146,7 @@ class _Import:
         return problem
 
 
-async def _puts(inflow: Inflow, line_bytes_max: int) -> AsyncIterator[tuple[int, int, Operation | Problem]]:
+async def _puts(inflow: Inflow, line_bytes_max: int) -> AsyncIterator[tuple[int, int, Operation | _Leased | Problem]]:
     """Yield the number, size and put of each line with a key. Ends after a Problem."""
     number, rest, is_whole = 0, b"", False
     while not is_whole:
@@ -171,7 +171,7 @@ async def _puts(inflow: Inflow, line_bytes_max: int) -> AsyncIterator[tuple[int,
             return
 
 
-def _put(line: bytes) -> Operation | Problem | None:
+def _put(line: bytes) -> Operation | _Leased | Problem | None:
     """Decode a line. Returns None for an empty line and the end line of an export."""
     if not line or line.isspace():
         return None
@@ -182,7 +182,7 @@ def _put(line: bytes) -> Operation | Problem | None:
             raise Problem(400, "malformed_body", "the export broke off here and is incomplete; export again")
         if "end" in fields:
             return None
-        return _LEASED if "lease" in fields else put_of_row(row, "the row")
+        return _Leased() if "lease" in fields else put_of_row(row, "the row")
     except Problem as problem:
         return problem
     except RequestError as error:
