@@ -78,7 +78,7 @@ def check_arguments(op: int, arguments: Sequence[Any]) -> None:
 
 def check_operation(operation: Any, known: Mapping[int, _Rule]) -> None:
     """Check one operation of a transaction. `known` contains the operations that the transaction may have."""
-    if type(operation) not in _ARRAYS or not operation or type(operation[0]) not in _INTEGERS:
+    if not isinstance(operation, list | tuple) or not operation or type(operation[0]) not in _INTEGERS:
         raise InvalidRequest("an operation of a transaction is an array that begins with an integer", code="bad_txn")
     op, *arguments = operation
     found = known.get(op)
@@ -372,7 +372,7 @@ def _put_keeping(key: bytes, value: bytes | None, lease: int | None, want_previo
 
 def check_compare(compare: Sequence[Any], *, is_wide: bool = False) -> None:
     """Check `[key, target, operator, operand]`. In a wide transaction, the end of a range may follow."""
-    if type(compare) not in (list, tuple) or len(compare) not in (4, 4 + is_wide):
+    if not isinstance(compare, list | tuple) or len(compare) not in (4, 4 + is_wide):
         raise InvalidRequest("a compare is an array of key, target, operator and operand", code="bad_compare")
     key, target, operator, operand, *end = compare
     _wide_place(key, end[0] if end else None)

@@ -222,7 +222,7 @@ class StateMachine(Applier):
         done = self.applied.index
         if prev_index > done:
             raise MachineFault(f"entries after {prev_index} were handed over, but only {done} is applied: a gap")
-        results = []
+        results: list[Applied] = []
         for entry in entries:
             if entry.index <= done:
                 continue

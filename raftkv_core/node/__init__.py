@@ -30,8 +30,8 @@ The rest, by topic:
     leading                                     commands that the leader proposes by itself
     space, digest_check, formats, catching_up   checks on every member: free space, equal data, releases, its own lag
     checks, join, full                          startup: matching store and log, joining a cluster, a full disk
-    outgoing, streams, copies                   the whole store as a stream: to a member, a file, a backup
+    outgoing, stream_file, copies               the whole store as a stream: to a member, a file, a backup
     revisions                                   where a restored or recovered store may continue its revisions
-    status, sealing                             status reports, and sealing a store for migration
+    status, advertising, sealing                status reports, client URLs, and sealing a store for migration
     environment, faults                         the clock and network given to plugins, and attributing plugin errors
 """

@@ -7,7 +7,7 @@ import asyncio
 import fcntl
 import sys
 import termios
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 import structlog

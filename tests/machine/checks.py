@@ -97,7 +97,7 @@ def same_outcome(actual: Outcome, expected: Outcome) -> None:
         assert isinstance(actual.payload, str)
         assert actual.payload
         actual = actual._replace(payload=None)
-    assert actual == expected
+    assert actual == expected, (actual, expected)
 
 
 def check_numbers(txn: ReadTransaction, model: Model) -> None:

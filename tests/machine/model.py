@@ -178,7 +178,7 @@ class Model:
             passed = turn > 1 if named is None else named.turn > turn
             if passed and not self.next_history_id:
                 return Outcome(Status.TURN_PASSED, self.revision)
-            if named is not None and 0 < named.turn != turn:
+            if named is not None and named.turn != turn and (named.turn or self.next_history_id):
                 known = None
         if self.next_history_id and known is None:
             return Outcome(Status.SEALED, self.revision)

@@ -107,6 +107,14 @@ PARTS = {
     Op.ADD: [16, None, b"n", -1],
     Op.PUT_LEASED: [17, None, b"a", b"v", 9, 1_000, None, False],
     Op.TXN_LEASED: [18, None, [], [[17, b"a", b"", 7, 0, None, True], [16, b"n", 1]], []],
+    Op.TXN_WIDE: [
+        20,
+        None,
+        [[b"a", 3, 3, 9, b""]],
+        [[20, [], [[21, b"", b"", 1, 2, True, True], [22, b"a", b"b", True]], []], [23, b"a", None, 0, True]],
+        [],
+    ],
+    Op.ADVERTISE: [24, None, "n", "etcd", ["http://n:1"]],
 }
 
 

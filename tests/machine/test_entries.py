@@ -14,7 +14,7 @@ from raftkv_core.errors import MachineFault
 from raftkv_core.interfaces.consensus import Entry, EntryKind
 from raftkv_core.limits import ENTRY_COMMANDS_MAX, NODE_ID_BYTES_MAX
 from raftkv_core.machine import commands, entries
-from raftkv_core.machine.commands import Operator, Status, Target
+from raftkv_core.machine.commands import Op, Operator, Status, Target
 from raftkv_core.machine.decode import decode_command, decode_in_turn
 from raftkv_core.machine.entries import (
     ProposalId,
@@ -92,7 +92,7 @@ def test_a_shortened_or_lengthened_entry_is_found() -> None:
 @pytest.mark.parametrize("at", range(4))
 def test_an_unknown_format_kind_or_flag_is_refused_by_name(at: int) -> None:
     """An entry of a newer release stops the node with the advice to upgrade, right checksum or not."""
-    newer = SAMPLE[:at] + bytes([SAMPLE[at] + 2]) + SAMPLE[at + 1 :]
+    newer = SAMPLE[:at] + bytes([SAMPLE[at] + 3]) + SAMPLE[at + 1 :]
     with pytest.raises(MachineFault, match="upgrade"):
         check_entry(resealed(newer))
 
@@ -217,10 +217,11 @@ def test_no_command_replaces_more_than_its_weight(storages: Storages, plan: list
             if outcome.status in (Status.INVALID, Status.UNSUPPORTED, Status.SEALED):
                 continue
             weight = command_weight(decode_in_turn(command.data)[0])
-            assert 1 <= weight <= 16
+            heaviest = 48 if decode_in_turn(command.data)[0][0] == Op.TXN_WIDE else 16
+            assert 1 <= weight <= heaviest
             new = Pending(node.machine).scan("changes", (revision + 1).to_bytes(8, "big"))
             replaced = [row for _key, row in new if decode_change(row).preimage is not None]
-            assert len(replaced) <= weight or weight == 16
+            assert len(replaced) <= weight or weight == heaviest
 
 
 @pytest.mark.parametrize(

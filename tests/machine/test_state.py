@@ -530,7 +530,7 @@ def test_members_say_what_they_can_read_and_whether_they_are_low(begun: Node) ->
     """The newest report of each counts; one that is gone is forgotten; all survives a restart."""
     begun.do(commands.report("n1", [1], low_space=False), commands.report("n2", [1, 2], low_space=True))
     begun.do(commands.report("n1", [1], low_space=True), commands.report("n3", [1], low_space=False, gone=True))
-    expected = {"n1": ((1,), True), "n2": ((1, 2), True)}
+    expected = {"n1": ((1,), True, {}), "n2": ((1, 2), True, {})}
     assert begun.machine.members == expected
     begun.commit()
     begun.restart()

@@ -1,0 +1,150 @@
+"""A wide transaction takes many turns of the event loop, and nobody sees half of it."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv_core.errors import StorageError
+from raftkv_core.machine import commands
+from raftkv_core.machine.commands import Status
+from tests.node.conftest import Run, Tape
+from tests.node.test_machine import Bench, feed
+
+KEYS = [b"many/%04d" % number for number in range(1_000)]
+LOAD = commands.txn([], commands.op_puts(KEYS, KEYS))
+DELETE = commands.txn([], [commands.op_delete_range(b"many/", b"many0")])
+
+
+@pytest.fixture(autouse=True)
+def short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv_core.machine.wide.STEP_ROWS", 20)
+
+
+def test_engines_see_it_applied_and_wait_for_room(run: Run, tmp_path: Path, tape: Tape) -> None:
+    """Meanwhile other tasks run. Later entries, and a move of the position, follow in their order."""
+
+    async def work() -> None:
+        bench = Bench(tmp_path)
+        bench.apply(tape.genesis(), tape.entry(LOAD), tape.entry(DELETE), tape.put(b"many/kept"))
+        assert (bench.machine.applied.index, bench.machine.room, bench.state.applied.index) == (4, 0, 2)
+        bench.apply(tape.put(b"later"))
+        bench.machine.advance(7, 2)
+        assert bench.machine.applied == (7, 2)
+        waiting, turns = asyncio.ensure_future(bench.machine.wait_for_room()), 0
+        while not waiting.done():
+            turns += 1
+            await asyncio.sleep(0)
+        assert turns >= 100
+        assert (bench.state.applied, bench.state.revision, bench.state.state.keys) == ((7, 2), 4, 2)
+        assert (bench.faults, bench.machine.room > 0) == ([], True)
+        await bench.close()
+
+    run(work())
+
+
+def test_a_snapshot_includes_the_backlog(run: Run, tmp_path: Path, tape: Tape) -> None:
+    """Engines rely on a label at or above what they were told is applied."""
+
+    async def work() -> None:
+        bench = Bench(tmp_path)
+        bench.apply(tape.genesis(), tape.entry(LOAD), tape.entry(DELETE))
+        snapshot = await bench.machine.snapshot()
+        assert snapshot.label.index == 3
+        await snapshot.close()
+        await bench.close()
+
+    run(work())
+
+
+@pytest.mark.parametrize("streamed", [3, 5])
+def test_a_stream_may_arrive_in_a_pause(
+    run: Run, tmp_path: Path, tape: Tape, monkeypatch: pytest.MonkeyPatch, streamed: int
+) -> None:
+    """Whether it ends within the backlog or beyond it, the data is that of the other node."""
+
+    async def work() -> None:
+        entries = [tape.genesis(), tape.entry(LOAD), tape.entry(DELETE), tape.put(b"a"), tape.put(b"b")]
+        source, bench = Bench(tmp_path), Bench(tmp_path)
+        source.apply(*entries[:streamed])
+        chunks = await source.stream()
+        source.apply(*entries)
+        with monkeypatch.context() as slow:
+            slow.setattr(bench.state, "resume", lambda: None)
+            bench.apply(*entries[:4])
+            restoring = asyncio.ensure_future(bench.machine.restore(feed(chunks)))
+            await asyncio.wait([restoring], timeout=None if streamed == 5 else 0)
+        assert (await restoring).index == max(4, streamed)
+        bench.apply(*entries)
+        await bench.machine.wait_for_room()
+        assert (bench.state.applied, bench.state.digest, bench.faults) == (
+            source.state.applied,
+            source.state.digest,
+            [],
+        )
+        await source.close()
+        await bench.close()
+
+    run(work())
+
+
+def test_a_fault_after_a_pause_stops_the_node(
+    run: Run, tmp_path: Path, tape: Tape, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nothing of the entry is committed."""
+
+    def broken(*_row: bytes) -> None:
+        raise StorageError("the disk is gone")
+
+    async def work() -> None:
+        bench = Bench(tmp_path)
+        bench.apply(tape.genesis(), tape.entry(LOAD), tape.entry(DELETE))
+        monkeypatch.setattr(bench.state, "remove", broken)
+        await bench.machine.restored()
+        (fault,) = bench.faults
+        assert "the disk is gone" in fault
+        assert bench.state.begin_commit() is None
+        await bench.close()
+
+    run(work())
+
+
+def test_clients_see_one_change(run: Run, connected: Any) -> None:
+    """The outcome, a watch and a read agree, and a write behind it is answered too."""
+
+    async def work() -> None:
+        async with connected() as (_node, store):
+            await store.propose(LOAD)
+            pages = store.watch(1, start=b"many/", end=b"many0", heartbeat_s=3_600.0)
+            first = asyncio.ensure_future(anext(pages))
+            await store.get(b"a")
+            deleted, put = await asyncio.gather(store.propose(DELETE), store.propose(commands.put(b"a", b"")))
+            assert (deleted[:3], put.revision) == ((Status.OK, 2, [True, [[1_000, None]]]), 3)
+            page = await first
+            while not page.changes:
+                page = await anext(pages)
+            assert [(each.revision, each.key, each.record) for each in page.changes] == [
+                (2, key, None) for key in KEYS
+            ]
+            assert (await store.range(b"", None, count=True)).count == 1
+            await pages.aclose()
+
+    run(work())
+
+
+@pytest.mark.parametrize("crash", [False, True])
+def test_it_is_there_after_a_restart(run: Run, start_node: Any, crash: bool) -> None:
+    """After a kill it is replayed from the log."""
+
+    async def work() -> None:
+        async with start_node(crash=crash) as node:
+            await node.store.propose(LOAD)
+            await node.store.propose(DELETE)
+        async with start_node() as node:
+            page = await node.store.range(b"", None)
+            assert (page.rows, page.info.revision) == ([], 2)
+
+    run(work())
