@@ -16,7 +16,7 @@ ELSEWHERE = {"docs/plugins.md": "tests/test_outside_plugin.py"}
 
 LONG = (
     *("tutorial.md", "index.md", "operations.md", "http-api.md"),
-    *("coordination.md", "command-line.md", "client.md"),
+    *("coordination.md", "command-line.md", "client.md", "etcd.md"),
 )
 """They start nodes as README.md does."""
 
@@ -29,6 +29,7 @@ PAGES = [
 
 def case(page: Path) -> Any:
     marks = [pytest.mark.needs("curl")] if "$ curl " in page.read_text("utf-8") else []
+    marks += [pytest.mark.needs("etcdctl")] if "$ etcdctl " in page.read_text("utf-8") else []
     whose = [name for name, plugin in PLUGINS.items() if ROOT / plugin.directory in page.parents]
     marks += [getattr(pytest.mark, name) for name in whose]
     if page.name in LONG:

@@ -26,6 +26,7 @@ from raftkv_core.hookspecs import ConsensusPlugin, Listener, TransportPlugin
 from raftkv_core.processes.addresses import Bound, bound
 from raftkv_core.python_build import PythonBuild
 from raftkv_core.registry import Registry
+from raftkv_core.testing.ports import free_http_port, free_ports
 from raftkv_core.testing.registry import registry_of
 
 
@@ -123,6 +124,38 @@ def test_the_management_port_is_chosen_apart(tmp_path: Path, replicated: Registr
     assert (there["http"], there["management"]) == ([9080, 9081, 9082], [9180, 9181, 9182])
     then = ports(laid_out(tmp_path, replicated, management_port=9280), replicated)
     assert then == {**there, "management": [9280, 9281, 9282]}
+
+
+@pytest.mark.etcd
+def test_the_etcd_port_adds_its_transport(tmp_path: Path) -> None:
+    """At the first run or later. Later runs keep it, also when they move all other ports."""
+    from raftkv_transport_etcd.plugin import ETCD
+
+    registry = registry_of(HTTP, RAFT, ETCD)
+    plain = ports(laid_out(tmp_path / "later", registry), registry)
+    assert "etcd" not in plain
+    for folder in (tmp_path / "later", tmp_path / "at once"):
+        assert ports(laid_out(folder, registry, etcd_port=2379), registry) == {**plain, "etcd": [2379, 2380, 2381]}
+    moved = ports(laid_out(tmp_path / "later", registry, http_port=9080), registry)
+    assert (moved["http"], moved["etcd"]) == ([9080, 9081, 9082], [2379, 2380, 2381])
+    assert ports(laid_out(tmp_path / "later", registry, etcd_port=2479), registry) == {
+        **moved,
+        "etcd": [2479, 2480, 2481],
+    }
+
+
+@pytest.mark.etcd
+def test_a_taken_etcd_port_names_its_own_option(tmp_path: Path) -> None:
+    """--http-port would not move it, and a real etcd is often there."""
+    from raftkv_transport_etcd.plugin import ETCD
+
+    registry = registry_of(HTTP, ETCD)
+    with socket.create_server(("127.0.0.1", free_ports(1)[0])) as taken:
+        nodes = laid_out(tmp_path, registry, http_port=free_http_port(1), etcd_port=taken.getsockname()[1])
+        with pytest.raises(
+            ConfigError, match=r"node1 \(etcd\) cannot listen .* move these ports with --etcd-port \d+"
+        ):
+            _up_ports.check(nodes, registry)
 
 
 def test_an_engines_own_addresses_differ_on_each_node(tmp_path: Path) -> None:

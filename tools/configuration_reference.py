@@ -17,7 +17,7 @@ from raftkv_core.schema import hint, leaves
 __all__ = ["COMBINATIONS", "COMMON", "DOCS", "PLUGIN_TABLES", "Combination", "files", "table"]
 
 DOCS = "docs/configuration.md"
-PLUGIN_TABLES = ("storage.lmdb", "consensus.pysyncobj", "consensus.sidecar", "transport.http")
+PLUGIN_TABLES = ("storage.lmdb", "consensus.pysyncobj", "consensus.sidecar", "transport.http", "transport.etcd")
 
 COMMON = (
     *(f"cluster.{key}" for key in ("name", "id", "members", "secret_file", "settings")),

@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftkv_core.testing.deployment import DEADLINE_S
-from raftkv_core.testing.ports import free_http_port
+from raftkv_core.testing.ports import free_block, free_http_port
 
 __all__ = ["BINDS", "Ports", "Shell", "Terminal", "reader_environ"]
 
-HTTP, MANAGEMENT, RAFT = 8080, 6000, 8088
+HTTP, MANAGEMENT, RAFT, ETCD = 8080, 6000, 8088, 2379
 NODES = 3
 BINDS = ("RAFTKV_TRANSPORT__HTTP__BIND", "RAFTKV_TRANSPORT__HTTP__MANAGEMENT_BIND", "RAFTKV_NODE__RAFT_BIND")
 
@@ -30,22 +30,23 @@ class Ports(NamedTuple):
     http: int
     management: int
     raft: int
+    etcd: int
 
     @classmethod
     def free(cls) -> Ports:
         http = free_http_port(NODES)
-        return cls(http, http - HTTP + MANAGEMENT, http - HTTP + RAFT)
+        return cls(http, http - HTTP + MANAGEMENT, http - HTTP + RAFT, free_block(range(NODES)))
 
     @property
     def _pairs(self) -> list[tuple[int, int]]:
-        first = zip((HTTP, MANAGEMENT, RAFT), self, strict=True)
+        first = zip((HTTP, MANAGEMENT, RAFT, ETCD), self, strict=True)
         return [(page + node, mine + node) for page, mine in first for node in range(NODES)]
 
     def real(self, text: str) -> str:
         """Replace the page's ports by the reader's."""
         for page, mine in self._pairs:
             text = re.sub(rf"(?<=:){page}\b", str(mine), text)
-        return text
+        return text.replace(f"--etcd-port {ETCD}", f"--etcd-port {self.etcd}")
 
     def shown(self, text: str) -> str:
         """Replace the reader's ports by the page's, and drop the hint to export them."""
@@ -74,7 +75,7 @@ def reader_environ(folder: Path, ports: Ports) -> Mapping[str, str]:
         "RAFTKV_TRANSPORT__HTTP__HEARTBEAT_S": "600",  # no page shows a watch's heartbeats
         "RAFTKV_URL": f"http://127.0.0.1:{ports.http}",
         "RAFTKV_MANAGEMENT_URL": f"http://127.0.0.1:{ports.management}",
-        **{name: f"127.0.0.1:{port}" for name, port in zip(BINDS, ports, strict=True)},
+        **{name: f"127.0.0.1:{port}" for name, port in zip(BINDS, ports, strict=False)},
     }
 
 

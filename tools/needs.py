@@ -68,6 +68,7 @@ MACHINE: Mapping[str, Need] = {
     "curl": Need("needs curl", lambda: shutil.which("curl") is not None),
     "zsh": Need("needs zsh", lambda: shutil.which("zsh") is not None),
     "fish": Need("needs fish", lambda: shutil.which("fish") is not None),
+    "etcdctl": Need("needs etcdctl", lambda: shutil.which("etcdctl") is not None),
     "etcd": Need("needs etcd to compare with", lambda: shutil.which("etcd") is not None),
 }
 

@@ -278,7 +278,7 @@ def _is_asked_for(key: str, wanted: Wanted) -> bool:
     """Return whether an option moves this address of an existing cluster."""
     if key == _ETCD or wanted.http_port is not None:
         return True
-    return (wanted.management_port is not None and key in {_MANAGEMENT, "node.join_addr"})
+    return wanted.management_port is not None and key in {_MANAGEMENT, "node.join_addr"}
 
 
 def _values(directory: Path) -> dict[str, Any]:

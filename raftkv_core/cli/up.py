@@ -116,7 +116,9 @@ def up(
     alone.
     """
     registry = installed_plugins()
-    wanted = Wanted(nodes, storage, consensus, http_port, management_port, restored=restore is not None, etcd_port=etcd_port)
+    wanted = Wanted(
+        nodes, storage, consensus, http_port, management_port, restored=restore is not None, etcd_port=etcd_port
+    )
     if not any(data_dir.glob("node*")):
         _rehearse(wanted, registry, data_dir)
     with ExitStack() as held:

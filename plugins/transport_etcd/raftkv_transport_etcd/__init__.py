@@ -1,7 +1,7 @@
 """A transport that serves etcd's clients: gRPC and the JSON gateway of etcd 3.4, on one port.
 
 plugin.py      the settings, and the registration
-transport.py   one worker: accepts connections, checks deadlines, stops
+serving/       one worker: accepts connections, checks deadlines, stops
 connections/   HTTP/2 and HTTP/1.1, with their limits; they know nothing of etcd
 calls/         gRPC and JSON on top of either
 services/      etcd's methods, on a `Store`

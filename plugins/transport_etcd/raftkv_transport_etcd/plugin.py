@@ -65,7 +65,7 @@ class EtcdSettings(ServingSettings, kw_only=True):
 
 _PLAIN: Final = in_workers(
     EtcdSettings,
-    load="raftkv_transport_etcd.transport:EtcdTransport",
+    load="raftkv_transport_etcd.serving.transport:EtcdTransport",
     summary="etcd's v3 protocol: gRPC and the JSON gateway, in separate processes",
 )
 

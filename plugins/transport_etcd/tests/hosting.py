@@ -6,7 +6,7 @@ from contextlib import closing, contextmanager
 
 from raftkv_transport_etcd.plugin import ETCD, EtcdSettings
 from raftkv_transport_etcd.services.methods import methods_of
-from raftkv_transport_etcd.transport import EtcdTransport
+from raftkv_transport_etcd.serving.transport import EtcdTransport
 
 from plugins.transport_etcd.tests.clients import Grpc, Json
 from raftkv_core.addresses import Address

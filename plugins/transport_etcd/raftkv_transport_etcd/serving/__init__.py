@@ -1,0 +1,1 @@
+"""The worker process, which joins connections, calls and services."""
