@@ -237,12 +237,12 @@ management_bind = "127.0.0.1:{self.management_port}"
     def wait_ready(self, deadline_s: float = DEADLINE_S) -> None:
         def ready() -> bool:
             assert self.process is None or self.process.poll() is None, f"it ended:\n{self.output()}"
-            if self._killed_node and self._node_pid() == self._killed_node:
-                return False  # a worker may not have noticed yet
             try:
+                if self._killed_node and self._node_pid() == self._killed_node:
+                    return False  # a worker may not have noticed yet
                 # The kernel distributes connections, and some workers may connect to the node later than others.
                 return all(self.request("GET", "/readyz").status == 200 for _ in range(ASKED_TO_MEET_ALL))
-            except OSError:
+            except (OSError, ValueError):  # also between two runs of the node, when its pid file is missing or empty
                 return False
 
         wait_for(ready, f"readiness of the node in {self.folder}", deadline_s)
