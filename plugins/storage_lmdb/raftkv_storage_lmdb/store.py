@@ -104,11 +104,13 @@ class Store:
 
     def commit_anew(self) -> None:
         """Commit without a change."""
-        with guarded("committing"):
+        try:
             txn = self._env.begin(write=True)
             txn.put(_NO_TABLE, b"")
             txn.delete(_NO_TABLE)
             txn.commit()
+        except lmdb.Error as error:
+            raise self.commit_failure(error) from error
 
     def commit_failure(self, error: lmdb.Error) -> StorageError:
         """Convert the error of a commit. LMDB reports an I/O error if the file system was full after some of the

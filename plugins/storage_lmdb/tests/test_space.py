@@ -165,6 +165,16 @@ def test_the_reserve_is_really_on_the_disk(opens: Opens, directory: Path) -> Non
         storage.close()
 
 
+def on_a_small_disk(program: str, folder: Path, number: int) -> str:
+    """Run a program with 24 MiB mounted on `folder`, and return its output."""
+    mount = f'mount -t tmpfs -o size=24m none {folder} && exec {sys.executable} -c "$0" {folder} {number}'
+    command = ["unshare", "--mount", "sh", "-c", mount, program]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines()[-1] == "done"
+    return done.stdout
+
+
 FULL_DISK = """
 import itertools, os, pathlib, sys
 from raftkv_core.errors import StorageFull
@@ -218,9 +228,31 @@ print("done")
 @pytest.mark.parametrize("reserve_bytes", [0, 4 * MIB])
 def test_a_full_file_system(tmp_path: Path, reserve_bytes: int) -> None:
     """Writes raise StorageFull, a restart finds no half commit, and the reserve allows deletes."""
-    mount = f'mount -t tmpfs -o size=24m none {tmp_path} && exec {sys.executable} -c "$0" {tmp_path} {reserve_bytes}'
-    command = ["unshare", "--mount", "sh", "-c", mount, FULL_DISK]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines()[-1] == "done"
-    assert "free space" in done.stdout
+    assert "free space" in on_a_small_disk(FULL_DISK, tmp_path, reserve_bytes)
+
+
+LAST_PAGE = """
+import os, pathlib, sys
+from raftkv_core.files import free_bytes
+from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
+from raftkv_storage_lmdb.plugin import LmdbSettings
+
+folder, settings = pathlib.Path(sys.argv[1]), LmdbSettings(reserve_bytes=0)
+storage = LmdbStorage(folder / "storage", settings)
+with storage.read() as oldest:  # keeps LMDB from reusing pages
+    for value in (b"1", b"2", b"3"):
+        with storage.write() as txn:
+            txn.put("kv", b"key", value)
+            txn.commit()
+    (folder / "others").write_bytes(bytes(free_bytes(folder) - int(sys.argv[2])))
+    storage.sync()
+    storage.release_reserve()
+print("done")
+"""
+
+
+@pytest.mark.needs("root", "mount")
+def test_a_start_with_one_free_page_is_no_io_error(tmp_path: Path) -> None:
+    """LMDB reports a commit that fits only in part as an I/O error. The first sync still succeeds, so that a node
+    starts on a full disk."""
+    on_a_small_disk(LAST_PAGE, tmp_path, 4_096)
