@@ -66,6 +66,7 @@ MACHINE: Mapping[str, Need] = {
     ),
     "strace": Need("needs strace", lambda: _runs("strace", "-e", "trace=none", "true")),
     "curl": Need("needs curl", lambda: shutil.which("curl") is not None),
+    "openssl": Need("needs openssl", lambda: shutil.which("openssl") is not None),
     "zsh": Need("needs zsh", lambda: shutil.which("zsh") is not None),
     "fish": Need("needs fish", lambda: shutil.which("fish") is not None),
     "etcd": Need("needs etcd to compare with", lambda: shutil.which("etcd") is not None),

@@ -135,6 +135,26 @@ class Operations:
         two.put("after", b"2")
         assert three.get("after") == b"2"
 
+    def test_a_newcomer_with_the_wrong_secret_says_so(self, nodes: Nodes) -> None:
+        """Its `/readyz` names the cause, whether it asks to join or an operator adds it."""
+        one, joining, added = nodes.make("node1", "node2", "node3")
+        one.configure(bootstrap=True)
+        joining.configure(join=one.management)
+        added.configure()
+        for node in (one, joining, added):
+            secret = node.folder / "secret"
+            secret.write_text(f"the secret of {node.node_id} alone")
+            node.config.write_text(node.config.read_text().replace("[node]", f'secret_file = "{secret}"\n[node]'))
+        one.start()
+        for node in (added, joining):
+            node.start(wait=False)
+            wait_for(node.ready_status, "its listener")
+            if node is added:
+                url = f"http://{one.management}"
+                refused = raftkv("members", "add", "node3", added.raft, "--timeout", "5", "--url", url)
+                assert (refused.returncode, "the secrets differ" in refused.stderr) == (4, True), refused.stderr
+            wait_for(lambda node=node: b"the secrets differ" in node.request("GET", "/readyz?verbose").body, "cause")
+
     def test_a_joining_node_is_let_in_after_a_restart_of_all(self, nodes: Nodes) -> None:
         """It has its copy of the store and does not count yet when it and the leader are killed: a member in the end,
         without anybody's help."""

@@ -92,6 +92,8 @@ class Greeting:
     """Reason for refusing every connection but those of kind "ask"; empty: members are let in."""
     missed_by: str = ""
     """A member with a history that called while this node was closed, and so takes this node for a member."""
+    refusal: str = ""
+    """Why the newest caller was refused; empty if it was let in, or only came before this node had started."""
 
     def proof(self, *parts: bytes | str) -> bytes:
         """Sign `parts` with the secret. They are encoded as a list, so that adjacent parts cannot be shifted into
@@ -139,7 +141,7 @@ class Greeting:
         proof = self.proof("hello", challenge, *said)
         refused = ""
         if not hmac.compare_digest(hello.proof, proof):
-            refused = "the proof is wrong: the same secret_file on every node"
+            refused = "the secrets differ: use the same secret_file on every node"
         elif hello.protocol != PROTOCOL:
             refused = f"the protocol is {PROTOCOL}, yours {hello.protocol}: run one release on every node"
         elif hello.cluster != me.cluster_name:
@@ -150,6 +152,7 @@ class Greeting:
             refused = f"this is node {me.node_id}"
         elif hello.kind != "ask":
             refused = self._why_not(hello)
+        self.refusal = "" if refused == self.closed else refused
         parts = hello.nonce, challenge, me.node_id, hello.node_id, me.directory_id
         connection.send_bytes(
             _encode(Welcome(refused, me.directory_id, b"" if refused else self.proof("welcome", *parts)))

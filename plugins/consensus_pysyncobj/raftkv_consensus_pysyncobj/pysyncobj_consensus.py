@@ -425,6 +425,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
             )
         links = sorted(self.wire.links.values(), key=lambda link: "refused" not in link.refusal)
         if not links and not self.membership.now:
+            if refusal := self.wire.greeting.refusal:
+                return f"a member called and was refused: {refusal}"
             return (
                 f"no member has called {self.me} yet: one does when the cluster begins with it or "
                 "`raftkv members add` names it, and none if another node has its id"

@@ -139,7 +139,7 @@ async def test_a_recorded_proof_is_of_no_use(rig: Rig) -> None:
     await stranger.receive_bytes(GREETING_BYTES_MAX)
     stranger.send_bytes(sent[0])
     refused, _directory, proof = msgspec.msgpack.decode(await stranger.receive_bytes(GREETING_BYTES_MAX))
-    assert "the proof is wrong" in refused
+    assert "the secrets differ" in refused
     assert proof == b""
 
 

@@ -125,7 +125,7 @@ class Child:
             return
         message = str(fields.pop("msg", ""))
         why = str(fields.get(_TURNED_AWAY.get(message, ""), ""))
-        if " refused: " in why:  # false if nothing listens there
+        if " refused: " in why or "certificate" in why:  # false if nothing listens there
             self.refusal = why
         level = _LEVELS.get(str(fields.pop("level", "INFO")), "info")
         fields.pop("time", None)

@@ -273,7 +273,11 @@ class SidecarConsensus(Consensus):
             return self.keeper.reason
         if self._is_silent():
             return f"the sidecar, process {self.keeper.serving.child.pid}, is silent"
-        return "" if self._known.leader else self.keeper.serving.child.refusal
+        if self._known.leader:
+            return ""
+        if self._known.figures.get("certificate_left_seconds", 1) <= 0:
+            return "this member's certificate or its authority has expired; replace the files, no restart is needed"
+        return self.keeper.serving.child.refusal
 
     def _figures(self, last_index: int) -> dict[str, int | float]:
         """Numbers counted by the node. Those in `Status.figures` restart with each sidecar."""

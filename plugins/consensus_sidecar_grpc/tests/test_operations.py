@@ -2,11 +2,44 @@
 
 from __future__ import annotations
 
+import subprocess
+import time
+from pathlib import Path
+
 import pytest
 
+from raftkv_core.testing.deployment import wait_for
 from raftkv_core.testing.ports import free_ports
 from tests.integration.operations import Operations
 from tests.integration.real_nodes import Nodes
+
+DAY_S = 86_400
+AUTHORITY = """
+[ca]
+default_ca = ours
+[ours]
+database = index
+new_certs_dir = .
+rand_serial = yes
+default_md = sha256
+policy = anything
+copy_extensions = copy
+[anything]
+commonName = supplied
+"""
+
+
+def issue(folder: Path, days_left: int) -> None:
+    """Write `key.pem`, and `certificate.pem`: its own authority, a year old, for 127.0.0.1."""
+    start, end = (time.strftime("%Y%m%d%H%M%SZ", time.gmtime(time.time() + d * DAY_S)) for d in (-365, days_left))
+    (folder / "ca.cnf").write_text(AUTHORITY)
+    (folder / "index").write_text("")
+    for command in (
+        "req -newkey ed25519 -nodes -keyout key.pem -out request -subj /CN=member -addext subjectAltName=IP:127.0.0.1",
+        f"ca -batch -config ca.cnf -selfsign -keyfile key.pem -in request -out certificate.pem -startdate {start} "
+        f"-enddate {end}",
+    ):
+        subprocess.run(["openssl", *command.split()], cwd=folder, check=True, capture_output=True)
 
 
 @pytest.mark.long
@@ -31,3 +64,35 @@ class TestOperations(Operations):
         assert cluster[0].get("node3-False") == b"value"
         assert {name: each["address"] for name, each in cluster[0].members().items()} == nodes.addresses()
         assert {each["address"] for each in cluster[1].status()["members"]} == set(nodes.addresses().values())
+
+    @pytest.mark.needs("openssl")
+    def test_certificates_that_end_are_announced_and_renewed(self, nodes: Nodes, tmp_path: Path) -> None:
+        """Log and metrics warn first. After the end, a restarted member names the cause, and new files let it back
+        in without another restart."""
+        issue(tmp_path, 3)
+        tls = (
+            f'[consensus.sidecar]\ntls_key_file = "{tmp_path}/key.pem"\n'
+            f'tls_certificate_file = "{tmp_path}/certificate.pem"\ntls_authority_file = "{tmp_path}/certificate.pem"'
+        )
+        one, two, three = cluster = nodes.make("node1", "node2", "node3")
+        for node in cluster:
+            node.configure(nodes.addresses(), bootstrap=node is one, more=tls)
+            node.start(wait=False)
+        for node in cluster:
+            node.wait_ready()
+            node.says("expires soon")
+        metrics = two.request("GET", "/metrics").body.decode()
+        left_s = metrics.partition("\nraftkv_node_figures_consensus_certificate_left_seconds ")[2].split()[0]
+        assert 2 * DAY_S < float(left_s) <= 3 * DAY_S
+
+        issue(tmp_path, -1)
+        one.says("has expired")
+        assert three.stop() == 0, three.output()
+        three.start(wait=False)
+        wait_for(three.ready_status, "its listener")
+        wait_for(lambda: b"has expired" in three.request("GET", "/readyz?verbose").body, "the cause")
+
+        issue(tmp_path, 100)
+        three.wait_ready()
+        three.put("key", b"value")
+        assert one.get("key") == b"value"

@@ -24,6 +24,8 @@ const (
 
 const (
 	changeAgain = 100 * time.Millisecond
+	// newcomerWait limits the wait for a new member that is still starting; its address may also be wrong.
+	newcomerWait = 10 * time.Second
 	// handOverWithin limits one attempt to hand over leadership. Nothing is written meanwhile.
 	handOverWithin = 5 * time.Second
 	// keepUpWait limits the wait for one of several candidates to catch up.
@@ -134,6 +136,11 @@ func (e *Engine) lead(ctx context.Context, request *pb.ChangeRequest) (*pb.Chang
 		}
 		return notChanged(unavailable("%s", answer.GetReason()), ""), nil
 	}
+	if member := request.GetAdd(); member != nil { // before the lock, so that other changes may proceed meanwhile
+		if err := e.awaitNewcomer(ctx, member); err != nil {
+			return notChanged(err, ""), nil
+		}
+	}
 	if !e.changing.TryLock() {
 		return notChanged(unavailable("another change of the members is under way; retry when it is done"), ""), nil
 	}
@@ -199,6 +206,38 @@ func (e *Engine) commit(ctx context.Context, future raft.IndexFuture) (uint64, *
 	}
 }
 
+// awaitNewcomer waits until a node that is to be added answers or refuses.
+func (e *Engine) awaitNewcomer(ctx context.Context, member *pb.Member) error {
+	address := peers.Address{HostPort: member.GetAddress(), NodeID: member.GetNodeId()}
+	if known, ok := find(e.servers(), address.NodeID); ok && known.Suffrage == raft.Voter {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, newcomerWait)
+	defer cancel()
+	var reason error
+	for {
+		_, err := e.port.Stand(ctx, address)
+		if err == nil {
+			return nil
+		}
+		if reason == nil || ctx.Err() == nil { // an attempt that was cut short says less than the one before
+			reason = err
+		}
+		if !errors.Is(err, peers.ErrRefused) {
+			select {
+			case <-time.After(changeAgain):
+				continue
+			case <-ctx.Done():
+			}
+		}
+		return notReached(address, reason)
+	}
+}
+
+func notReached(address peers.Address, reason error) error {
+	return unavailable("%s at %s does not answer: %v", address.NodeID, address.HostPort, reason)
+}
+
 // add adds a member as a learner, and makes it a voter once it has caught up.
 func (e *Engine) add(ctx context.Context, running *running, member *pb.Member) *pb.ChangeResponse {
 	address := peers.Address{HostPort: member.GetAddress(), NodeID: member.GetNodeId()}
@@ -208,7 +247,7 @@ func (e *Engine) add(ctx context.Context, running *running, member *pb.Member) *
 	}
 	stand, err := e.port.Stand(ctx, address)
 	if err != nil {
-		return notChanged(unavailable("%s at %s does not answer: %v", address.NodeID, address.HostPort, err), "")
+		return notChanged(notReached(address, err), "")
 	}
 	address.DirectoryID = stand.GetDirectoryId()
 	// The first entries of a history may be in no log, so a new member must begin with a stream.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -465,6 +466,37 @@ func TestNewcomerThatFails(t *testing.T) {
 	m.mustChange(addOf(absent)) // again: it is a member already
 	absent.mustSubmit("y")
 	agree(t, []*member{m, absent}, "x", "y")
+}
+
+// The leader waits for a new member that is still starting, and makes other changes meanwhile.
+func TestNewcomerThatStartsLate(t *testing.T) {
+	t.Parallel()
+	c := begin(t, 1, nil)
+	m := c.members[0]
+	m.mustSubmit("x")
+	late := newMember(t, "n2", nil)
+	early, err := net.Listen("tcp", late.config.Bind) // shows that the leader's first attempt has failed
+	if err != nil {
+		t.Fatal(err)
+	}
+	request := addOf(late)
+	request.TimeoutMs = timeoutMS
+	answered := make(chan *pb.ChangeResponse, 1)
+	go func() { answered <- m.engine.Change(context.Background(), request) }()
+	first, err := early.Accept()
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, _ = first.Close(), early.Close()
+	if answer := m.change(&pb.ChangeRequest{Change: &pb.ChangeRequest_Remove{Remove: "n9"}}); answer.GetCode() != "no_such_member" {
+		t.Fatal(answer)
+	}
+	late.open()
+	late.start()
+	if answer := <-answered; answer.GetOutcome() != pb.Outcome_OUTCOME_DONE {
+		t.Fatal(answer)
+	}
+	agree(t, []*member{m, late}, "x")
 }
 
 // A member that lost its disk gets an error that explains how to replace it; its old id stays taken.

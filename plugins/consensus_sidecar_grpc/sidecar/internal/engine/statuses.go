@@ -308,6 +308,9 @@ func (e *Engine) figures() map[string]float64 {
 		"memory_bytes":         float64(memory.Sys),
 		"goroutines":           float64(runtime.NumGoroutine()),
 	}
+	if left, has := e.port.CertificateLeft(); has {
+		figures["certificate_left_seconds"] = left.Truncate(time.Second).Seconds()
+	}
 	if running, err := e.now(); err == nil {
 		calls := running.feeder.Figures()
 		figures["apply_calls"] = float64(calls.Calls)

@@ -52,6 +52,9 @@ func NewGreeter(c *config.Config, known Known) (*Greeter, error) {
 	return &Greeter{config: c, secret: secret, known: known}, err
 }
 
+// ErrRefused: the other end has answered the greeting with a refusal.
+var ErrRefused = errors.New("refused")
+
 // ErrOtherDirectory: a node has a member's id but another data directory. Its disk was lost, and with it the votes
 // and acknowledgements that the member had given.
 var ErrOtherDirectory = errors.New("a member with another data directory")
@@ -158,7 +161,7 @@ func (g *Greeter) Greet(connection net.Conn, to string, kind peerpb.Kind, deadli
 	case err != nil:
 		return fmt.Errorf("%s did not answer the greeting: %w", to, err)
 	case welcome.GetRefused() != "":
-		return fmt.Errorf("%s refused: %s", to, welcome.GetRefused())
+		return fmt.Errorf("%s %w: %s", to, ErrRefused, welcome.GetRefused())
 	case !proved:
 		return fmt.Errorf("%s does not know the cluster's secret", to)
 	case kind != peerpb.Kind_KIND_ASK && g.isOther(to, welcome.GetDirectoryId()):
@@ -199,7 +202,7 @@ func (g *Greeter) whyNot(greeting *peerpb.Greeting, proved bool) string {
 	_, clusterID := g.known.History()
 	switch {
 	case !proved:
-		return "the proof is wrong: the same secret_file on every node"
+		return "the secrets differ: use the same secret_file on every node"
 	case greeting.GetProtocol() != config.Protocol:
 		return fmt.Sprintf("the protocol is %d, yours %d: run one release on every node",
 			config.Protocol, greeting.GetProtocol())

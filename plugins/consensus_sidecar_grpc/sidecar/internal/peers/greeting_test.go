@@ -1,20 +1,9 @@
 package peers_test
 
 import (
-	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
-	"crypto/x509"
-	"crypto/x509/pkix"
 	"encoding/base64"
-	"encoding/pem"
 	"io"
-	"log/slog"
-	"math/big"
 	"net"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -183,79 +172,4 @@ func TestLongGreeting(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), "at most") {
 		t.Fatal(err)
 	}
-}
-
-// With TLS, only a peer with a certificate from the authority gets as far as the handshake.
-func TestTLS(t *testing.T) {
-	folder := t.TempDir()
-	ours, theirs := authority(t, folder, "ours"), authority(t, folder, "theirs")
-	called := open(t, "n2", ours, 20_000)
-	for name, c := range map[string]struct {
-		files     *config.TLS
-		timeoutMS int
-		works     bool
-	}{"ours": {ours, 20_000, true}, "theirs": {theirs, 20_000, false}, "none": {nil, 500, false}} { // both ends wait then
-		t.Run(name, func(t *testing.T) {
-			caller := open(t, "n1", c.files, c.timeoutMS)
-			address := called.Line(peerpb.Kind_KIND_CALLS).Addr().String()
-			connection, err := caller.Dial(context.Background(), peers.Address{HostPort: address, NodeID: "n2"},
-				peerpb.Kind_KIND_CALLS)
-			if (err == nil) != c.works {
-				t.Fatal(err)
-			}
-			if err == nil {
-				accepted, err := called.Line(peerpb.Kind_KIND_CALLS).Accept()
-				if err != nil {
-					t.Fatal(err)
-				}
-				_ = accepted.Close()
-				_ = connection.Close()
-			}
-		})
-	}
-}
-
-func open(t *testing.T, nodeID string, files *config.TLS, timeoutMS int) *peers.Port {
-	t.Helper()
-	one, _ := ends()
-	one.config.NodeID, one.config.TLS, one.config.PeerTimeoutMS = nodeID, files, timeoutMS
-	greeter, err := peers.NewGreeter(&one.config, one.known)
-	if err != nil {
-		t.Fatal(err)
-	}
-	port, err := peers.Listen(&one.config, greeter, slog.New(slog.NewTextHandler(io.Discard, nil)))
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(port.Close)
-	return port
-}
-
-// authority creates a CA and a certificate for 127.0.0.1, as files.
-func authority(t *testing.T, folder, name string) *config.TLS {
-	t.Helper()
-	must := func(err error) {
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
-	write := func(file, kind string, data []byte) string {
-		path := filepath.Join(folder, name+file)
-		must(os.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: data}), 0o600))
-		return path
-	}
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	must(err)
-	template := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, IsCA: true, BasicConstraintsValid: true,
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-		KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageDigitalSignature, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
-	}
-	certificate, err := x509.CreateCertificate(rand.Reader, template, template, &key.PublicKey, key)
-	must(err)
-	encoded, err := x509.MarshalECPrivateKey(key)
-	must(err)
-	file := write(".crt", "CERTIFICATE", certificate)
-	return &config.TLS{Certificate: file, Key: write(".key", "EC PRIVATE KEY", encoded), Authority: file}
 }

@@ -3,12 +3,10 @@ package peers
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net"
-	"os"
 	"slices"
 	"sync"
 	"syscall"
@@ -30,7 +28,7 @@ type Port struct {
 	greeter  *Greeter
 	logger   *slog.Logger
 	listener net.Listener
-	tls      *tls.Config
+	tls      *certificates // nil without TLS
 	timeout  time.Duration
 	lines    map[peerpb.Kind]*line
 	greeting chan struct{}
@@ -49,7 +47,7 @@ const saidFor = 10 * time.Second
 
 // Listen listens on the configured address. Accepted connections wait on the Line of their kind.
 func Listen(c *config.Config, greeter *Greeter, logger *slog.Logger) (*Port, error) {
-	secured, err := secure(c.TLS)
+	secured, err := loadCertificates(c.TLS, logger)
 	if err != nil {
 		return nil, err
 	}
@@ -93,33 +91,14 @@ var keepAlive = net.KeepAliveConfig{Enable: true, Idle: 4 * time.Second, Interva
 // reads nothing for a while because its disk is busy.
 const unacknowledgedMS = 60_000
 
-// ErrTLS: the configured files cannot be used.
-var ErrTLS = errors.New("tls")
-
-// secure loads the files for mutual TLS; nil without TLS.
-func secure(files *config.TLS) (*tls.Config, error) {
-	if files == nil {
-		return nil, nil
+// CertificateLeft returns the time until this member's certificate or its authority expires, and logs a near end;
+// false without TLS.
+func (p *Port) CertificateLeft() (time.Duration, bool) {
+	if p.tls == nil {
+		return 0, false
 	}
-	certificate, err := tls.LoadX509KeyPair(files.Certificate, files.Key)
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w", ErrTLS, err)
-	}
-	authority, err := os.ReadFile(files.Authority)
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w", ErrTLS, err)
-	}
-	pool := x509.NewCertPool()
-	if !pool.AppendCertsFromPEM(authority) {
-		return nil, fmt.Errorf("%w: %s holds no certificate", ErrTLS, files.Authority)
-	}
-	return &tls.Config{
-		MinVersion:   tls.VersionTLS13,
-		Certificates: []tls.Certificate{certificate},
-		RootCAs:      pool,
-		ClientCAs:    pool,
-		ClientAuth:   tls.RequireAndVerifyClientCert,
-	}, nil
+	_, expires := p.tls.current()
+	return time.Until(expires), true
 }
 
 func (p *Port) accept() {
@@ -145,7 +124,8 @@ func (p *Port) accept() {
 func (p *Port) receive(connection net.Conn) {
 	tune(connection)
 	if p.tls != nil {
-		connection = tls.Server(connection, p.tls)
+		secured, _ := p.tls.current()
+		connection = tls.Server(connection, secured)
 	}
 	tracked, ok := p.track(connection)
 	if !ok {
@@ -275,7 +255,8 @@ func (p *Port) DialAt(ctx context.Context, address Address, kind peerpb.Kind) (n
 	tune(connection)
 	if p.tls != nil {
 		host, _, _ := net.SplitHostPort(address.HostPort)
-		secured := p.tls.Clone()
+		shared, _ := p.tls.current()
+		secured := shared.Clone()
 		secured.ServerName = host
 		connection = tls.Client(connection, secured)
 	}
