@@ -94,6 +94,8 @@ class ConsensusPlugin:
     """Installs or builds what `check` would report as missing, if possible; raises the same errors. Called in the
     foreground, before `check`, and only where the engine will run: before a node starts, and by `raftkv migrate`. It
     may take minutes, and reports its progress on standard error."""
+    listeners: Callable[[Any], Sequence[Listener]] = field(default=lambda _settings: ())
+    """Returns the addresses at which these settings take writes from clients, as for a transport; not `raft_bind`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,8 +13,11 @@ import re
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from importlib import import_module, metadata
+from pathlib import Path
 from pkgutil import iter_modules
+from traceback import walk_tb
 from types import MappingProxyType
 from typing import Any, Final, get_args
 
@@ -33,12 +36,14 @@ from raftkv_core.hookspecs import (
 )
 from raftkv_core.interfaces.consensus import ConsensusCapability
 from raftkv_core.interfaces.storage import StorageCapability
+from raftkv_core.plugin_files import files_in_environment, import_file
 from raftkv_core.suggest import did_you_mean, nearest
 
 __all__ = [
     "CAPABILITIES",
     "CORE",
     "PluginEntryPoint",
+    "file_entry_point",
     "installed_entry_points",
     "load_entry_point",
     "load_object",
@@ -87,8 +92,14 @@ class PluginEntryPoint:
         return f"{self.distribution} {self.version}".strip()
 
 
+def file_entry_point(path: str) -> PluginEntryPoint:
+    """Describe a plugin that is one file. Its path takes the place of a distribution."""
+    return PluginEntryPoint(Path(path).stem, path, "", partial(import_file, path))
+
+
 def installed_entry_points() -> list[PluginEntryPoint]:
-    """Return the entry points of all `raftkv.v*` groups, for any API version, without importing them.
+    """Return the entry points of all `raftkv.v*` groups, for any API version, and the files in
+    `RAFTKV_PLUGINS__FILES`, without importing them.
 
     Our plugins used to be separate distributions. If an old one is installed next to a newer `raftkv`, both name the
     same module; only the entry point of `raftkv` counts then.
@@ -114,7 +125,7 @@ def installed_entry_points() -> list[PluginEntryPoint]:
                     package=point.value.replace(":", ".").partition(".")[0],
                 )
             )
-    return found
+    return found + [file_entry_point(path) for path in dict.fromkeys(files_in_environment())]
 
 
 def load_entry_point(entry: PluginEntryPoint) -> tuple[list[Descriptor], str]:
@@ -141,13 +152,25 @@ def reason_of(error: BaseException, distribution: str) -> str:
     if isinstance(error, ModuleNotFoundError) and error.name:
         if error.name.rpartition(".")[0] in sys.modules:
             return _missing_here(error.name)
-        return f"module {error.name!r} is missing; `pip install {distribution}` installs it with the plugin"
+        with_it = f"`pip install {distribution}` installs it with the plugin"
+        return f"module {error.name!r} is missing; {'install it' if _is_file(distribution) else with_it}"
     if isinstance(error, pluggy.PluginValidationError):
         text = " ".join(str(error).split())
         return f"{text}; hooks must have the signatures in raftkv_core.hookspecs"
     lines = str(error).strip().splitlines()
     text = f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
-    return f"{text}; update or reinstall {distribution}, or disable it"
+    if not _is_file(distribution):
+        return f"{text}; update or reinstall {distribution}, or disable it"
+    at = [number for frame, number in walk_tb(error.__traceback__) if frame.f_code.co_filename == distribution]
+    return str(error) if isinstance(error, PluginError) else f"{text} (line {at[-1]})" if at else text
+
+
+def _is_file(distribution: str) -> bool:
+    return distribution.startswith("/")
+
+
+def _remedy(distribution: str) -> str:
+    return f"{'Correct' if _is_file(distribution) else 'Update or reinstall'} {distribution}."
 
 
 def load_object(plugin: Descriptor, distribution: str) -> Any:
@@ -162,12 +185,12 @@ def load_object(plugin: Descriptor, distribution: str) -> Any:
     try:
         found = getattr(module, attribute)
     except AttributeError:
-        hint = did_you_mean(attribute, dir(module)) or f" Update or reinstall {distribution}."
+        hint = did_you_mean(attribute, dir(module)) or f" {_remedy(distribution)}"
         raise PluginError(f"{what}: module {module_name!r} has no {attribute!r}.{hint}") from None
     if missing := _lacking(plugin.kind, found):
         raise PluginError(
             f"{what}: {attribute} lacks {', '.join(missing)}, which every {plugin.kind} needs. "
-            f"Update or reinstall {distribution}."
+            f"{_remedy(distribution)}"
         )
     return found
 

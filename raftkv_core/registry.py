@@ -27,7 +27,14 @@ from raftkv_core.hookspecs import (
     StoragePlugin,
     TransportPlugin,
 )
-from raftkv_core.plugin_loading import CORE, PluginEntryPoint, installed_entry_points, load_entry_point, load_object
+from raftkv_core.plugin_loading import (
+    CORE,
+    PluginEntryPoint,
+    file_entry_point,
+    installed_entry_points,
+    load_entry_point,
+    load_object,
+)
 from raftkv_core.schema import convert_table
 from raftkv_core.suggest import did_you_mean
 
@@ -76,6 +83,13 @@ class Registry:
         if new := [name for name in names if name not in self._disabled]:
             self._disabled += new
             self._rows = None  # to be made anew, which takes longer than all else of reading a configuration
+
+    def add_files(self, paths: Collection[str]) -> None:
+        """Add plugins that are one file each (`[plugins] files`), by absolute path."""
+        for path in paths:
+            if all(entry.distribution != path for entry in self._entry_points):
+                self._entry_points.append(file_entry_point(path))
+                self._rows = None
 
     @property
     def rows(self) -> list[PluginRow]:
@@ -138,7 +152,7 @@ class Registry:
     def unknown(self, kind: str, name: str) -> PluginError:
         """Return the error for a name that matches no plugin."""
         known = self.names(kind)
-        broken = [f"{row.distribution}: {row.reason}" for row in self.rows if row.kind == "plugin"]
+        broken = [f"{row.distribution}: {row.reason}" for row in self.rows if row.kind == "plugin" and row.reason]
         hint = did_you_mean(name, known) or "".join(f" Not usable: {text}." for text in broken)
         return PluginError(
             f"{kind} {name!r} is not installed; installed: {', '.join(known) or 'none'}."
@@ -152,7 +166,7 @@ class Registry:
         if row.status == "ok" and isinstance(row.descriptor, cls):
             return row.descriptor
         is_what = {"disabled": "is disabled", "conflict": "is ambiguous"}.get(row.status, "cannot be used")
-        owner = f"{row.distribution} {row.version}"
+        owner = f"{row.distribution} {row.version}".strip()
         raise PluginError(f"{kind} {name!r} {is_what}: {owner}: {row.reason}")
 
     def _make_rows(self) -> list[PluginRow]:
@@ -234,7 +248,7 @@ def _with_conflicts(rows: list[PluginRow]) -> list[PluginRow]:
     for row in rows:
         rivals = [other for other in rows if (other.kind, other.name, other.status) == (row.kind, row.name, "ok")]
         if row.status == "ok" and len(rivals) > 1:
-            owners = " and ".join(sorted(f"{rival.distribution} {rival.version}" for rival in rivals))
+            owners = " and ".join(sorted(f"{rival.distribution} {rival.version}".strip() for rival in rivals))
             words = {rival.distribution for rival in rivals}
             choice = sorted(words - {CORE} if len(words) > 1 else {rival.entry_point for rival in rivals})
             reason = f"registered by {owners}; disable one: [plugins] disabled = [{choice[-1]!r}]"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -202,7 +203,7 @@ def test_peers_beyond_this_machine_know_a_secret(tmp_path: Path) -> None:
     assert refusal(tmp_path, RAFT + beyond) == (
         "node.raft_bind = 10.0.0.1:8088 (FILE:2) accepts peers from other machines without a credential. "
         "Set cluster.secret_file (`raftkv config secret` creates one), bind it to 127.0.0.1, or set "
-        "node.raft_insecure = true if the network is trusted"
+        "node.raft_insecure to true if the network is trusted"
     )
     assert resolve(tmp_path, RAFT + beyond + "cluster.secret_file = 'secret'").warnings == []
     assert resolve(tmp_path, beyond).warnings == []
@@ -280,3 +281,53 @@ def test_what_a_start_would_get_is_not_got_by_a_check(tmp_path: Path) -> None:
         check_machine(config, known, prepare=False)
     check_machine(config, known, prepare=True)
     assert program.exists()
+
+
+@pytest.mark.parametrize("bind", ["0.0.0.0:8088", "[::]:8088", ":8088"])
+def test_a_founder_without_an_address_is_warned(bind: str, tmp_path: Path) -> None:
+    """It would record the wildcard, at which later members reach themselves."""
+    founding = RAFT + f"cluster.secret_file = 's'\nnode.bootstrap = true\nnode.raft_bind = '{bind}'\n"
+    assert resolve(tmp_path, founding).warnings == [
+        f"other members cannot connect to {bind}; set node.raft_advertise to an address that they can reach"
+    ]
+    assert resolve(tmp_path, founding + "node.raft_advertise = 'node1:8088'").warnings == []
+    assert resolve(tmp_path, founding + "cluster.members = { node1 = 'node1:8088' }").warnings == []
+    assert resolve(tmp_path, founding + f"cluster.members = {{ node1 = '{bind}' }}").warnings == [
+        f"other members cannot connect to {bind}; give node1 a reachable address in cluster.members"
+    ]
+
+
+@pytest.mark.http
+@pytest.mark.pysyncobj
+def test_one_message_names_all_that_a_container_lacks() -> None:
+    """With the image's variables alone; the variables that it names make the next start succeed."""
+    image = {
+        "RAFTKV_NODE__RAFT_BIND": "0.0.0.0:8088",
+        "RAFTKV_CONSENSUS__USE": "pysyncobj",
+        "RAFTKV_TRANSPORT__HTTP__BIND": "0.0.0.0:8080",
+        "RAFTKV_TRANSPORT__HTTP__MANAGEMENT_BIND": "0.0.0.0:6000",
+    }
+    with pytest.raises(ConfigError) as caught:
+        load_config(None, environ=image, registry=Registry.discover())
+    switches = dict.fromkeys(re.findall(r"(RAFTKV_\w+) to true", str(caught.value)), "true")
+    assert load_config(None, environ={**image, **switches}, registry=Registry.discover()).config.node.bootstrap
+    for other in ("CLUSTER__SECRET_FILE", "TRANSPORT__HTTP__TOKEN_FILE", "NODE__RAFT_ADVERTISE"):
+        assert f"RAFTKV_{other}" in str(caught.value)
+
+
+@pytest.mark.http
+@pytest.mark.sidecar
+def test_the_sidecars_ports_are_checked_like_listeners() -> None:
+    """They must not open a way around names, nor take the port of another listener."""
+
+    def load(**more: str) -> Resolution:
+        environ = {f"RAFTKV_{key}": value for key, value in more.items()}
+        options = {"consensus.use": "sidecar", "consensus.sidecar.tcp": True}
+        return load_config(None, environ=environ, options=options, registry=Registry.discover())
+
+    assert load().warnings == []
+    with pytest.raises(ConfigError, match=r"set consensus\.sidecar\.token_file"):
+        load(TRANSPORT__HTTP__ACCESS="names")
+    assert load(TRANSPORT__HTTP__ACCESS="names", CONSENSUS__SIDECAR__TOKEN_FILE="tokens").warnings == []
+    with pytest.raises(ConfigError, match="both bind"):
+        load(TRANSPORT__HTTP__BIND="127.0.0.1:50051")

@@ -35,7 +35,7 @@ MARKS: Final[dict[str, list[tuple[str, str]]]] = {
         ("Guard._on_append", "entry read"),
         ("Guard._on_ack", "acknowledgement read"),
     ],
-    _RAFT + "engine": [("PySyncObjConsensus._turn", "turn"), ("PySyncObjConsensus._apply_run", "apply")],
+    _RAFT + "pysyncobj_consensus": [("PySyncObjConsensus._turn", "turn"), ("PySyncObjConsensus._apply_run", "apply")],
 }
 """Functions to mark, and the meaning of their calls."""
 

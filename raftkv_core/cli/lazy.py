@@ -136,7 +136,7 @@ class LazyGroup(TyperGroup):
         try:
             return super().resolve_command(ctx, args)
         except UsageError as error:
-            broken = [row for row in self._discover().rows if row.kind == "plugin"]
+            broken = [row for row in self._discover().rows if row.kind == "plugin" and row.reason]
             meant = _ELSEWHERE.get(args[0]) if args else None
             if meant in self.commands:
                 error.message = f"No such command {args[0]!r}. Did you mean {meant!r}?"

@@ -25,7 +25,7 @@ _COLOURS = {"ok": "green", "disabled": "yellow", "incomplete": "yellow"}
 def plugins(
     as_json: Annotated[bool, typer.Option("--json", help="A JSON list, for programs.")] = False,
     config: Annotated[
-        Path | None, typer.Option("--config", help="Apply `[plugins] disabled` of this configuration file.")
+        Path | None, typer.Option("--config", help="Apply `[plugins]` of this configuration file.")
     ] = None,
 ) -> None:
     """List the installed plugins and their errors.
@@ -35,9 +35,9 @@ def plugins(
     """
     registry = installed_plugins()
     if config is not None:
-        from raftkv_core.config.loading import disabled_plugins  # noqa: PLC0415
+        from raftkv_core.config.loading import choose_plugins  # noqa: PLC0415
 
-        registry.disable(disabled_plugins(config, os.environ))
+        choose_plugins(config, os.environ, registry)
     rows = [_checked(row, registry) for row in registry.rows]
     if as_json:
         typer.echo(json.dumps([{name: getattr(row, name) for name in _TOLD} for row in rows], indent=2))

@@ -273,8 +273,11 @@ class LoggingSettings(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class PluginsSection(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Installed plugins that must not be used."""
+    """Plugins beside the installed ones, and installed ones that must not be used."""
 
+    files: Annotated[
+        list[str], Meta(description="Python files that are plugins; they need no package and no installation.")
+    ] = msgspec.field(default_factory=list)
     disabled: Annotated[list[str], Meta(description="Names of plugins, entry points or distributions to ignore.")] = (
         msgspec.field(default_factory=list)
     )
@@ -345,6 +348,8 @@ class Config(Struct, forbid_unknown_fields=True, kw_only=True):
     transports: list[Selected]
     disabled: list[str] = msgspec.field(default_factory=list)
     """`[plugins] disabled`."""
+    plugin_files: list[str] = msgspec.field(default_factory=list)
+    """`[plugins] files`."""
 
     @classmethod
     def from_json(cls, data: bytes) -> Config:
@@ -376,7 +381,7 @@ def load_config(
 
     path: the TOML file, or None to use only the other sources.
     options: by dotted key (`{"node.data_dir": "/srv/raftkv"}`).
-    registry: `[plugins] disabled` is applied to it; use it together with the result.
+    registry: `[plugins]` is applied to it; use it together with the result.
 
     Raises ConfigError (PluginError for plugins) with file, line, key and remedy.
     """

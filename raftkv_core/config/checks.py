@@ -6,13 +6,14 @@ Each check returns an error message, or "". `where("log.sync")` returns the plac
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import combinations
 from typing import Final
 
 from raftkv_core.addresses import Address
 from raftkv_core.cluster_secret import read_secret
 from raftkv_core.config import Config
+from raftkv_core.config.sources import variable
 from raftkv_core.errors import ConfigError, InvalidRequest
 from raftkv_core.hookspecs import Listener
 from raftkv_core.limits import NODE_ID_BYTES_MAX, NODE_ID_PATTERN
@@ -106,6 +107,7 @@ def _faults(config: Config, registry: Registry, where: Where) -> Iterator[str]:
     yield _replicated_settings(config, where)
     yield _ports(config, registry, replicated)
     yield _exposure(config, registry, where)
+    yield _way_around_names(config, registry)
 
 
 def _lets_any_peer_in(config: Config, registry: Registry) -> bool:
@@ -211,44 +213,101 @@ def _ports(config: Config, registry: Registry, replicated: bool) -> str:
             Address.parse(listener.advertise or listener.bind)
         except ValueError as error:
             return f"{name}: {error}"
+    for listener in _engine_listeners(config, registry):
+        bound.append((f"consensus.{config.consensus.name} listener {listener.name!r}", Address.parse(listener.bind)))
     for (first, one), (second, other) in combinations(bound, 2):
         if one.overlaps(other):
             return f"{first} and {second} both bind {_shown(one)} ({_shown(other)}); change one of the ports"
     return ""
 
 
+def _engine_listeners(config: Config, registry: Registry) -> Sequence[Listener]:
+    plugin = registry.consensus(config.consensus.name)
+    return plugin.listeners(registry.settings(plugin, config.consensus.settings))
+
+
+def _way_around_names(config: Config, registry: Registry) -> str:
+    """Refuse an engine's own listener through which any local program could write what names and rights protect."""
+    named = [selected.name for selected in config.transports if selected.settings.get("access") == "names"]
+    open_ones = [listener.bind for listener in _engine_listeners(config, registry) if not listener.protected]
+    if not (named and open_ones):
+        return ""
+    engine = f"consensus.{config.consensus.name}"
+    return (
+        f'transport.{named[0]}.access = "names", but {engine} takes writes without a token at '
+        f"{' and '.join(open_ones)}; set {engine}.token_file, or turn those listeners off"
+    )
+
+
+def _exposure(config: Config, registry: Registry, where: Where) -> str:
+    """Name every listener that is open to the network, so that one more start is enough. Where the environment set
+    the address, as in a container, the remedies are variables too."""
+
+    def spelt(key: str, bind_key: str) -> str:
+        return variable(tuple(key.split("."))) if where(bind_key).startswith(" (environment ") else key
+
+    faults = []
+    if not config.node.raft_insecure and _lets_any_peer_in(config, registry):
+        secret, insecure = (spelt(key, "node.raft_bind") for key in ("cluster.secret_file", "node.raft_insecure"))
+        faults.append(
+            f"node.raft_bind = {config.node.raft_bind}{where('node.raft_bind')} accepts peers from other machines "
+            f"without a credential. Set {secret} (`raftkv config secret` creates one), "
+            f"bind it to 127.0.0.1, or set {insecure} to true if the network is trusted"
+        )
+    for transport, listener in listeners(config, registry):
+        if not (listener.protected or listener.insecure or Address.parse(listener.bind).is_loopback):
+            fields = registry.transport(transport).settings.__struct_fields__
+            keys = {  # a listener's own key, such as management_insecure, replaces the general one
+                key: f"transport.{transport}.{name}"
+                for key in ("bind", *_REMEDIES)
+                for name in (key, f"{listener.name}_{key}")
+                if name in fields
+            }
+            remedies = [
+                text.format(spelt(keys[key], keys.get("bind", ""))) for key, text in _REMEDIES.items() if key in keys
+            ]
+            faults.append(
+                f"transport.{transport} listener {listener.name!r} on {listener.bind} accepts clients from other "
+                f"machines without a credential: {', or '.join(['bind it to 127.0.0.1', *remedies])}"
+            )
+    if len(faults) < 2:
+        return "".join(faults)
+    node = config.node
+    if "replicated" in capabilities(config, registry) and not (
+        node.bootstrap or node.join_addr or config.cluster.members
+    ):
+        bootstrap, advertise = (spelt(key, "node.raft_bind") for key in ("node.bootstrap", "node.raft_advertise"))
+        faults.append(
+            f"A new node waits until a member adds it; to begin a cluster, set {bootstrap} to true"
+            + (f", and {advertise} to an address that other nodes can reach" if _is_nowhere(config) else "")
+        )
+    return " ".join(f"({number}) {fault}." for number, fault in enumerate(faults, 1))
+
+
 _REMEDIES: Final = {
-    "token_file": "set its token_file",
-    "tls_cert_file": "set its tls_cert_file",
-    "insecure": "set insecure = true for it if the network is trusted",
+    "token_file": "set {}",
+    "tls_cert_file": "set {}",
+    "insecure": "set {} to true if the network is trusted",
 }
 """Remedies by the setting that they use; a transport may lack some of these settings."""
 
 
-def _exposure(config: Config, registry: Registry, where: Where) -> str:
-    if not config.node.raft_insecure and _lets_any_peer_in(config, registry):
-        return (
-            f"node.raft_bind = {config.node.raft_bind}{where('node.raft_bind')} accepts peers from other machines "
-            "without a credential. Set cluster.secret_file (`raftkv config secret` creates one), "
-            "bind it to 127.0.0.1, or set node.raft_insecure = true if the network is trusted"
-        )
-    for transport, listener in listeners(config, registry):
-        if not (listener.protected or listener.insecure or Address.parse(listener.bind).is_loopback):
-            keys = registry.transport(transport).settings.__struct_fields__
-            remedies = ["bind it to 127.0.0.1", *(text for key, text in _REMEDIES.items() if key in keys)]
-            return (
-                f"transport.{transport} listener {listener.name!r} on {listener.bind} accepts clients from other "
-                f"machines without a credential: {', or '.join(remedies)}"
-            )
-    return ""
+def _is_nowhere(config: Config) -> bool:
+    """Return whether this node would give others a wildcard as its address."""
+    return Address.parse(config.node.raft_advertise or config.node.raft_bind).is_wildcard
 
 
 def _warnings(config: Config, registry: Registry) -> Iterator[str]:
     for listener in insecure_listeners(config, registry):
         yield f"listener {listener} is open to the network without a credential (insecure = true)"
-    at = config.node.raft_advertise or config.node.raft_bind
-    if config.node.join_addr and Address.parse(at).is_wildcard:
-        yield f"other members cannot connect to {at}; set node.raft_advertise to an address that they can reach"
+    node, members = config.node, config.cluster.members
+    if "replicated" in capabilities(config, registry):
+        if (node.join_addr or node.id not in members) and _is_nowhere(config):
+            at = node.raft_advertise or node.raft_bind
+            yield f"other members cannot connect to {at}; set node.raft_advertise to an address that they can reach"
+        for member, at in members.items():
+            if Address.parse(at).is_wildcard:
+                yield f"other members cannot connect to {at}; give {member} a reachable address in cluster.members"
     if not config.log.sync:
         yield "log.sync = false: a power loss loses the newest acknowledged writes"
 

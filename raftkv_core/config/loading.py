@@ -1,6 +1,6 @@
 """Resolves file, environment and options into one `Config` (see `config.load_config`).
 
-The order matters. First come the core's tables, because `[plugins] disabled` decides which plugins are imported. Then
+The order matters. First come the core's tables, because `[plugins]` decides which plugins are imported. Then
 each plugin's own schema reads its table. At last the whole configuration is checked.
 """
 
@@ -30,12 +30,12 @@ from raftkv_core.errors import ConfigError, PluginError
 from raftkv_core.registry import Registry
 from raftkv_core.schema import choices, convert_value, leaves
 
-__all__ = ["Loader", "disabled_plugins", "settings_of"]
+__all__ = ["Loader", "choose_plugins", "settings_of"]
 
 
-def disabled_plugins(path: Path | None, environ: Mapping[str, str]) -> list[str]:
-    """Return `[plugins] disabled` alone, even if the rest of the configuration is invalid."""
-    return Loader(path, environ, {}, Registry([])).disabled()
+def choose_plugins(path: Path | None, environ: Mapping[str, str], registry: Registry) -> None:
+    """Apply `[plugins]` alone to the registry, even if the rest of the configuration is invalid."""
+    Loader(path, environ, {}, registry).choose_plugins()
 
 
 class Loader:
@@ -60,23 +60,32 @@ class Loader:
             if option.split(".")[0] not in sections:
                 raise ConfigError(f"option {option} is not known; {choices(option, sections)}")
 
-    def disabled(self) -> list[str]:
+    def choose_plugins(self) -> dict[str, list[str]]:
+        """Apply `[plugins]` to the registry, and return it as fields of `Config`."""
         self._collect("plugins", tree_of(SECTIONS["plugins"]))
-        names: list[str] = self._table(("plugins",), SECTIONS["plugins"])["disabled"]
-        return names
+        table = self._table(("plugins",), SECTIONS["plugins"])
+        given = self._given.get(("plugins", "files"))
+        base = given.base if given else self._base
+        files = [os.path.normpath(base / Path(file).expanduser()) for file in table["files"]]
+        self._registry.add_files(files)
+        self._registry.disable(table["disabled"])
+        return {"disabled": table["disabled"], "plugin_files": files}
 
     def load(self) -> Resolution:
         tables: dict[str, Any] = {}
         for section, schema in SECTIONS.items():
-            self._collect(section, tree_of(schema))
-            tables[section] = self._table((section,), schema)
-        disabled = tables.pop("plugins")["disabled"]
-        self._registry.disable(disabled)
+            if section != "plugins":
+                self._collect(section, tree_of(schema))
+                tables[section] = self._table((section,), schema)
+        plugins = self.choose_plugins()
+        for row in self._registry.rows:  # a file was named to be used, unlike a plugin that is merely installed
+            if row.status == "broken" and row.distribution in plugins["plugin_files"]:
+                raise PluginError(f"{self._at(('plugins', 'files'))}: plugin {row.distribution}: {row.reason}")
         self._warnings += [
             f"[plugins] disabled names {name!r}, which is not installed" for name in self._registry.disabled_in_vain
         ]
         [storage], [consensus], transports = (self._select(kind) for kind in PLUGIN_SECTIONS)
-        chosen = {"storage": storage, "consensus": consensus, "transports": transports, "disabled": disabled}
+        chosen = {"storage": storage, "consensus": consensus, "transports": transports, **plugins}
         config = msgspec.convert({**tables, **chosen}, Config)
         self._warnings += check_config(config, self._registry, self._where)
         return Resolution(config, self._origins, self._warnings)

@@ -64,6 +64,7 @@ SHORT_VARIABLES: Final[Mapping[str, str]] = {
 """Short names of three keys, kept from the first version. `RAFTKV_NODE__ID` overrides NODE_ID."""
 
 _PREFIX: Final = "RAFTKV_"
+_PLUGINS_HINT: Final = "put `plugins = [...]` above the first table, or write `files = [...]` in [plugins]"
 _SERVICE_LINK = re.compile(r"RAFTKV_(SERVICE_(HOST|PORT)|PORT)(_|$)")
 _KEY = r"""(?:[A-Za-z0-9_-]+|"[^"\n]*"|'[^'\n]*')"""
 _DOTTED = rf"{_KEY}(?:\s*\.\s*{_KEY})*"
@@ -120,7 +121,11 @@ class File:
                 if "Invalid value" in str(error)
                 else ""
             )
+            if re.search(r"(?ms)^plugins\s*=.*^\[plugins]", self._text):
+                hint = "; beside a table [plugins], write `plugins = [...]` as `files = [...]` in it"
             raise ConfigError(f"{path} is not valid TOML: {error}{hint}") from None
+        if isinstance(self.table.get("plugins"), list):  # short for `[plugins] files`
+            self.table["plugins"] = {"files": self.table["plugins"]}
 
     def at(self, path: KeyPath) -> str:
         """Return `FILE:LINE` of a key or table, or of the closest table above it; `FILE` if there is none."""
@@ -142,7 +147,8 @@ class File:
         for key, value in table.items():
             here = (*path, key)
             if key not in tree:
-                raise ConfigError(f"{self.at(here)}: unknown key {'.'.join(here)}; {choices(key, tree)}")
+                hint = _PLUGINS_HINT if key == "plugins" else choices(key, tree)
+                raise ConfigError(f"{self.at(here)}: unknown key {'.'.join(here)}; {hint}")
             node = tree[key]
             if isinstance(node, dict):
                 yield from self._walk(here, value, node)

@@ -59,7 +59,7 @@ def render(registry: Registry, values: Mapping[str, Any], *, title: str = "") ->
 def as_tables(config: Config) -> dict[str, Any]:
     """Return the resolved configuration in the shape of a file, with secrets masked."""
     tables = {section: msgspec.to_builtins(getattr(config, section)) for section in SECTIONS if section != "plugins"}
-    tables["plugins"] = {"disabled": config.disabled}
+    tables["plugins"] = {"files": config.plugin_files, "disabled": config.disabled}
     for kind, chosen in (("storage", config.storage), ("consensus", config.consensus)):
         tables[kind] = {"use": chosen.name, chosen.name: chosen.settings}
     transports = {transport.name: transport.settings for transport in config.transports}

@@ -17,6 +17,7 @@ from raftkv_core.config.checks import capabilities, check_machine
 from raftkv_core.directories.datadir import LOCK_FD, DirectoryLock, Layout
 from raftkv_core.errors import ConfigError
 from raftkv_core.join_credentials import check_join_files
+from raftkv_core.plugin_files import FILES
 from raftkv_core.registry import Registry
 
 __all__ = ["RESOLVED", "Launch", "Say", "prepare"]
@@ -92,7 +93,7 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
     return Launch(
         node=_safe((sys.executable, "-m", "raftkv_core.node", str(layout.resolved_file))),
         transports=transports,
-        environ={**os.environ, RESOLVED: str(layout.resolved_file)},
+        environ={**os.environ, RESOLVED: str(layout.resolved_file), FILES: ",".join(config.plugin_files)},
         waiting=waiting,
         transport_stop_s=max(stops_s),
         stall_s=config.log.stall_s,

@@ -19,7 +19,7 @@ from msgspec import Meta, Struct
 from raftkv_consensus_sidecar_grpc.program import find_program, provide_program
 from raftkv_core.addresses import Address
 from raftkv_core.errors import ConfigError
-from raftkv_core.hookspecs import ConsensusPlugin, Register, hookimpl
+from raftkv_core.hookspecs import ConsensusPlugin, Listener, Register, hookimpl
 from raftkv_core.interfaces.consensus import ConsensusCapability
 from raftkv_core.text_files import read_tokens
 
@@ -182,6 +182,11 @@ def _capabilities(_settings: SidecarSettings) -> frozenset[ConsensusCapability]:
     return frozenset({"replicated", "membership", "linearizable_reads"})
 
 
+def _listeners(settings: SidecarSettings) -> list[Listener]:
+    names = ("node_bind", "sidecar_bind") if settings.tcp else ()
+    return [Listener(name, getattr(settings, name), protected=bool(settings.token_file)) for name in names]
+
+
 def _check(settings: SidecarSettings) -> None:
     if settings.tls_certificate_file:
         for name in TLS_FILES:
@@ -209,6 +214,7 @@ SIDECAR: Final = ConsensusPlugin(
     protected=lambda settings: bool(settings.tls_certificate_file),
     check=_check,
     prepare=_prepare,
+    listeners=_listeners,
     summary="HashiCorp Raft in a process of its own",
 )
 

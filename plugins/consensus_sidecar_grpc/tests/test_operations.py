@@ -35,7 +35,7 @@ def issue(folder: Path, days_left: int) -> None:
     (folder / "ca.cnf").write_text(AUTHORITY)
     (folder / "index").write_text("")
     for command in (
-        "req -newkey ed25519 -nodes -keyout key.pem -out request -subj /CN=member -addext subjectAltName=IP:127.0.0.1",
+        "req -newkey ed25519 -nodes -keyout key.pem -out request -subj /CN=node -addext subjectAltName=IP:127.0.0.1",
         f"ca -batch -config ca.cnf -selfsign -keyfile key.pem -in request -out certificate.pem -startdate {start} "
         f"-enddate {end}",
     ):

@@ -1,0 +1,48 @@
+"""Plugins that are one Python file, without a package or an installation.
+
+    plugins = ["./my_plugin.py"]      # in the configuration file; short for `[plugins] files`
+
+Such a file is imported under its own name, so a descriptor names its classes as `my_plugin:Class`. The supervisor
+passes the paths to its children in the option's environment variable.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from importlib.util import find_spec, module_from_spec, spec_from_file_location
+from pathlib import Path
+from typing import Final
+
+from raftkv_core.errors import PluginError
+
+__all__ = ["FILES", "files_in_environment", "import_file"]
+
+FILES: Final = "RAFTKV_PLUGINS__FILES"
+
+
+def files_in_environment() -> list[str]:
+    """Return the absolute paths that `RAFTKV_PLUGINS__FILES` names."""
+    paths = (path.strip() for path in os.environ.get(FILES, "").split(","))
+    return [os.path.normpath(Path(path).expanduser().absolute()) for path in paths if path]
+
+
+def import_file(path: str) -> object:
+    """Import a plugin's file once. Raises PluginError for an unusable path, and whatever the file's code raises."""
+    name = Path(path).stem
+    if not Path(path).is_file():
+        raise PluginError("there is no such file; correct the path")
+    spec = spec_from_file_location(name, path)
+    if spec is None or spec.loader is None or not (path.endswith(".py") and name.isidentifier()) or "," in path:
+        raise PluginError("name it like a Python module, such as my_plugin.py, in a path without commas")
+    other = find_spec(name)
+    if other is not None and other.origin and Path(other.origin).resolve() != Path(path).resolve():
+        raise PluginError(f"it would hide the module {name!r} ({other.origin}); rename it")
+    if other is None or name not in sys.modules:
+        module = sys.modules[name] = module_from_spec(spec)
+        try:
+            spec.loader.exec_module(module)
+        except BaseException:
+            del sys.modules[name]
+            raise
+    return sys.modules[name]
