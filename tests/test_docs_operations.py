@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import ast
 import re
+import socket
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from raftkv_core.builtin.plugin import COMMANDS
 from raftkv_core.cli.errors import ExitCode
+from raftkv_core.cluster_secret import make_secret
 from raftkv_core.registry import Registry
-from raftkv_core.testing.deployment import Deployment
+from raftkv_core.testing.deployment import DEADLINE_S, Deployment
 from tools.check_docs import ROOT
 from tools.generated_docs import built
 
@@ -54,6 +57,7 @@ def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
             text = node.request("GET", "/metrics").body.decode()
             shown |= {name for line, name in re.findall(r"^(# TYPE (\S+) )", text, re.MULTILINE)}
     assert set(re.findall(r"`(raftkv_\w+)`", part(OPERATIONS, "Metrics"))) == shown
+    shown.add("raftkv_node_figures_consensus_certificate_left_seconds")  # with TLS; the sidecar's tests see it
     for name in re.findall(r"raftkv_(?:node|http)_\w+", OPERATIONS + RULES):
         assert name in shown, name
 
@@ -110,6 +114,28 @@ def test_every_alert_is_explained() -> None:
     """Each has a line that says what to do about it, and no other has."""
     table = part(OPERATIONS, "The first alarm")
     assert set(re.findall(r"`(Raftkv\w+)`", table)) == set(re.findall(r"alert: (\w+)", RULES))
+
+
+@pytest.mark.http
+@pytest.mark.long
+@pytest.mark.parametrize("late", ["port", "secret"])
+def test_the_unit_restarts_a_node_that_came_too_early(late: str, tmp_path: Path) -> None:
+    """The status of a start without its port or secret file is one that the unit retries, and without end."""
+    unit = dict(re.findall(r"^(Restart\w*)=(.+)$", OPERATIONS, re.MULTILINE))
+    assert unit["Restart"] == "on-failure"
+    assert 5 * int(unit["RestartSec"]) > 10, "by default systemd gives up after five starts in ten seconds"
+    secret = tmp_path / "secret"
+    node = Deployment(tmp_path, storage="memory", extra=f'[cluster]\nsecret_file = "{secret}"')
+    if late != "secret":
+        make_secret(secret)
+    with socket.create_server(("127.0.0.1", node.port)) if late == "port" else nullcontext():
+        node.start(wait=False)
+        status = node.process.wait(DEADLINE_S)
+    node.process = None
+    assert str(status) not in ["0", *unit["RestartPreventExitStatus"].split()]
+    make_secret(secret)
+    with node.started():
+        assert node.stop() == 0
 
 
 def test_every_exit_code_is_there() -> None:

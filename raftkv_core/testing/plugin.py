@@ -73,6 +73,9 @@ def _described(contract: Any, where: str) -> list[str]:
         if name not in claimed:
             count = len(_tests_of(contract, name))
             lines.append(f"  not claimed  {name}: {count} {'test does' if count == 1 else 'tests do'} not apply")
+    if hasattr(contract, "own_operations"):
+        names = ", ".join(operation.name for operation in contract.own_operations)
+        lines.append(f"  own_operations: {names or 'none, so operations beyond the claims are not tested'}")
     return lines
 
 

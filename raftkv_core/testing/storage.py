@@ -11,8 +11,8 @@ In the plugin's tests, with pytest and Hypothesis (`pip install raftkv[testing]`
         settings = {"fast": True}                          # the table [storage.mine]; one class per relevant variant
 
 The engine's capabilities (`durable`, `shared_readers`) under these settings select the tests. Those tests run other
-processes, kill them at every step of critical operations, and fill the disk. A test suite cannot cut the power, so
-the author must verify that `sync` reaches the disk.
+processes, kill them at every step of critical operations, and fill the disk. A test suite cannot cut the power: it
+sees that the engine syncs, but the author must verify that it syncs the right files.
 """
 
 from __future__ import annotations

@@ -26,6 +26,9 @@ key."""
 
 BOUNDS = [b"", *KEYS, b"a\x01", b"c", b"\xff\xff\xff", LONGEST[:-1], LONGEST + b"\x00", LONGEST + b"more"]
 
+LONG_READ_ROWS = 70_000
+GET_MANY_ROWS = 5_000
+
 
 class BasicsContract(StorageKit):
     """Storing, reading and deleting rows."""
@@ -152,6 +155,24 @@ class BasicsContract(StorageKit):
                     f"scan must give each row once, in order, and with {limit=} at most that many: expected"
                     f" {len(wanted[:limit])} rows ({reverse=}), found {len(got)}"
                 )
+
+    def test_long_reads_miss_no_row(self, storage: Storage) -> None:
+        """Engines read in batches, and may lose or repeat a row between two. Scans and `get_many` of more rows than
+        any usual batch return each once."""
+        rows = {b"%05d" % (number // 2) + b"\0" * (number % 2): b"v" for number in range(LONG_READ_ROWS)}
+        fill(storage, {"kv": rows})
+        keys = list(rows)
+        with storage.read() as txn, storage.write() as writing:
+            for calls, reverse in itertools.product((txn, writing), (False, True)):
+                got = [key for key, _row in calls.scan("kv", reverse=reverse)]
+                pairs = enumerate(itertools.zip_longest(got, reversed(keys) if reverse else keys))
+                fault = next(((at, found, wanted) for at, (found, wanted) in pairs if found != wanted), None)
+                assert fault is None, (
+                    f"scan must give each row once, however many there are ({reverse=}), but after {fault[0]} rows"
+                    f" comes {fault[1]!r} instead of {fault[2]!r}"
+                )
+            found = len(txn.get_many("kv", keys[:GET_MANY_ROWS]))
+            assert found == GET_MANY_ROWS, f"get_many must give all {GET_MANY_ROWS} rows asked for, not {found}"
 
     def test_closing_twice_is_allowed(self, directory: Path) -> None:
         """`close` may be called twice, on transactions and on the storage."""

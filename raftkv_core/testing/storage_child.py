@@ -1,4 +1,4 @@
-"""Other processes of the storage contract: a reader, and a writer that gets killed.
+"""Other processes of the storage contract: a reader, and writers that get killed or suspended.
 
     python -m raftkv_core.testing.storage_child ROLE SPEC
 
@@ -198,6 +198,18 @@ def committer(spec: Spec) -> NoReturn:
     raise AssertionError
 
 
+def holder(spec: Spec) -> None:
+    """Commit the rows OLD, and keep the storage open until standard input ends."""
+    storage = spec.storage()
+    with storage.write() as txn:
+        for table, rows in OLD.items():
+            txn.put_many(table, rows.items())
+        txn.commit()
+    say("done")
+    sys.stdin.read()
+    storage.close()
+
+
 # -------------------------------------------------------------------- small
 
 
@@ -237,4 +249,5 @@ def say(answer: Any) -> None:
 
 
 if __name__ == "__main__":
-    {"reader": reader, "committer": committer}[sys.argv[1]](msgspec.json.decode(sys.argv[2], type=Spec))
+    roles = {role.__name__: role for role in (reader, committer, holder)}
+    roles[sys.argv[1]](msgspec.json.decode(sys.argv[2], type=Spec))

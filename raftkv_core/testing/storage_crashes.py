@@ -21,11 +21,11 @@ from typing import Any, Final
 import msgspec
 
 from raftkv_core.interfaces.storage import Restore, Storage
-from raftkv_core.testing.storage_child import NEW, OLD, Change, Rows, Spec, change, changes, say, shown
-from raftkv_core.testing.storage_full import no_room
+from raftkv_core.testing.storage_child import NEW, OLD, Change, Rows, Spec, change, changes, commit_number, say, shown
+from raftkv_core.testing.storage_filters import die_at_a_sync, no_room
 from raftkv_core.testing.storage_steps import Death, Parent, Process, alone, kill_at, stop_before_each_line
 
-__all__ = ["activation", "activation_beside_a_reader", "commits", "creation", "full"]
+__all__ = ["activation", "activation_beside_a_reader", "commits", "creation", "full", "syncs"]
 
 _Run = Callable[[list[int]], object]
 """The operation to interrupt. It updates the list: the number of its commits, and of those that were synced."""
@@ -34,6 +34,8 @@ _Look = Callable[[Spec, Path], dict[str, Any]]
 
 SMALL_BYTES: Final = 16 << 10
 """A full disk still accepts this much, but not the largest row of `changes`."""
+AT_RISK_MAX: Final = 1_000
+"""A larger `commits_at_risk` takes too long to test."""
 
 
 def creation(spec: Spec) -> None:
@@ -63,6 +65,12 @@ def full(spec: Spec) -> None:
         directory = Path(spec.directory) / str(taken_bytes)
         report: dict[str, Any] = {"where": None, "full": alone(partial(_refused, spec, directory, taken_bytes))}
         say({**report, **_go_on_with_it(spec, directory)})
+
+
+def syncs(spec: Spec) -> None:
+    """Make commits that the engine calls durable, in a process that dies at its first sync."""
+    for with_sync in (True, False):
+        say(alone(partial(_promise, spec, Path(spec.directory) / str(with_sync), with_sync)))
 
 
 def _at_each_step(spec: Spec, prepare: _Prepare, look: _Look, *, witness: bool = False, cut: bool = False) -> None:
@@ -100,7 +108,7 @@ def _at_each_step(spec: Spec, prepare: _Prepare, look: _Look, *, witness: bool =
 
 
 def _torn(directory: Path, death: Death) -> Iterator[tuple[str, Path]]:
-    if death.appended is None:
+    if death.appended is None or not (directory / death.appended.file).exists():
         return
     for number, size in enumerate(death.appended.cuts()):
         copy = directory.with_name(f"{directory.name}-{number}")
@@ -171,6 +179,23 @@ def _refused(spec: Spec, directory: Path, taken_bytes: int, _parent: Parent) -> 
     _fill(storage, {"kv": {b"room": b"again"}})
     storage.sync()
     return found
+
+
+def _promise(spec: Spec, directory: Path, with_sync: bool, _parent: Parent) -> dict[str, Any]:
+    """Return the promise that the engine has broken if this process survives; "" if there is none to test."""
+    storage = spec.storage(directory)
+    commit_number(storage, 1)  # the first commit may sync for other reasons, such as a new file
+    storage.sync()
+    at_risk = storage.commits_at_risk
+    if not (with_sync or (at_risk is not None and at_risk < AT_RISK_MAX)) or not die_at_a_sync():
+        return {"broken": ""}
+    count = 1 if with_sync or at_risk is None else at_risk + 1
+    for number in range(count):
+        commit_number(storage, number + 2)
+    if not with_sync:
+        return {"broken": f"commits_at_risk is {at_risk}, but {count} commit(s) returned"}
+    storage.sync()
+    return {"broken": "durable is claimed, but a commit and sync() returned"}
 
 
 def _witness(spec: Spec, directory: Path, parent: Parent) -> Any:
@@ -251,5 +276,5 @@ def _commit(storage: Storage, made: list[Change]) -> None:
 
 
 if __name__ == "__main__":
-    roles = {role.__name__: role for role in (creation, activation, activation_beside_a_reader, commits, full)}
+    roles = {role.__name__: role for role in (creation, activation, activation_beside_a_reader, commits, full, syncs)}
     roles[sys.argv[1]](msgspec.json.decode(sys.argv[2], type=Spec))

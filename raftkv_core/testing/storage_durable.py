@@ -13,6 +13,7 @@ from typing import Any
 from raftkv_core.testing.storage_child import NEW, OLD, Rows, changed_rows, changes, numbered_rows, shown_rows
 from raftkv_core.testing.storage_kit import StorageKit, contents, needs, quick_folder
 from raftkv_core.testing.storage_processes import Child
+from raftkv_core.testing.storage_steps import DIED
 
 __all__ = ["DurableContract"]
 
@@ -53,6 +54,17 @@ class DurableContract(StorageKit):
             committed, synced = report["done"]
             _assert_kept(there, committed, synced, report["storage"]["at_risk"], when)
             _assert_goes_on(report, found, when)
+
+    @needs("durable")
+    def test_what_is_called_durable_was_synced(self) -> None:
+        """The engine asks the kernel to sync before `sync` returns, and as often as `commits_at_risk` promises. A
+        kill cannot show that, as the kernel writes the data anyway."""
+        for report in self._reports("syncs"):
+            assert report.get("error", DIED) == DIED, f"it fails, without any crash: {report}"
+            assert not report.get("broken"), (
+                f"{report['broken']} before any fsync, fdatasync, msync or write with O_DSYNC: a power loss would"
+                " lose what the node has dropped from its log"
+            )
 
     @needs("durable")
     def test_what_finds_no_room_never_happened(self) -> None:

@@ -7,8 +7,11 @@ to the shortest sequence and prints it as a program.
 
 from __future__ import annotations
 
+import errno
+import os
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -84,7 +87,7 @@ class StorageMachine(RuleBasedStateMachine):
         self.storage.close()
         for txn, _wanted in self.snapshots:
             txn.close()
-        shutil.rmtree(self.root)
+        _remove(self.root)
 
     # ---------------------------------------------------------------- writing
 
@@ -220,7 +223,7 @@ class StorageMachine(RuleBasedStateMachine):
         _copy_at_one_moment(self.root / "storage", self.root / "crashed")
         at_risk = self.storage.commits_at_risk
         self._close()
-        shutil.rmtree(self.root / "storage")
+        _remove(self.root / "storage")
         (self.root / "crashed").rename(self.root / "storage")
         self.storage = self.make(self.root / "storage")
         found = contents(self.storage)
@@ -304,18 +307,34 @@ def _copy(rows: Rows) -> Rows:
 
 
 def _copy_at_one_moment(source: Path, target: Path) -> None:
-    """Copy the files; start over if a background thread of the engine changed them meanwhile."""
+    """Copy the files; start over if a background thread of the engine changed or removed some meanwhile."""
     while True:
         before = _listing(source)
-        shutil.copytree(source, target)
-        if _listing(source) == before:
-            return
+        try:
+            shutil.copytree(source, target, symlinks=True)
+        except shutil.Error as error:
+            if not all(os.strerror(errno.ENOENT) in str(fault) for fault in error.args[0]):
+                raise
+        else:
+            if before is not None and _listing(source) == before:
+                return
         shutil.rmtree(target)
 
 
-def _listing(directory: Path) -> list[tuple[str, int, int]]:
-    stats = [(str(path), path.stat()) for path in sorted(directory.rglob("*"))]
+def _listing(directory: Path) -> list[tuple[str, int, int]] | None:
+    """Return name, size and time of each file; None if one was removed meanwhile."""
+    try:
+        stats = [(str(path), path.lstat()) for path in sorted(directory.rglob("*"))]
+    except FileNotFoundError:
+        return None
     return [(name, stat.st_size, stat.st_mtime_ns) for name, stat in stats]
+
+
+def _remove(directory: Path) -> None:
+    """Remove a closed engine's files, of which its library may still be removing some."""
+    while directory.exists():
+        with suppress(FileNotFoundError):
+            shutil.rmtree(directory)
 
 
 def _without_empty(rows: Rows) -> Rows:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -71,6 +72,11 @@ class Child:
         )
         return shown_rows(answer)
 
+    def suspend(self) -> None:
+        """Stop all threads of the process until it is killed."""
+        self._process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, self._process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+
     def kill(self) -> list[Any]:
         """Kill the process with kill -9; return its unread documents. May be called twice."""
         self._process.kill()
@@ -124,15 +130,18 @@ class ProcessesContract(StorageKit):
             assert reader.rows("pinned") == OLD, "a snapshot must never change, in another process neither"
 
     @needs("shared_readers")
-    def test_a_reader_leaves_the_directory_alone(self, directory: Path, storage: Storage) -> None:
-        """Opening, reading and closing in another process adds, removes and enlarges no file."""
-        fill(storage, OLD)
-        before = _listing(directory)
-        with self._reader(directory) as reader:
-            assert reader.rows("newest") == OLD
-            assert _listing(directory) == before, "a reader must add, remove or enlarge no file"
-            assert reader.ask("close") == "done"
-        assert _listing(directory) == before, "a reader that closes must leave the files as they are"
+    def test_a_reader_leaves_the_directory_alone(self, directory: Path) -> None:
+        """Opening, reading and closing in another process adds, removes and enlarges no file. The writer is suspended
+        meanwhile, because its library may do all that in the background."""
+        with Child("holder", self.spec(directory)) as writer:
+            writer.says()
+            writer.suspend()
+            before = _listing(directory)
+            with self._reader(directory) as reader:
+                assert reader.rows("newest") == OLD
+                assert _listing(directory) == before, "a reader must add, remove or enlarge no file"
+                assert reader.ask("close") == "done"
+            assert _listing(directory) == before, "a reader that closes must leave the files as they are"
 
     @needs("shared_readers")
     def test_a_process_may_have_several_readers(self, directory: Path, storage: Storage) -> None:

@@ -29,6 +29,9 @@ class SnapshotsContract(StorageKit):
             assert txn.get("kv", b"1") == b"new", "a write transaction must read its own writes"
             assert txn.get("kv", b"3") is None, "a row that this transaction removed is not there for it"
             assert txn.get("kv", b"9") is None, "neither is one that it put and then removed"
+            assert txn.get_many("kv", [b"0", b"1", b"25", b"3"]) == {b"0": b"old", b"1": b"new", b"25": b"added"}, (
+                "get_many of a write transaction must see its own writes"
+            )
             wanted = list(
                 {b"0": b"old", b"1": b"new", b"2": b"old", b"25": b"added", b"4": b"again", b"5": b"old"}.items()
             )
@@ -58,7 +61,7 @@ class SnapshotsContract(StorageKit):
         assert contents(storage) == {"kv": {b"kept": b"1", b"next": b"2"}}, "the next transaction must start clean"
 
     def test_a_commit_is_for_those_who_begin_later(self, storage: Storage) -> None:
-        """A snapshot never sees a later commit, not even in part, with get or scan."""
+        """A snapshot never sees a later commit, not even in part, with get, get_many or scan."""
         fill(storage, {"kv": {b"%03d" % number: b"old" for number in range(400)}, "meta": {b"state": b"old"}})
         with storage.read() as old:
             wanted = contents(old)
@@ -73,6 +76,9 @@ class SnapshotsContract(StorageKit):
             assert old.get("meta", b"state") == b"old", "a snapshot must never see a commit made after it began"
             assert old.get("kv", b"001") == b"old", "a row removed later is there for an older snapshot"
             assert old.get("kv", b"001+") is None, "a row added later is not there for an older snapshot"
+            assert old.get_many("kv", [b"000", b"001", b"001+"]) == {b"000": b"old", b"001": b"old"}, (
+                "get_many belongs to the snapshot too: it must never see a commit made after that began"
+            )
             assert dict([*begun, *running]) == wanted["kv"], "a scan that had begun must go on in its snapshot"
             assert contents(old) == wanted, "a snapshot must never see a commit made after it began, not in part"
             assert dict(old.scan("kv", reverse=True)) == wanted["kv"], "a descending scan belongs to the snapshot too"
@@ -121,7 +127,8 @@ class SnapshotsContract(StorageKit):
         running = read.scan("kv")
         next(running)
         read.close()
-        _assert_ended(lambda: read.get("kv", b"000"), lambda: list(read.scan("kv")), lambda: list(running))
+        _assert_ended(lambda: read.get("kv", b"000"), lambda: read.get_many("kv", [b"000"]))
+        _assert_ended(lambda: list(read.scan("kv")), lambda: list(running))
         for committed in (True, False):
             write = storage.write()
             write.put("kv", b"x", b"v")

@@ -14,13 +14,16 @@ import sys
 import sysconfig
 import zlib
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NamedTuple, NoReturn
 
 import msgspec
 
-__all__ = ["Appended", "Death", "Parent", "Process", "alone", "kill_at", "stop_before_each_line"]
+__all__ = ["DIED", "Appended", "Death", "Parent", "Process", "alone", "kill_at", "stop_before_each_line"]
+
+DIED: Final = "died without a word"
 
 _READ_WHOLE_BYTES: Final = 1 << 20
 """Larger files are compared by size only; the reserve is one of them."""
@@ -74,7 +77,7 @@ class Process:
     def says(self) -> Any:
         """Return the next document from the fork."""
         line = self._hearing.readline()
-        return msgspec.json.decode(line) if line else {"error": "died without a word"}
+        return msgspec.json.decode(line) if line else {"error": DIED}
 
     def ask(self) -> Any:
         """Let the fork continue, and return its next document."""
@@ -190,8 +193,9 @@ def _state(directory: Path) -> _State:
                 inside = _state(path)
                 found.update({f"{entry.name}/{name}": content for name, content in inside.items()})
             else:
-                size = entry.stat().st_size
-                found[entry.name] = (size, zlib.crc32(path.read_bytes()) if size <= _READ_WHOLE_BYTES else 0)
+                with suppress(FileNotFoundError):  # a thread of the engine has just removed it
+                    size = entry.stat().st_size
+                    found[entry.name] = (size, zlib.crc32(path.read_bytes()) if size <= _READ_WHOLE_BYTES else 0)
     except OSError:  # the directory does not exist (yet)
         return {}
     found[""] = _FOLDER
@@ -207,7 +211,10 @@ def _appended(directory: Path, before: _State, after: _State) -> Appended | None
     new_bytes, _sum = after[changed[0]]
     if not old_bytes < new_bytes <= _READ_WHOLE_BYTES:
         return None
-    content = (directory / changed[0]).read_bytes()
+    try:
+        content = (directory / changed[0]).read_bytes()
+    except FileNotFoundError:  # a thread of the engine has just removed it
+        return None
     if zlib.crc32(content[:old_bytes]) != old_sum or not any(content[old_bytes:]):
         return None
     return Appended(Path(changed[0]), old_bytes, new_bytes)

@@ -128,6 +128,10 @@ class Host(ABC):
         """Return whether its processes have reconnected to the store."""
         return True
 
+    def pids(self) -> set[int]:
+        """Return the processes that the transport runs in."""
+        return {os.getpid()}
+
     @abstractmethod
     def bound(self) -> set[Address]:
         """Return the addresses on which it listens now."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -10,6 +10,7 @@ import pytest
 
 from raftkv_core.errors import RequestError
 from raftkv_core.testing.transport_kit import Served, TransportKit, eventually, needs
+from raftkv_core.testing.transport_sockets import memory_bytes, recorded
 
 __all__ = ["LimitsContract"]
 
@@ -58,6 +59,24 @@ class LimitsContract(TransportKit):
             else:
                 raise AssertionError(f"a request must not be endless: {ENDLESS_BYTES} bytes of one were taken")
         served.assert_goes_on("an endless request")
+
+    @needs("limits")
+    def test_no_value_of_any_length_is_held(self, served: Served) -> None:
+        """A request that announces a huge value is refused at once, or its bytes are dropped as they arrive."""
+        # Any error will do: a refusal, a closed connection, or a length that the client cannot encode.
+        with recorded(served.address) as wire, closing(served.client(address=wire.address)) as client:  # noqa: SIM117
+            with suppress(Exception):
+                client.put(b"huge", b"v" * ENDLESS_BYTES)
+        unfinished = memoryview(wire.sent)[: ENDLESS_BYTES * 7 // 8]
+        served.assert_goes_on("a huge value")
+        before = memory_bytes(served.host.pids())
+        with served.connect() as connection, suppress(ConnectionError, TimeoutError):
+            connection.sendall(unfinished)
+            grown = memory_bytes(served.host.pids()) - before
+            assert grown < ENDLESS_BYTES // 2, (
+                f"a value of any length must not be read into memory: the server holds {grown >> 20} MiB of one."
+                " Check the announced length before reading"
+            )
 
 
 def _is_served(served: Served) -> bool:

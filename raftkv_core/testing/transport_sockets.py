@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import ipaddress
+import resource
 import socket
 import threading
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ from typing import Final
 from raftkv_core.addresses import Address
 from raftkv_core.testing.transport_client import ANSWER_S, open_socket
 
-__all__ = ["end_sending", "listening", "members", "numeric", "recorded"]
+__all__ = ["end_sending", "listening", "members", "memory_bytes", "numeric", "recorded"]
 
 _TCP_LISTEN: Final = "0A"
 _UNIX_ACCEPTS: Final = 0x10000
@@ -47,6 +48,15 @@ def _has(folder: Path, variable: str) -> bool:
     with suppress(OSError):
         return variable.encode() in (folder / "environ").read_bytes().split(b"\0")
     return False
+
+
+def memory_bytes(pids: set[int]) -> int:
+    """Return the resident memory of the processes."""
+    pages = 0
+    for pid in pids:
+        with suppress(OSError):
+            pages += int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+    return pages * resource.getpagesize()
 
 
 def listening(pids: set[int]) -> set[Address]:
@@ -100,9 +110,13 @@ class Wire:
         self._target = target
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = Address(*self._listener.getsockname())
-        self.sent = b""
+        self._parts: list[bytes] = []
         self._thread = threading.Thread(target=self._serve, name="raftkv-kit-wire", daemon=True)
         self._thread.start()
+
+    @property
+    def sent(self) -> bytes:
+        return b"".join(self._parts)
 
     def _serve(self) -> None:
         """Serve a single client."""
@@ -113,7 +127,7 @@ class Wire:
                 back = threading.Thread(target=_pump, args=(server, client), daemon=True)
                 back.start()
                 while part := client.recv(65_536):
-                    self.sent += part
+                    self._parts.append(part)
                     server.sendall(part)
                 server.shutdown(socket.SHUT_WR)
                 back.join(ANSWER_S)

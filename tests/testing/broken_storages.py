@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import os
 import struct
+import threading
+import time
 import zlib
 from collections.abc import Iterable
 from pathlib import Path
@@ -381,6 +383,49 @@ class _Impatient(SqliteRestore):
         old = storage.database
         storage.database = Database(storage.directory / f"generation-{storage.generation}", storage.settings)
         old.close()
+
+
+class NeverSyncs(SqliteStorage):
+    """`synchronous = OFF`: it survives every kill, and no power loss."""
+
+    def __init__(self, directory: Path, settings: Any) -> None:
+        super().__init__(directory, settings)
+        connect = self.database.connect
+
+        def hasty() -> Any:
+            connection = connect()
+            connection.execute("PRAGMA synchronous = OFF")
+            return connection
+
+        self.database.connect = hasty
+
+
+class SyncsAfterTheCommit(Journal):
+    """Says that each commit is durable, although only `sync` syncs."""
+
+    commits_at_risk = 0
+
+
+class TidiesUp(SqliteStorage):
+    """Right: as in a library that compacts, a thread makes and removes files all the time."""
+
+    def __init__(self, directory: Path, settings: Any) -> None:
+        super().__init__(directory, settings)
+        self._ended = threading.Event()
+        self._tidier = threading.Thread(target=self._tidy, daemon=True)
+        self._tidier.start()
+
+    def _tidy(self) -> None:
+        while not self._ended.wait(0.002):
+            obsolete = [self.directory / f"{time.monotonic_ns()}-{number}.old" for number in range(10)]
+            for step in (Path.touch, Path.unlink):
+                for file in obsolete:
+                    step(file)
+
+    def close(self) -> None:
+        self._ended.set()
+        self._tidier.join()
+        super().close()
 
 
 def _framed(record: bytes) -> bytes:

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from typing import Any
 
-from msgspec import DecodeError
+from msgspec import DecodeError, msgpack
 
 from raftkv_core.errors import ConfigError, InvalidRequest, NoSpace, NotApplied, OutcomeUnknown, RequestError
 from raftkv_core.limits import VALUE_BYTES_MAX
@@ -269,3 +269,9 @@ class LooksIntoTheStore(ReferenceTransport):
     async def start(self) -> None:
         self.storage = getattr(self.store, "_storage", None)
         await super().start()
+
+
+class ReadsAnyLength(ReferenceTransport):
+    async def read(self, client: Client) -> Answer:
+        length = int.from_bytes(await client.readexactly(4), "big")
+        return msgpack.decode(await client.readexactly(length), type=dict)

@@ -76,3 +76,24 @@ def test_failures_of_a_suite_show_values(author: pytest.Pytester) -> None:
     result.stdout.fnmatch_lines(
         ["E*AssertionError: a new store must have no rows", "E*{'kv': {b'left over': b'1'}} == {}"]
     )
+
+
+def test_a_transport_without_operations_of_its_own_is_told(author: pytest.Pytester) -> None:
+    """Its author would otherwise take a green run for a test of the whole protocol."""
+    author.makepyfile(
+        """
+from raftkv_core.hookspecs import TransportPlugin
+from raftkv_core.testing.transport import Operation, TransportContract
+
+class TestBare(TransportContract):
+    plugin = TransportPlugin("mine", load="a:B")
+
+    def connect(self, address, *, credential): ...
+
+class TestMore(TestBare):
+    own_operations = (Operation("incr", None, True, print),)
+"""
+    )
+    author.runpytest_subprocess("--collect-only", "-q").stdout.fnmatch_lines(
+        ["TestBare *", "  own_operations: none, so * are not tested", "TestMore *", "  own_operations: incr"]
+    )

@@ -24,6 +24,7 @@ from raftkv_core.builtin.memory import MemoryStorage
 from raftkv_core.hookspecs import NoSettings, StoragePlugin
 from raftkv_core.interfaces.storage import StorageCapability
 from raftkv_core.testing.storage import StorageContract, storage_machine
+from raftkv_core.testing.storage_model import _copy_at_one_moment
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -93,6 +94,14 @@ def shortest_first(self: Any, *bounds: Any, limit: int | None = None, **options:
 
 def sees_later_commits(self: Any, table: str, key: bytes) -> bytes | None:
     return self._tables.get(table, key, None)
+
+
+def many_see_later_commits(self: Any, table: str, keys: Any) -> dict[bytes, bytes]:
+    return {key: row for key in keys if (row := self._tables.get(table, key, None)) is not None}
+
+
+def skips_between_batches(self: Any, *bounds: Any, **options: Any) -> Iterator[Any]:
+    return (row for number, row in enumerate(scan(self, *bounds, **options)) if number != 4_096)
 
 
 def forgets_its_own_writes(self: Any, table: str, key: bytes) -> bytes | None:
@@ -181,6 +190,15 @@ METHODS = [
     Wrong(
         READ, "get", sees_later_commits, "test_a_commit_is_for_those_who_begin_later", "never see a commit made after"
     ),
+    Wrong(
+        READ,
+        "get_many",
+        many_see_later_commits,
+        "test_a_commit_is_for_those_who_begin_later",
+        "get_many belongs",
+        machine=False,
+    ),
+    Wrong(READ, "scan", skips_between_batches, "test_long_reads_miss_no_row", "after 4096 rows", machine=False),
     Wrong(WRITE, "get", forgets_its_own_writes, "test_a_write_reads_its_own_writes", "must read its own writes"),
     Wrong(WRITE, "delete", always_there, ROW, "delete must say that the row was not there"),
     Wrong(WRITE, "put_many", truncates_keys, "test_the_largest_key_and_row_fit", "must come back as it was put"),
@@ -254,9 +272,12 @@ ACTIVATION = "test_a_crash_in_activation_leaves_the_old_store_or_the_new"
 COMMIT = "test_a_crash_in_a_commit_leaves_all_of_it_or_nothing"
 NO_ROOM = "test_what_finds_no_room_never_happened"
 REOPENING = "test_reopening_finds_what_was_committed"
+SYNCED = "test_what_is_called_durable_was_synced"
 MAINTAIN = "test_maintain_changes_no_row"
 
 ENGINES = [
+    FalseClaim("NeverSyncs", SYNCED, r"a commit and sync\(\) returned before any fsync"),
+    FalseClaim("SyncsAfterTheCommit", SYNCED, "commits_at_risk is 0, but 1 commit.* before any fsync"),
     FalseClaim("CommitsInTwoHalves", "test_a_killed_writer_leaves_whole_commits", "whole or not at all", 20),
     FalseClaim("CommitsInTwoHalves", COMMIT, "whole or not at all"),
     FalseClaim("JournalsEachRow", COMMIT, "whole or not at all"),
@@ -308,10 +329,23 @@ def test_a_false_claim_is_told(false: FalseClaim, tmp_path: Path, monkeypatch: p
         try_it()
 
 
-@pytest.mark.parametrize("test", [COMMIT, NO_ROOM, REOPENING, MAINTAIN])
+@pytest.mark.parametrize("test", [COMMIT, NO_ROOM, REOPENING, MAINTAIN, SYNCED])
 def test_a_right_engine_passes(test: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The journal that the broken ones are made of passes the tests that tell them."""
     _run(_of_broken_storages("Journal", monkeypatch), test, tmp_path / "right")
+
+
+def test_files_removed_in_the_background_are_no_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither a reader is blamed for them, nor does the copy that stands for a crash fail."""
+    contract = _of_broken_storages("TidiesUp", monkeypatch)
+    _run(contract, "test_a_reader_leaves_the_directory_alone", tmp_path / "readers")
+    _run(contract, SYNCED, tmp_path / "syncs")
+    storage = contract.make(tmp_path / "storage")
+    try:
+        for number in range(100):
+            _copy_at_one_moment(tmp_path / "storage", tmp_path / f"copy-{number}")
+    finally:
+        storage.close()
 
 
 def test_the_comparison_with_a_dictionary_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -360,7 +394,7 @@ def test_what_is_not_claimed_is_not_tested() -> None:
     assert _contract("durable").test_a_reader_elsewhere_sees_each_commit is None
 
 
-@pytest.mark.parametrize("module", ["storage_child", "storage_crashes", "storage_full", "storage_steps"])
+@pytest.mark.parametrize("module", ["storage_child", "storage_crashes", "storage_filters", "storage_steps"])
 def test_the_programs_for_other_processes_need_no_test_library(module: str) -> None:
     """They must run where only the core and the engine are installed, and start quickly."""
     program = f"import sys, raftkv_core.testing.{module}; print({{'pytest', 'hypothesis'}} & set(sys.modules))"

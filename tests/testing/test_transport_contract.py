@@ -122,6 +122,7 @@ BROKEN: list[tuple[type[InProcessTransport], str, dict[str, Any], str]] = [
     (broken.LetsEverybodyIn, "test_no_more_connections_than_allowed", {}, "4 connections are allowed"),
     (broken.WaitsForEver, "test_who_says_no_more_is_hung_up_on", {"part": 0.5}, "must be hung up on"),
     (broken.KeepsEverything, "test_no_request_is_endless", {}, "must not be endless"),
+    (broken.ReadsAnyLength, "test_no_value_of_any_length_is_held", {}, "must not be read into memory"),
     (
         broken.SkipsDeletions,
         "test_a_watch_tells_every_change_in_order",

@@ -1,0 +1,119 @@
+"""Filters of system calls (seccomp), which show what an engine does in any language.
+
+`no_room` is a full disk for one thread. Writes through a memory map, or from the engine's own threads, still succeed.
+`die_at_a_sync` shows whether an engine asks the disk to sync. A filter cannot be removed, and does nothing if the
+kernel has no seccomp.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import platform
+import resource
+import struct
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+__all__ = ["die_at_a_sync", "no_room"]
+
+_SIZED: Final = {"x86_64": (1, 18), "aarch64": (64, 68)}
+"""write, pwrite64: the third argument is the number of bytes."""
+_OTHERS: Final = {"x86_64": (20, 296, 328, 285), "aarch64": (66, 70, 287, 47)}
+"""writev, pwritev, pwritev2, fallocate."""
+_SYNCS: Final = {"x86_64": (74, 75, 26, 162, 306, 328, 426), "aarch64": (82, 83, 227, 81, 267, 287, 426)}
+"""fsync, fdatasync, msync, sync, syncfs; pwritev2 and io_uring_enter, which may sync too."""
+_OPENAT: Final = {"x86_64": 257, "aarch64": 56}
+"""Its third argument has the flags."""
+_SECCOMP: Final = {"x86_64": 317, "aarch64": 277}
+
+_PR_SET_SECCOMP: Final = 22
+_PR_SET_NO_NEW_PRIVS: Final = 38
+_FILTER: Final = 2
+_SET_FILTER, _IN_ALL_THREADS = 1, 1
+_LOAD, _IF_EQUAL, _IF_GREATER, _IF_ANY_BIT, _RETURN = 0x20, 0x15, 0x25, 0x45, 0x06
+_KILL: Final = 0x80000000
+_ALLOW: Final = 0x7FFF0000
+_REFUSE: Final = 0x00050000 | errno.ENOSPC
+_CALL_AT: Final = 0
+_THIRD_ARGUMENT_AT: Final = 32
+
+
+class _Program(ctypes.Structure):
+    _fields_ = (("length", ctypes.c_ushort), ("instructions", ctypes.c_char_p))
+
+
+def no_room(run: Callable[[], None], taken_bytes: int) -> None:
+    """Call `run` in a separate thread in which writes of more than `taken_bytes` fail with ENOSPC."""
+
+    def refused() -> None:
+        _refuse_writes(taken_bytes)
+        run()
+
+    thread = threading.Thread(target=refused)
+    thread.start()
+    thread.join()
+
+
+def _refuse_writes(taken_bytes: int) -> None:
+    machine = platform.machine()
+    sized, others = _SIZED.get(machine, ()), _OTHERS.get(machine, ())
+    calls = [*sized, *others]
+    program = [_instruction(_LOAD, _CALL_AT)]
+    for position, call in enumerate(calls):
+        after = len(calls) - position - 1
+        program.append(_instruction(_IF_EQUAL, call, then=after + (1 if call in sized else 4)))
+    program += [
+        _instruction(_RETURN, _ALLOW),
+        _instruction(_LOAD, _THIRD_ARGUMENT_AT),
+        _instruction(_IF_GREATER, taken_bytes, then=1),
+        _instruction(_RETURN, _ALLOW),
+        _instruction(_RETURN, _REFUSE),
+    ]
+    library = ctypes.CDLL(None)
+    filter_ = _Program(len(program), b"".join(program))
+    number = ctypes.c_ulong
+    library.prctl(_PR_SET_NO_NEW_PRIVS, number(1), number(0), number(0), number(0))
+    library.prctl(_PR_SET_SECCOMP, number(_FILTER), ctypes.byref(filter_), number(0), number(0))
+
+
+def die_at_a_sync() -> bool:
+    """Let the kernel kill this process as soon as one of its threads syncs, or opens a file for synced writes. Return
+    False if a sync could pass unseen: without seccomp, or if such a file is open already."""
+    machine = platform.machine()
+    if machine not in _SYNCS or _has_a_synced_file():
+        return False
+    syncs = _SYNCS[machine]
+    program = [
+        _instruction(_LOAD, _CALL_AT),
+        *(_instruction(_IF_EQUAL, call, then=len(syncs) - at + 4) for at, call in enumerate(syncs)),
+        _instruction(_IF_EQUAL, _OPENAT[machine], then=1),
+        _instruction(_RETURN, _ALLOW),
+        _instruction(_LOAD, _THIRD_ARGUMENT_AT),
+        _instruction(_IF_ANY_BIT, os.O_DSYNC, then=1),
+        _instruction(_RETURN, _ALLOW),
+        _instruction(_RETURN, _KILL),
+    ]
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    library, number = ctypes.CDLL(None), ctypes.c_ulong
+    filter_ = _Program(len(program), b"".join(program))
+    library.prctl(_PR_SET_NO_NEW_PRIVS, number(1), number(0), number(0), number(0))
+    arguments = number(_SECCOMP[machine]), number(_SET_FILTER), number(_IN_ALL_THREADS), ctypes.byref(filter_)
+    return bool(library.syscall(*arguments) == 0)
+
+
+def _has_a_synced_file() -> bool:
+    for descriptor in Path("/proc/self/fdinfo").iterdir():
+        with suppress(OSError):  # closed meanwhile, like the one that lists the folder
+            if int(descriptor.read_text().partition("flags:")[2].split()[0], 8) & os.O_DSYNC:
+                return True
+    return False
+
+
+def _instruction(code: int, value: int, *, then: int = 0) -> bytes:
+    """`then`: how many instructions to skip if the comparison is true."""
+    return struct.pack("HBBI", code, then, 0, value)
