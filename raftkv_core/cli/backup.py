@@ -98,7 +98,8 @@ def restore(
     if others := [node_id for node_id in resolved.cluster.members if node_id != resolved.node.id]:
         typer.echo(f"Restore the same file on {', '.join(others)} too before you start the nodes.")
     if not resolved.node.bootstrap:
-        typer.echo("For the first start, one node needs node.bootstrap = true, or BOOTSTRAP=true.")
+        unless = " If another member has it, change nothing here." if others else ""
+        typer.echo(f"For the first start, one node needs node.bootstrap = true, or BOOTSTRAP=true.{unless}")
 
 
 def _say_age(backup: Backup, *, err: bool = False) -> None:

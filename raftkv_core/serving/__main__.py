@@ -18,6 +18,7 @@ from raftkv_core.listening import END_S
 from raftkv_core.observability import configure_logging, keep_logging
 from raftkv_core.pauses import limit_pauses
 from raftkv_core.processes.children import follow_supervisor, wait_for_node
+from raftkv_core.registry import Registry
 from raftkv_core.schema import convert_table
 from raftkv_core.serving.settings import ServingSettings
 from raftkv_core.serving.shared import Figures
@@ -76,6 +77,7 @@ def _end(error: RaftkvError) -> None:
 
 if __name__ == "__main__":
     try:
+        _ = Registry.discover(resolved_config().disabled).rows  # imports plugins that are files
         sys.exit(main(resolve_name(sys.argv[1]), resolve_name(sys.argv[2])))
     except RaftkvError as error:
         _end(error)

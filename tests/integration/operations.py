@@ -197,6 +197,7 @@ class Operations:
             restored = raftkv("restore", backup, "--config", node.config)
             assert restored.returncode == 0, restored.stderr
             assert "node3 too" in restored.stdout
+            assert ("change nothing here" in restored.stdout) == (node is two)
         for node in (one, two, three):
             node.start(wait=False)
         assert three.ended() == 6
