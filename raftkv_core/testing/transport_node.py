@@ -7,7 +7,7 @@ import asyncio
 import fcntl
 import sys
 import termios
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 import structlog
@@ -63,10 +63,6 @@ class _Barrier:
         return future
 
 
-def _no_stream() -> Awaitable[Any]:
-    raise AssertionError("a transport asks for no backup")
-
-
 class StandInNode:
     """A node socket with the store behind it."""
 
@@ -83,13 +79,15 @@ class StandInNode:
                 news=news,
                 watched=watched,
                 calls=Calls(store),
-                begin_stream=_no_stream,
+                begin_stream=store.backup,
                 worker_gone=lambda: None,
                 logger=structlog.wrap_logger(None, processors=[_drop]),
             )
         )
         self._server.show(store.index, 1, 1)
         store.on_moved.append(lambda: self._server.show(store.index, 1, 1))
+        self._server.stand(store.standing())
+        store.on_moved.append(lambda: self._server.stand(store.standing()))
         store.on_moved.append(lambda: news.announce(store.revision))
         store.on_moved.append(lambda: watched.shown(store.revision, is_other_store=True))  # changed keys are unknown
         self._before_death = 0
