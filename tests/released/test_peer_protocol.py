@@ -30,7 +30,9 @@ RECORDED = (HERE / f"pysyncobj-protocol-{PROTOCOL}.txt").read_text().splitlines(
 
 def kinds() -> dict[str, type[msgspec.Struct]]:
     """Everything that is sent as an array of fields, by its name."""
-    modules = [import_module(f"{PACKAGE}.{name}") for name in ("messages", "greeting", "beginning", "streams")]
+    modules = [
+        import_module(f"{PACKAGE}.{name}") for name in ("messages", "greeting", "beginning", "snapshot_transfer")
+    ]
     found = [each for module in modules for each in vars(module).values() if isinstance(each, type)]
     return {each.__name__: each for each in found if issubclass(each, msgspec.Struct) and each.__struct_fields__}
 
@@ -62,7 +64,7 @@ STATUSES = (
 @pytest.mark.pysyncobj
 def test_members_are_told_as_then() -> None:
     """Who they are, in the log and in the store; how they are, in the leader's answer, which may say more."""
-    members = import_module(f"{PACKAGE}.members")
+    members = import_module(f"{PACKAGE}.membership")
     told = {"n1": "a:1", "n2": "b:2"}, {"n1": "d1"}
     assert members.encode_members(*told).hex() == MEMBERS
     assert members.decode_members(bytes.fromhex(MEMBERS)) == told
@@ -103,7 +105,7 @@ class Noted:
 @pytest.mark.pysyncobj
 def test_members_greet_as_then() -> None:
     """The same bytes from both, so also the proof that they know the secret."""
-    connection, greeting = (import_module(f"{PACKAGE}.{name}") for name in ("connection", "greeting"))
+    connection, greeting = (import_module(f"{PACKAGE}.{name}") for name in ("peer_connection", "greeting"))
 
     def member(number: int) -> object:
         identity = Identity(f"n{number}", "raftkv", "c" * 32, "h" * 32, f"d{number}")
@@ -114,8 +116,8 @@ def test_members_greet_as_then() -> None:
         ends = [asyncio.StreamReader(), asyncio.StreamReader()]
         caller, called = Noted(ends[1]), Noted(ends[0])
         await asyncio.gather(
-            member(1).greet(connection.Connection(ends[0], caller), "n2", "messages"),
-            member(2).receive(connection.Connection(ends[1], called)),
+            member(1).greet(connection.PeerConnection(ends[0], caller), "n2", "messages"),
+            member(2).receive(connection.PeerConnection(ends[1], called)),
         )
         return [said.hex() for said in (caller.said, called.said)]
 
