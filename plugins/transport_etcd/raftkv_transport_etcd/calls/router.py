@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, NoReturn
 
+from raftkv_core.rights import Door
+
 from raftkv_core.errors import InvalidRequest, RaftkvError
 from raftkv_transport_etcd.calls.coding import Coding
 from raftkv_transport_etcd.calls.gateway import Gateway, answer_document
@@ -12,7 +14,6 @@ from raftkv_transport_etcd.calls.grpc import Grpc
 from raftkv_transport_etcd.calls.routes import CodedRoute, StreamRoute, UnaryRoute
 from raftkv_transport_etcd.connections.exchange import Exchange, Route
 from raftkv_transport_etcd.connections.heads import Head
-from raftkv_transport_etcd.rights import Door
 from raftkv_transport_etcd.services.cluster import VERSION
 from raftkv_transport_etcd.services.kinds import Method, Unary
 from raftkv_transport_etcd.services.methods import remedy_for

@@ -6,11 +6,12 @@ import asyncio
 from contextlib import nullcontext
 from typing import Any, Final, Generic
 
+from raftkv_core.rights import Door, LimitedStore, Unauthorized
+
 from raftkv_core.errors import InvalidRequest
 from raftkv_transport_etcd.calls.coding import Coding
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.failures import failure_of
-from raftkv_transport_etcd.rights import Door, LimitedStore, Unauthorized
 from raftkv_transport_etcd.services.kinds import RequestT, Streaming, Unary
 from raftkv_transport_etcd.services.node import Node
 

@@ -7,10 +7,11 @@ import logging
 from collections.abc import Callable
 from typing import Protocol, cast
 
+from raftkv_core.rights import subject_of
+
 from raftkv_core.serving.shared import Figures
 from raftkv_transport_etcd.connections.frames import PREFACE
 from raftkv_transport_etcd.plugin import EtcdSettings
-from raftkv_transport_etcd.rights import subject_of
 
 __all__ = ["Connection", "Version", "Worker"]
 

@@ -77,8 +77,8 @@ class Followers:
             await watch.left
         finally:
             del group.watches[watch]
-            if not group.watches and self._groups.get(name) is group:
-                del self._groups[name]
+            if not group.watches:
+                self._dissolve(store, watch.span, group)
                 group.task.cancel()
 
     def deliver(self, page: ChangesPage, watches: Iterable[Watch]) -> None:
@@ -112,10 +112,12 @@ class Followers:
         try:
             pages = store.watch(group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s)
             async for page in pages:
+                if not group.watches:  # before Python 3.12, a store that waits with a timeout may miss a cancellation
+                    return
                 group.revision = page.revision
                 self.deliver(page, _keeping_up(group))
         except Exception as error:  # noqa: BLE001 - each watch reports it to its client
-            del self._groups[store, span]
+            self._dissolve(store, span, group)
             for watch in group.watches:
                 if watch.left.done():
                     continue
@@ -123,6 +125,10 @@ class Followers:
                     watch.left.set_result(None)
                 else:
                     watch.left.set_exception(error)
+
+    def _dissolve(self, store: Store, span: Range, group: _Group) -> None:
+        if self._groups.get((store, span)) is group:
+            del self._groups[store, span]
 
 
 def _keeping_up(group: _Group) -> Iterator[Watch]:
