@@ -12,11 +12,13 @@ from typing import Any, Final, NamedTuple
 from raftkv_core.errors import OutcomeUnknown, Refused
 
 __all__ = [
+    "WRITER",
     "Change",
     "ChangesPage",
     "Entry",
     "EntryKind",
     "Lease",
+    "NamesNews",
     "Outcome",
     "Position",
     "Record",
@@ -29,6 +31,9 @@ __all__ = [
 new: Final = tuple.__new__
 """`new(Position, (1, 2))` makes `Position(1, 2)` in half the time, for values created with each command or read. It
 requires all fields, including those with defaults."""
+
+WRITER: Final = "raftkv.writer"
+"""The attribute in which the state machine notes a record's writer."""
 
 
 class EntryKind(IntEnum):
@@ -84,6 +89,13 @@ class Status(IntEnum):
     """The client's next write was already applied, or the previous one is unknown."""
     KEY_NOT_FOUND = 14
     """A put should keep the value or the lease of a key that does not exist."""
+    NO_SUCH_NAME = 15
+    NOT_GRANTED = 16
+    """A name should lose a rule, right or credential that it does not have."""
+    FORBIDDEN = 17
+    """The lease belongs to another name, or has keys that its name may no longer write."""
+    RIGHTS_CHANGED = 18
+    """The command was checked against rights that its name has lost some of since."""
 
 
 class Outcome(NamedTuple):
@@ -113,7 +125,7 @@ def carried_out(outcome: Outcome) -> Outcome:
     code = Status(outcome.status).name.lower() if is_known else Refused.code
     if outcome.status == Status.TURN_PASSED:  # it may be a late copy of an applied write
         raise OutcomeUnknown(str(outcome.payload), code=code, retryable=False)
-    passes = outcome.status in (Status.DEDUPE_FULL, Status.NO_GENESIS)
+    passes = outcome.status in (Status.DEDUPE_FULL, Status.NO_GENESIS, Status.RIGHTS_CHANGED)
     raise Refused(str(outcome.payload), code=code, retryable=passes)
 
 
@@ -128,6 +140,17 @@ class Standing(NamedTuple):
     """The compacted revision that this node's storage shows."""
 
 
+class NamesNews(NamedTuple):
+    """A node's names of callers, for `raftkv_core.rights`."""
+
+    number: int
+    """Counts their changes."""
+    row: bytes
+    """Their encoded form; b"" if the caller knows it already."""
+    trusted_until: float
+    """The boot time until which they may be used; -inf if the node cannot tell yet."""
+
+
 class Record(NamedTuple):
     """The newest or an older state of one key."""
 
@@ -138,6 +161,11 @@ class Record(NamedTuple):
     lease: int
     value: bytes
     attributes: dict[str, str] | None = None
+
+    @property
+    def writer(self) -> str:
+        """The name that wrote this state; "" if its caller had none."""
+        return self.attributes.get(WRITER, "") if self.attributes else ""
 
 
 class Lease(NamedTuple):

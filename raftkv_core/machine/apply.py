@@ -16,6 +16,7 @@ import msgpack
 from raftkv_core.errors import MachineFault, StreamNeeded
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT, WIDE_BYTES_MAX, WIDE_KEYS_MAX
 from raftkv_core.machine.arguments import plain_puts
+from raftkv_core.machine.authors import name_of, split_author
 from raftkv_core.machine.buffer import Refusal, WriteBuffer
 from raftkv_core.machine.comparing import holds
 from raftkv_core.machine.counting import added
@@ -32,6 +33,7 @@ from raftkv_core.machine.meta import (
     encode_seal,
     encode_settings,
 )
+from raftkv_core.machine.names import Author, Names
 from raftkv_core.machine.operations import NO_BASE, Base, Op, format_of
 from raftkv_core.machine.puts import put_run, unbury
 from raftkv_core.machine.records import (
@@ -56,7 +58,7 @@ from raftkv_core.machine.remembered import Remembered
 from raftkv_core.machine.side_rows import SideRows
 from raftkv_core.machine.together import put_together
 from raftkv_core.machine.wide import Steps, Wide
-from raftkv_core.values import Outcome, Position, Status
+from raftkv_core.values import WRITER, Outcome, Position, Status
 
 __all__ = ["SEALED", "Applier", "Check", "MemberReport"]
 
@@ -105,6 +107,11 @@ class Applier:
         """Checks from members since `take_checks` was last called. They do not change the store."""
         self.tick_allowed_ms: int | None = None
         """How far the newest tick could advance the clock; None if it had no effect."""
+        self.names = Names(buffer, self.state)
+        self.names_seen: dict[str, int] = {}
+        """The newest change of names that each member has reported to enforce. It is not part of the store."""
+        self._by: Author | None = None
+        """The name that sent the current command."""
         self._side = SideRows(buffer, self.state)
         self.remembered = Remembered(buffer, self.state, self._side)
         self.leases = Leases(buffer, self.state, self._side)
@@ -142,10 +149,19 @@ class Applier:
         append their outcomes. Stops at a wide transaction and returns its steps, which the caller must run."""
         self._form = form
         remembered = self.remembered if form >= _FORM_OF_TURNS else None
+        authors = self.names.authors if form >= _FORM_OF_NAMES else {}
         while (done := len(outcomes)) < len(commands):
             if self.takes_commands:
                 outcomes += put_run(
-                    commands, done, self._buffer, self.state, self._bound, self.settings, self.leases, remembered
+                    commands,
+                    done,
+                    self._buffer,
+                    self.state,
+                    self._bound,
+                    self.settings,
+                    self.leases,
+                    remembered,
+                    authors,
                 )
             if (done := len(outcomes)) < len(commands):
                 outcome = self.execute(commands[done], at)
@@ -158,6 +174,7 @@ class Applier:
         """Execute one encoded command of the entry at `at`."""
         state = self.state
         self.remembered.write_turns()
+        author, data = split_author(data) if self._form >= _FORM_OF_NAMES else (b"", data)
         try:
             command, data, turn, form = decode_in_turn(data, self._amend if self._released else None)
         except BadCommand as error:
@@ -165,6 +182,11 @@ class Applier:
         op = command[0]
         if not self.history_id and op != Op.GENESIS:
             return Outcome(Status.NO_GENESIS, state.revision, "the store has no history yet")
+        self._by = self.leases.by = by = self.names.authors.get(author)
+        if author and by is None:
+            return Outcome(Status.RIGHTS_CHANGED, state.revision, f"the rights of {name_of(author)} have changed")
+        if by is not None and command[1] is not None:
+            command[1] = by.scope + command[1]
         idempotency_key = command[1]
         if idempotency_key is not None and not turn:
             turn = self.remembered.turn_of(idempotency_key)
@@ -172,7 +194,7 @@ class Applier:
             return self._after_the_seal(idempotency_key, data, turn)
         if idempotency_key is not None:
             remembered = self.remembered.answer(
-                idempotency_key, data, self.settings, turn=turn, released=self._released
+                idempotency_key, data, self.settings, turn=turn, released=self._released, by=by
             )
             if remembered is not None:
                 return remembered
@@ -275,6 +297,10 @@ class Applier:
         buffer, state = self._buffer, self.state
         tkey = KEY_PREFIX + key
         revision, sub = self._revision, self._sub
+        if self._by is not None:
+            attributes = {**(attributes or {}), WRITER: self._by.name}
+        elif attributes and self.names.number:
+            attributes = {name: text for name, text in attributes.items() if name != WRITER}
         self.touch(0 if old is None else len(old))
         if old is not None:
             _form, _flags, create, mod, version, old_lease, old_sub = RECORD_HEAD.unpack_from(old)
@@ -367,7 +393,8 @@ class Applier:
         succeeded = all(self._holds(*compare) for compare in compares)
         operations = then if succeeded else otherwise
         puts = plain_puts(operations)
-        if puts is not None and put_together(*puts, self._buffer, self.state, self.leases):
+        tag = self._by.tag if self._by else b""
+        if puts is not None and put_together(*puts, self._buffer, self.state, self.leases, tag):
             self._sub = len(operations)
             return [succeeded, [None] * len(operations)]
         return [succeeded, [_CARRY_OUT[op](self, *arguments) for op, *arguments in operations]]
@@ -403,6 +430,7 @@ class Applier:
     def _revoke(self, lease: int) -> int:
         if not self.leases.exists(lease):
             raise Refusal(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
+        self.leases.check_rights(lease)
         return self._end(lease)
 
     def _expire(self, lease: int, seen_expiry_ms: int) -> int:
@@ -522,6 +550,9 @@ class Applier:
         fields = report if report.urls else report[:2]  # older releases read exactly two
         self._side.put("members", node_id.encode(), bytes((FORMAT, 0)) + msgpack.packb(fields))
 
+    def _see_names(self, node_id: str, number: int) -> None:
+        self.names_seen[node_id] = number
+
     def _hear(self, node_id: str, index: int, digests: Sequence[int]) -> None:
         self.checks.append(Check(node_id, index, (digests[0], digests[1])))
 
@@ -553,6 +584,9 @@ _CARRY_OUT: Final[Mapping[int, Callable[..., Any]]] = {
     Op.TICK: Applier._tick,
     Op.SEAL: Applier._seal,
     Op.CHECK: Applier._hear,
+    Op.NAME_ADD: lambda applier, *arguments: applier.names.add(*arguments),
+    Op.NAME_REMOVE: lambda applier, *arguments: applier.names.remove(*arguments),
+    Op.NAMES_SEEN: Applier._see_names,
     Op.LEASE_GRANT: Applier._grant,
     Op.LEASE_KEEPALIVE: Applier._keep_alive,
     Op.LEASE_REVOKE: Applier._revoke,
@@ -565,6 +599,7 @@ _CARRY_OUT: Final[Mapping[int, Callable[..., Any]]] = {
 }
 
 _FORM_OF_TURNS: Final = format_of(Op.IN_TURN)
+_FORM_OF_NAMES: Final = format_of(Op.BY)
 _MANY_STEPS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.PUT_LEASED, Op.ADD))
 """Operations that may be refused after they have changed something."""
 

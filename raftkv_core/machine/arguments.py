@@ -18,6 +18,7 @@ from msgspec.msgpack import Decoder
 from raftkv_core import limits
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.machine.operations import Base, Op, Operator, Target
+from raftkv_core.machine.rules import check_name_add, check_name_remove
 from raftkv_core.machine.settings import SETTINGS, check_settings
 from raftkv_core.machine.turns import INNER
 from raftkv_core.machine.wording import shown
@@ -530,6 +531,11 @@ def _seal(history_id: bytes) -> None:
     _identity("a history's id", history_id)
 
 
+def _names_seen(node_id: str, number: int) -> None:
+    _node_id(node_id)
+    _number("the number of a change of names", number, "bad_index")
+
+
 def _check_digests(node_id: str, index: int, digests: Sequence[int]) -> None:
     _node_id(node_id)
     _number("an index", index, "bad_index")
@@ -566,6 +572,9 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.TICK: (2, _tick),
     Op.SEAL: (1, _seal),
     Op.CHECK: (3, _check_digests),
+    Op.NAME_ADD: (8, check_name_add),
+    Op.NAME_REMOVE: (7, check_name_remove),
+    Op.NAMES_SEEN: (2, _names_seen),
     Op.LEASE_GRANT: (2, _lease_grant),
     Op.LEASE_KEEPALIVE: (1, _lease_keepalive),
     Op.LEASE_REVOKE: (1, _lease),

@@ -23,6 +23,9 @@ before it is proposed and again when it is applied, where an invalid command get
 | GENESIS | cluster id, history id, format, settings, base revision, base (a `Base` as an array) |
 | REPORT | node id, readable formats, low space, gone |
 | ADVERTISE | node id, transport, array of URLs |
+| NAME_ADD | name, read rules, write rules, admin, metrics, subject, a token's SHA-256 or b"", its date (s) |
+| NAME_REMOVE | name, read rules, write rules, admin, metrics, subject (a flag), a token's id or b"" |
+| NAMES_SEEN | node id, number of a change of names |
 | TICK | term, interval (ms) |
 | SEAL | history id |
 | CHECK | node id, index, digests (an array of the two) |
@@ -32,7 +35,7 @@ A compare is `[key, target, operator, operand]`. An operation is `[PUT, key, val
 arguments. TXN_WIDE allows all these, the end of a range after a compare's operand, and `[TXN_WIDE, compares, then,
 else]`, `[RANGE, key, end, revision, limit or nil, keys only, count]`, `[DELETE_RANGE, key, end, want]` and
 `[PUT_KEEPING, key, value or nil, lease or nil, want]`. Operations have no idempotency keys of their own. `turns.py`
-describes the prefix of a command whose idempotency key is a client's turn.
+describes the prefix of a command whose idempotency key is a client's turn, and `authors.py` that of a name's.
 """
 
 from __future__ import annotations
@@ -87,6 +90,8 @@ __all__ = [
     "lease_grant",
     "lease_keepalive",
     "lease_revoke",
+    "name_add",
+    "name_remove",
     "op_add",
     "op_delete",
     "op_delete_range",
@@ -350,6 +355,40 @@ def compact(revision: int) -> bytes:
 def settings(changes: Mapping[str, int]) -> bytes:
     """Change replicated settings (`raftkv_core.machine.settings`)."""
     return _command(Op.SETTINGS, None, _dictionary(changes))
+
+
+def name_add(
+    name: str,
+    read: Sequence[str] = (),
+    write: Sequence[str] = (),
+    *,
+    admin: bool = False,
+    metrics: bool = False,
+    subject: str = "",
+    digest: bytes = b"",
+    now_s: int = 0,
+) -> bytes:
+    """Create a name or add to it. `digest` is the SHA-256 of a new token. See `raftkv_core.rights.Administration`."""
+    return _command(Op.NAME_ADD, None, name, read, write, admin, metrics, subject, digest, now_s)
+
+
+def name_remove(
+    name: str,
+    read: Sequence[str] = (),
+    write: Sequence[str] = (),
+    *,
+    admin: bool = False,
+    metrics: bool = False,
+    subject: bool = False,
+    token_id: bytes = b"",
+) -> bytes:
+    """Take rules, rights or credentials from a name; without any, remove the name."""
+    return _command(Op.NAME_REMOVE, None, name, read, write, admin, metrics, subject, token_id)
+
+
+def names_seen(node_id: str, number: int) -> bytes:
+    """Report that all workers of a member enforce the changes of names up to `number`."""
+    return _command(Op.NAMES_SEEN, None, node_id, number)
 
 
 def _dictionary(settings: Mapping[str, int]) -> Any:

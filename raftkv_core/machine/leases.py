@@ -2,12 +2,15 @@
 
 | table | key | row after format and flags |
 |---|---|---|
-| lease | id | ttl (ms), expiry (by the cluster's clock), own: the put of a single key made it, for that key alone |
+| lease | id | ttl (ms), expiry (by the cluster's clock), own (a put made it for its key alone), [author] |
 | lease_keys | id, key | - |
 | lease_expiry | expiry, id | - |
 
 A lease may have more keys than one command may remove. It then has expiry 0 while it ends: no client can use it any
 more, and further `expire` commands remove the rest.
+
+A lease belongs to the name that made it. Its row keeps that author (`authors.py`) with the epoch in which its keys
+were last found writable, so renewals look at the keys again only after the name has lost a right.
 """
 
 from __future__ import annotations
@@ -18,9 +21,11 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from raftkv_core.limits import FORMAT
+from raftkv_core.machine.authors import name_of
 from raftkv_core.machine.buffer import Refusal, WriteBuffer
 from raftkv_core.machine.entries import COMMAND_WEIGHT_MAX
 from raftkv_core.machine.meta import State
+from raftkv_core.machine.names import Author
 from raftkv_core.machine.records import check_head
 from raftkv_core.machine.side_rows import Expiries, SideRows, expiry_ms
 from raftkv_core.values import Status
@@ -37,6 +42,7 @@ class LeaseRow(NamedTuple):
     expiry_ms: int
     """By the cluster's clock. 0 while the lease is ending."""
     own: bool
+    author: bytes = b""
 
     def due_ms(self, state: State, tick_ms: int) -> int:
         """Return when the lease expires. After a new history began on existing data, it first gets its full time to
@@ -58,8 +64,8 @@ def lease_key(lease: int) -> bytes:
 
 def decode_lease(row: bytes) -> LeaseRow:
     check_head("lease", row)
-    _form, _flags, ttl_ms, expiry, own = _ROW.unpack(row)
-    return LeaseRow(ttl_ms, expiry, bool(own))
+    _form, _flags, ttl_ms, expiry, own = _ROW.unpack_from(row)
+    return LeaseRow(ttl_ms, expiry, bool(own), row[_ROW.size :])
 
 
 class Leases:
@@ -70,30 +76,55 @@ class Leases:
         self._state = state
         self._side = side
         self._expiries = Expiries(buffer, "lease_expiry")
+        self.by: Author | None = None
+        """The name that sent the current command."""
 
     def grant(self, lease: int, ttl_ms: int, tick_ms: int, *, own: bool = False) -> None:
         """Create a lease. Raises Refusal if the id is taken."""
         if self._row(lease) is not None:
             raise Refusal(Status.LEASE_EXISTS, f"there is a lease {lease} already; draw another id")
-        self._set(lease, LeaseRow(ttl_ms, expiry_ms(self._state, given_ms(ttl_ms), tick_ms), own))
+        expiry = expiry_ms(self._state, given_ms(ttl_ms), tick_ms)
+        self._set(lease, LeaseRow(ttl_ms, expiry, own, self.by.encoded if self.by else b""))
         self._state.leases += 1
 
     def keep_alive(self, leases: Sequence[int], tick_ms: int) -> list[int]:
         """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists."""
+        if self.by is not None:
+            for lease in leases:
+                self.check_rights(lease)
         return [self._keep_alive(lease, tick_ms) for lease in leases]
 
     def _keep_alive(self, lease: int, tick_ms: int) -> int:
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             return 0
+        if self.by is not None and name_of(row.author) == self.by.name:
+            row = row._replace(author=self.by.encoded)
         self._move(lease, row, expiry_ms(self._state, given_ms(row.ttl_ms), tick_ms))
         return row.ttl_ms
+
+    def check_rights(self, lease: int) -> None:
+        """Raise Refusal if the current name may not renew or end the lease."""
+        by, row = self.by, self._row(lease)
+        if by is None or by.is_admin or row is None or row.author == by.encoded:
+            return
+        self._check_owner(lease, row)
+        at: bytes | None = b""
+        while at is not None and (key := next(self.keys(lease, at), None)) is not None:
+            if key not in by.writable:
+                raise Refusal(Status.FORBIDDEN, f"{by.name} may no longer write all keys of lease {lease:x}")
+            at = by.writable.first_refused(key)
+
+    def _check_owner(self, lease: int, row: LeaseRow) -> None:
+        if self.by is not None and not self.by.is_admin and name_of(row.author) != self.by.name:
+            raise Refusal(Status.FORBIDDEN, f"lease {lease:x} does not belong to {self.by.name}")
 
     def attach(self, lease: int, key: bytes) -> None:
         """Make the key end with the lease. Raises Refusal if the lease does not exist or belongs to another key."""
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             raise Refusal(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
+        self._check_owner(lease, row)
         if row.own and self._buffer.get("lease_keys", lease_key(lease) + key) is None:
             raise Refusal(Status.LEASE_NOT_FOUND, f"lease {lease} is that of one other key alone; grant one for both")
         self._side.put("lease_keys", lease_key(lease) + key, _NOTHING)
@@ -110,9 +141,9 @@ class Leases:
         if row is not None and row.own:
             self.drop(lease)
 
-    def keys(self, lease: int) -> Iterator[bytes]:
+    def keys(self, lease: int, start: bytes = b"") -> Iterator[bytes]:
         """Iterate over the lease's keys in order. Do not change anything while iterating."""
-        begin = lease_key(lease)
+        begin = lease_key(lease) + start
         return (key[ID_BYTES:] for key, _row in self._buffer.scan("lease_keys", begin, lease_key(lease + 1)))
 
     def weight(self, lease: int) -> int:
@@ -169,7 +200,7 @@ class Leases:
 
     def _set(self, lease: int, row: LeaseRow) -> None:
         key = lease_key(lease)
-        self._side.put("lease", key, _ROW.pack(FORMAT, 0, *row))
+        self._side.put("lease", key, _ROW.pack(FORMAT, 0, row.ttl_ms, row.expiry_ms, row.own) + row.author)
         self._expiries.add(row.expiry_ms, key)
 
     def _move(self, lease: int, row: LeaseRow, expiry: int) -> None:

@@ -30,6 +30,8 @@ IDENTITY_KEY: Final = b"identity"
 SETTINGS_KEY: Final = b"settings"
 ENGINE_KEY: Final = b"engine"
 SEAL_KEY: Final = b"seal"
+NAMES_KEY: Final = b"names"
+"""Exists once a name was made: see `names`."""
 LABEL_KEY: Final = b"backup"
 """Exists only in backups: see `labels`."""
 

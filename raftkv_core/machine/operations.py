@@ -45,6 +45,11 @@ class Op(IntEnum):
     PUT_KEEPING = 23
     """A put that keeps the key's value, its lease, or both."""
     ADVERTISE = 24
+    BY = 25
+    """Wraps another command with the name that sent it: see `authors.py`."""
+    NAME_ADD = 26
+    NAME_REMOVE = 27
+    NAMES_SEEN = 28
 
 
 _LAST_OF_FORMAT_2: Final = Op.CHECK

@@ -7,22 +7,25 @@ cluster of three saves the work three times.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import xxhash
 
 from raftkv_core.limits import FORMAT
 from raftkv_core.machine.arguments import decode_put
+from raftkv_core.machine.authors import AUTHOR, BY_HEAD
 from raftkv_core.machine.buffer import ROW_COST_BYTES, Layer, WriteBuffer
 from raftkv_core.machine.history import HistoryBound
 from raftkv_core.machine.leases import Leases
 from raftkv_core.machine.meta import State
+from raftkv_core.machine.names import Author
 from raftkv_core.machine.records import (
     CHANGE_HEAD,
     CHANGE_KEY,
     CHANGE_OVERHEAD,
     CHANGE_PUT,
+    HAS_ATTRIBUTES,
     HAS_PREIMAGE,
     KEY_LENGTH,
     KEY_PREFIX,
@@ -56,35 +59,45 @@ def put_run(  # noqa: PLR0917 - a single call for a run
     settings: dict[str, int],
     leases: Leases,
     remembered: Remembered | None,
+    authors: Mapping[bytes, Author],
 ) -> list[Outcome]:
     """Execute the encoded commands from position `start` up to the first that is not a plain put. Returns their
-    outcomes. `remembered` is None if the format does not support turns."""
+    outcomes. `remembered` is None if the format does not support turns, and `authors` empty if it has no names."""
     layer = buffer.unordered()
     if layer is None:
         return []
     first = state.revision + 1
     keys: list[bytes] = []
     values: list[bytes] = []
+    marks: list[int] = []
     for place in range(start, len(commands)):
         data = commands[place]
+        by = None
+        if authors and data[:3] == BY_HEAD and len(data) > AUTHOR:
+            inner = AUTHOR + data[3]
+            if (by := authors.get(data[AUTHOR:inner])) is None:
+                break
+            data = data[inner:]
         if data[:INNER] == TURN_HEAD and remembered is not None:
-            put = remembered.next_put(data, first + len(keys), settings)
+            put = remembered.next_put(data, first + len(keys), settings, by.scope if by else b"")
         else:
             put = decode_put(data)
         if put is None:
             break
         key, value = put
         keys.append(key)
-        values.append(value)
+        values.append(by.tag + value if by else value)
+        marks.append(HAS_ATTRIBUTES if by else 0)
     if not keys:
         return []
-    _put_keys(keys, values, buffer, layer, state, leases, bound, settings)
+    _put_keys(keys, values, marks, buffer, layer, state, leases, bound, settings)
     return [new(Outcome, (_OK, revision, None, False)) for revision in range(first, state.revision + 1)]
 
 
 def _put_keys(  # noqa: PLR0917 - a single call for many keys
     keys: Sequence[bytes],
     values: Sequence[bytes],
+    marks: Sequence[int],
     buffer: WriteBuffer,
     layer: Layer,
     state: State,
@@ -92,24 +105,25 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
     bound: HistoryBound,
     settings: dict[str, int],
 ) -> None:
-    """Put each key in its own revision, and update the compacted revision."""
+    """Put each key in its own revision, and update the compacted revision. `marks` are the records' flags, and
+    `values` all that follows their heads."""
     kv, changes, following = layer.tables["kv"], layer.tables["changes"], layer.tables["next"]
     history_revisions, history_bytes = settings["history_revisions"], settings["history_bytes"]
     pending_bytes = 0
-    for revision, (key, value) in enumerate(zip(keys, values, strict=True), state.revision + 1):
+    for revision, (key, value, mark) in enumerate(zip(keys, values, marks, strict=True), state.revision + 1):
         tkey = KEY_PREFIX + key
         hashed = KEY_LENGTH.pack(len(key)) + key
         old = buffer.get("kv", tkey)
         if old is None:
             flags, changed = 0, key
-            row = RECORD_HEAD.pack(FORMAT, 0, revision, revision, 1, 0, 0) + value
+            row = RECORD_HEAD.pack(FORMAT, mark, revision, revision, 1, 0, 0) + value
             mod, sub = unbury(buffer, tkey, state.compacted)
             state.keys += 1
             state.live_bytes += len(tkey) + len(row)
         else:
             flags, changed = HAS_PREIMAGE, key + old
             _form, _flags, create, mod, version, lease, sub = RECORD_HEAD.unpack_from(old)
-            row = RECORD_HEAD.pack(FORMAT, 0, create, revision, version + 1, 0, 0) + value
+            row = RECORD_HEAD.pack(FORMAT, mark, create, revision, version + 1, 0, 0) + value
             state.kv_digest -= _hash(hashed + old)
             state.live_bytes += len(row) - len(old)
             if lease:

@@ -10,11 +10,13 @@ key, so callers on an event loop should run such reads in a thread.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import Final
 
 from raftkv_core.errors import Compacted, InvalidRequest, StorageError
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import COMMAND_KEYS_MAX
+from raftkv_core.machine.authors import name_of
 from raftkv_core.machine.leases import ID_BYTES, decode_lease, lease_key
 from raftkv_core.machine.meta import read_meta, read_state
 from raftkv_core.machine.records import (
@@ -52,13 +54,15 @@ def get(txn: ReadTransaction, key: bytes, revision: int | None = None) -> Record
     return None if row is None else decode_record(row)
 
 
-def leases(txn: ReadTransaction, first: int, limit: int, *, keys: bool) -> list[Lease]:
-    """Return the leases from id `first` on, with their keys if requested."""
+def leases(txn: ReadTransaction, first: int, limit: int, *, keys: bool, owner: str | None = None) -> list[Lease]:
+    """Return the leases from id `first` on, of all names or of `owner`. With `keys`, return only the lease `first`,
+    with its keys."""
     meta = read_meta(txn)
     tick_ms = meta.settings["tick_ms"]
     found = []
-    for key, packed in txn.scan("lease", lease_key(first), limit=limit):
-        row = decode_lease(packed)
+    stored = txn.scan("lease", lease_key(first), lease_key(first + 1) if keys else None)
+    rows = ((key, decode_lease(packed)) for key, packed in stored)
+    for key, row in islice((each for each in rows if owner in (None, name_of(each[1].author))), limit):
         until_ms = row.due_ms(meta.state, tick_ms) - meta.state.clock_ms - tick_ms if row.expiry_ms else 0
         left_ms = min(row.ttl_ms, max(0, until_ms))
         lease = int.from_bytes(key, "big")

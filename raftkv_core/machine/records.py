@@ -39,6 +39,7 @@ __all__ = [
     "decode_change",
     "decode_pointer",
     "decode_record",
+    "encode_attributes",
     "encode_change",
     "encode_pointer",
     "encode_record",
@@ -102,9 +103,13 @@ def encode_record(  # noqa: PLR0917 - the hot path: keyword arguments would cost
 ) -> bytes:
     if not attributes:
         return RECORD_HEAD.pack(FORMAT, 0, create, mod, version, lease, sub) + value
-    packed: bytes = msgpack.packb(dict(sorted(attributes.items())))
     head = RECORD_HEAD.pack(FORMAT, HAS_ATTRIBUTES, create, mod, version, lease, sub)
-    return head + KEY_LENGTH.pack(len(packed)) + packed + value
+    return head + encode_attributes(attributes) + value
+
+
+def encode_attributes(attributes: Mapping[str, str]) -> bytes:
+    packed: bytes = msgpack.packb(dict(sorted(attributes.items())))
+    return KEY_LENGTH.pack(len(packed)) + packed
 
 
 def decode_record(row: bytes) -> Record:

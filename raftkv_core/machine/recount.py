@@ -11,7 +11,7 @@ from typing import Final
 
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.machine.leases import decode_lease
-from raftkv_core.machine.meta import State, read_state
+from raftkv_core.machine.meta import NAMES_KEY, State, read_state
 from raftkv_core.machine.records import ROW_OVERHEAD, row_hash, table_key
 
 __all__ = ["Recount", "miscounts"]
@@ -26,8 +26,11 @@ class Recount:
         self._counted = State()
 
     def add(self, table: str, rows: Iterable[tuple[bytes, bytes]]) -> None:
-        """Add rows of `kv`, or of the tables for members, idempotency keys and leases."""
+        """Add rows of `kv`, of `meta`, or of the tables for members, idempotency keys and leases."""
         counted = self._counted
+        if table == "meta":
+            counted.local_digest += sum(row_hash(key, row) for key, row in rows if key == NAMES_KEY)
+            return
         count = size = digest = 0
         begin = len(table_key(b"")) if table == "kv" else 0  # the digest covers the clients' keys, without the prefix
         for key, row in rows:
@@ -70,7 +73,7 @@ class Recount:
 def miscounts(txn: ReadTransaction) -> Iterator[str]:
     """Describe each number and index that does not match the rows, in one sentence. Reads all keys."""
     recount = Recount()
-    for table in ("kv", "members", "dedupe", "lease", "lease_keys"):
+    for table in ("meta", "kv", "members", "dedupe", "lease", "lease_keys"):
         recount.add(table, txn.scan(table))
     yield from recount.differences(read_state(txn))
     expiries = {row[10:18] + key for key, row in txn.scan("dedupe")}

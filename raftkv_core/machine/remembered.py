@@ -5,10 +5,14 @@ A row of `dedupe` contains a hash of the command, its expiry and the answer. Com
 one row, under the client's name from their keys. It also contains the number of the last turn, before the answer.
 Such a row is kept for one to two times the configured time, so that not every write has to move it in the expiry
 index.
+
+The keys of a name begin with its `Author.scope`. A name may hold as many as are still free, so however many names
+fill their shares, there is room for another.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
@@ -19,7 +23,8 @@ from raftkv_core.limits import FORMAT
 from raftkv_core.machine.arguments import decode_put_in_turn
 from raftkv_core.machine.buffer import WriteBuffer
 from raftkv_core.machine.meta import State
-from raftkv_core.machine.records import check_head
+from raftkv_core.machine.names import Author
+from raftkv_core.machine.records import ROW_OVERHEAD, check_head
 from raftkv_core.machine.side_rows import Expiries, SideRows, expiry_ms
 from raftkv_core.machine.turns import INNER, split_turn
 from raftkv_core.values import Outcome, Status
@@ -49,6 +54,41 @@ class Remembered:
         self._expiries = Expiries(buffer, "dedupe_expiry")
         self._turns: dict[bytes, _Turn] = {}
         """Turns by client name that `write_turns` has yet to write."""
+        self._keys_of: Counter[bytes] = Counter()
+        self._bytes_of: Counter[bytes] = Counter()
+        """Both by scope."""
+        for key, row in buffer.txn.scan("dedupe", b"\x00", b"\x01"):
+            self._count(key, 1, ROW_OVERHEAD + len(key) + len(row))
+
+    def _put(self, key: bytes, row: bytes | None) -> None:
+        """Set or remove a row, and count it."""
+        state = self._state
+        rows, size = state.aux_rows, state.aux_bytes
+        self._side.put("dedupe", key, row)
+        rows, size = state.aux_rows - rows, state.aux_bytes - size
+        state.dedupe_keys += rows
+        state.dedupe_bytes += size
+        if not key[0]:
+            self._count(key, rows, size)
+
+    def _count(self, key: bytes, rows: int, size: int) -> None:
+        scope = key[: key.find(0, 1) + 1]
+        self._keys_of[scope] += rows
+        self._bytes_of[scope] += size
+        if not self._keys_of[scope]:
+            del self._keys_of[scope], self._bytes_of[scope]
+
+    def _why_full(self, settings: Mapping[str, int], by: Author | None, *, released: bool) -> str:
+        """Return why no further key is admitted; "" if it is."""
+        keys, size = self._state.dedupe_keys, self._state.dedupe_bytes
+        free_keys, free_bytes = settings["dedupe_keys"] - keys, settings["dedupe_bytes"] - size
+        if free_keys <= 0 or (free_bytes <= 0 and not released):
+            what = f"{keys} idempotency keys are remembered, in {size} bytes"
+        elif by is not None and (self._keys_of[by.scope] >= free_keys or self._bytes_of[by.scope] >= free_bytes):
+            what = f"{by.name} has {self._keys_of[by.scope]} idempotency keys, which is its share"
+        else:
+            return ""
+        return f"{what}; no more are admitted (settings dedupe_keys, dedupe_bytes); retry when some have expired"
 
     def knows(self, key: bytes, turn: int = 0) -> bool:
         """Return whether the command with this key was applied, so that a retry would only be answered. `turn` is its
@@ -66,7 +106,14 @@ class Remembered:
         return turn if row is not None and _last_turn(row) else 0
 
     def answer(
-        self, key: bytes, data: bytes, settings: Mapping[str, int], *, turn: int = 0, released: bool = False
+        self,
+        key: bytes,
+        data: bytes,
+        settings: Mapping[str, int],
+        *,
+        turn: int = 0,
+        released: bool = False,
+        by: Author | None = None,
     ) -> Outcome | None:
         """Return the answer for a command that must not be executed; None if it must be. Set `released` for commands
         of the first release, which had no limit in bytes."""
@@ -83,14 +130,8 @@ class Remembered:
             )
             return Outcome(Status.TURN_PASSED, state.revision, f"{reason}; go on with another name, from turn 1")
         if row is None:
-            full = state.dedupe_bytes >= settings["dedupe_bytes"] and not released
-            if full or state.dedupe_keys >= settings["dedupe_keys"]:
-                reason = (
-                    f"{state.dedupe_keys} idempotency keys are remembered, in {state.dedupe_bytes} bytes; no more "
-                    "are admitted (settings dedupe_keys, dedupe_bytes); retry when some have expired"
-                )
-                return Outcome(Status.DEDUPE_FULL, state.revision, reason)
-            return None
+            reason = self._why_full(settings, by, released=released)
+            return Outcome(Status.DEDUPE_FULL, state.revision, reason) if reason else None
         check_head("remembered idempotency key", row)
         if row[2:10] != _request_hash(data):
             return Outcome(
@@ -101,14 +142,16 @@ class Remembered:
         *_turn, revision, payload = msgpack.unpackb(row[18:])
         return Outcome(Status.OK, revision, payload, True)
 
-    def next_put(self, data: bytes, revision: int, settings: Mapping[str, int]) -> tuple[bytes, bytes] | None:
+    def next_put(
+        self, data: bytes, revision: int, settings: Mapping[str, int], scope: bytes = b""
+    ) -> tuple[bytes, bytes] | None:
         """Return key and value if the command is a plain put and the client's next turn, and needs no other handling.
         The caller must execute it as `revision`, which is remembered."""
         put = decode_put_in_turn(data)
         if put is None:
             return None
         idempotency_key, key, value = put
-        name, number = split_turn(idempotency_key)
+        name, number = split_turn(scope + idempotency_key)
         before = self._turns.get(name) or self._turn_before(name, settings)
         if before is None or number <= before[0]:
             return None
@@ -128,12 +171,9 @@ class Remembered:
         if not self._turns:
             return
         turns, self._turns = self._turns, {}
-        state = self._state
-        others = state.aux_bytes - state.dedupe_bytes
         for name, (number, revision, data, expiry) in turns.items():
             answer = _TURN_HEAD + number.to_bytes(8, "big") + _pack(revision) + _NIL
-            self._side.put("dedupe", name, _HEAD + _request_hash(data[INNER:]) + expiry + answer)
-        state.dedupe_bytes = state.aux_bytes - others
+            self._put(name, _HEAD + _request_hash(data[INNER:]) + expiry + answer)
 
     def _expiry(self, settings: Mapping[str, int]) -> int:
         """Return the earliest expiry for a key remembered now."""
@@ -142,17 +182,14 @@ class Remembered:
     def remember(
         self, key: bytes, data: bytes, outcome: Outcome, settings: Mapping[str, int], *, turn: int = 0
     ) -> None:
-        state = self._state
         packed = msgpack.packb([outcome.revision, outcome.payload])
         if len(packed) > settings["dedupe_outcome_bytes"]:
             packed = msgpack.packb([outcome.revision, None])
         expiry = self._expiry(settings)
-        is_new = True
         if turn:
             packed = _TURN_HEAD + turn.to_bytes(8, "big") + packed[1:]
             key = split_turn(key)[0]
             row = self._buffer.get("dedupe", key)
-            is_new = row is None
             known = 0 if row is None else _expiry(row)
             if known < expiry:
                 if known:
@@ -163,20 +200,13 @@ class Remembered:
                 expiry = known
         else:
             self._expiries.add(expiry, key)
-        others = state.aux_bytes - state.dedupe_bytes
-        self._side.put("dedupe", key, _HEAD + _request_hash(data) + expiry.to_bytes(8, "big") + packed)
-        state.dedupe_keys += is_new
-        state.dedupe_bytes = state.aux_bytes - others
+        self._put(key, _HEAD + _request_hash(data) + expiry.to_bytes(8, "big") + packed)
 
     def forget_expired(self) -> None:
         """Remove expired keys, up to a limit."""
-        state = self._state
-        others = state.aux_bytes - state.dedupe_bytes
-        for expiry, key in self._expiries.due(state.clock_ms, FORGOTTEN_MOST):
+        for expiry, key in self._expiries.due(self._state.clock_ms, FORGOTTEN_MOST):
             self._expiries.remove(expiry, key)
-            self._side.put("dedupe", key, None)
-            state.dedupe_keys -= 1
-        state.dedupe_bytes = state.aux_bytes - others
+            self._put(key, None)
 
     @property
     def has_expired(self) -> bool:

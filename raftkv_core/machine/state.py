@@ -20,8 +20,8 @@ Use the machine only on the event loop's thread. Only `write_commit` runs in ano
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, NoReturn
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from raftkv_core.errors import MachineFault, RaftkvError
 from raftkv_core.interfaces.storage import Storage
@@ -29,7 +29,7 @@ from raftkv_core.limits import FORMAT
 from raftkv_core.machine.apply import Applier, Check
 from raftkv_core.machine.buffer import Layer, WriteBuffer
 from raftkv_core.machine.commands import Op, Outcome
-from raftkv_core.machine.entries import ProposalId, decode_entry
+from raftkv_core.machine.entries import DecodedEntry, ProposalId, decode_entry
 from raftkv_core.machine.history import (
     TRIM_ROWS_LEAST,
     total_before,
@@ -48,6 +48,8 @@ DIGEST_EVERY_INDEXES = 1_024
 DIGESTS_KEPT = 64
 _GENESIS = bytes((Op.GENESIS,))
 _FORM_WIDE = format_of(Op.TXN_WIDE)
+
+ChangeT = TypeVar("ChangeT")
 
 
 class Applied(NamedTuple):
@@ -74,6 +76,8 @@ class StateMachine(Applier):
         """History may be left to remove after the last commit."""
         self._torn = False
         """A fault interrupted an entry."""
+        self.on_executed: Callable[[int, DecodedEntry, Sequence[Outcome], int], None] | None = None
+        """Called after the commands of each entry, with its index, their outcomes and the revision before them."""
         self._buffer = WriteBuffer(storage)
         self._load()
         self.durable = Position(0, 0)
@@ -167,13 +171,17 @@ class StateMachine(Applier):
     def changed_since(self, revision: int) -> list[tuple[int, bytes]]:
         """Return revision and key of each change above `revision`, in order. Call this before a commit begins,
         because that takes the changes."""
+        return self.changes_since(revision, changed_key)
+
+    def changes_since(self, revision: int, read: Callable[[bytes], ChangeT]) -> list[tuple[int, ChangeT]]:
+        """Like `changed_since`, with what `read` makes of each encoded change."""
         changes = []
         for at, row in self._buffer.newest("changes"):
             changed_at, _sub = CHANGE_KEY.unpack(at)
             if changed_at <= revision:
                 break
             assert row is not None
-            changes.append((changed_at, changed_key(row)))
+            changes.append((changed_at, read(row)))
         return changes[::-1]
 
     def digests(self) -> Mapping[int, tuple[int, int]]:
@@ -232,11 +240,11 @@ class StateMachine(Applier):
             proposal = None
             outcomes: list[Outcome] = []
             if entry.kind == EntryKind.COMMAND:
-                form, history_id, proposal, commands = decode_entry(entry.data)
+                form, history_id, proposal, commands = decoded = decode_entry(entry.data)
                 if history_id != self.history_id:
                     self._check_history(history_id, commands)
                 if form >= _FORM_WIDE:
-                    self.steps = self._in_steps(commands, at, form, proposal)
+                    self.steps = self._in_steps(decoded, at)
                     while (applied := self.resume()) is None:
                         if may_pause:
                             return results
@@ -244,7 +252,10 @@ class StateMachine(Applier):
                     done = at.index
                     continue
                 try:
+                    revision = self.state.revision
                     self.execute_all(commands, at, form, outcomes)
+                    if self.on_executed is not None:
+                        self.on_executed(at.index, decoded, outcomes, revision)
                 except Exception as error:  # noqa: BLE001 - raised again
                     self._tear(at, error)
             elif entry.kind not in (EntryKind.CONFIG, EntryKind.NOOP):
@@ -266,7 +277,8 @@ class StateMachine(Applier):
             return applied
         return None
 
-    def _in_steps(self, commands: Sequence[bytes], at: Position, form: int, proposal: ProposalId) -> Steps[Applied]:
+    def _in_steps(self, entry: DecodedEntry, at: Position) -> Steps[Applied]:
+        form, _history_id, proposal, commands = entry
         self.remembered.write_turns()
         self._whole = self.state.copy()
         outcomes: list[Outcome] = []
@@ -274,6 +286,8 @@ class StateMachine(Applier):
             while (steps := self.execute_all(commands, at, form, outcomes)) is not None:
                 outcome = yield from steps
                 outcomes.append(outcome)
+            if self.on_executed is not None:
+                self.on_executed(at.index, entry, outcomes, self._whole.revision)
         except Exception as error:  # noqa: BLE001 - raised again
             self._tear(at, error)
         self._whole = self.state

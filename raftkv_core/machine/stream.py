@@ -32,6 +32,7 @@ from raftkv_core.limits import IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, ROW_BYT
 from raftkv_core.machine.history import total_before
 from raftkv_core.machine.leases import decode_lease
 from raftkv_core.machine.meta import Meta, read_meta
+from raftkv_core.machine.names import SCOPE_BYTES_MAX
 from raftkv_core.machine.records import (
     CHANGE_DELETE,
     CHANGE_KEY,
@@ -308,10 +309,10 @@ class _Filler:
             self._txn.put_many(table, rows)
         elif self._with_changes:
             self._add_changes(rows)
-        if table not in ("meta", "changes"):
+        if table != "changes":
             self._recount.add(table, rows)
         if table == "dedupe":
-            if any(len(key) > IDEMPOTENCY_KEY_BYTES_MAX or len(row) < 18 for key, row in rows):
+            if any(len(key) > IDEMPOTENCY_KEY_BYTES_MAX + SCOPE_BYTES_MAX or len(row) < 18 for key, row in rows):
                 raise _unreadable(table)
             self._txn.put_many("dedupe_expiry", [(row[10:18] + key, row[:2]) for key, row in rows])
         elif table == "lease":

@@ -24,6 +24,7 @@ from raftkv_core.machine.records import (
     CHANGE_KEY,
     CHANGE_OVERHEAD,
     CHANGE_PUT,
+    HAS_ATTRIBUTES,
     HAS_PREIMAGE,
     KEY_LENGTH,
     KEY_PREFIX,
@@ -41,11 +42,11 @@ _PLACES: Final = [place.to_bytes(4, "big") for place in range(COMMAND_KEYS_MAX)]
 """The last bytes of record heads and change keys."""
 
 
-def put_together(
-    keys: Sequence[bytes], values: Sequence[bytes], buffer: WriteBuffer, state: State, leases: Leases
+def put_together(  # noqa: PLR0917 - a single call for many keys
+    keys: Sequence[bytes], values: Sequence[bytes], buffer: WriteBuffer, state: State, leases: Leases, tag: bytes
 ) -> bool:
     """Execute the puts of a transaction. The caller advances the revision. Returns False without doing anything if a
-    put may have to be refused, or if scans depend on the known keys."""
+    put may have to be refused, or if scans depend on the known keys. `tag` is that of their author, or b""."""
     count, layer = len(keys), buffer.unordered()
     if layer is None or count > COMMAND_KEYS_MAX or len(set(keys)) < count:
         return False
@@ -56,7 +57,10 @@ def put_together(
         return False
     revision, places = state.revision + 1, _PLACES[:count]
     at = CHANGE_KEY.pack(revision, 0)[:-4]
-    head = RECORD_HEAD.pack(FORMAT, 0, revision, revision, 1, 0, 0)[:-4]
+    mark = HAS_ATTRIBUTES if tag else 0
+    if tag:
+        values = [tag + value for value in values]
+    head = RECORD_HEAD.pack(FORMAT, mark, revision, revision, 1, 0, 0)[:-4]
     heads = [head + place for place in places]
     flags, changed = [0] * count, [*keys]
     mods, subs = ([each] * count for each in NO_CHANGE)
@@ -67,7 +71,7 @@ def put_together(
                 mod, sub = unbury(buffer, tkey, state.compacted)
             else:
                 _form, _flags, create, mod, version, lease, sub = RECORD_HEAD.unpack_from(old)
-                heads[number] = RECORD_HEAD.pack(FORMAT, 0, create, revision, version + 1, 0, number)
+                heads[number] = RECORD_HEAD.pack(FORMAT, mark, create, revision, version + 1, 0, number)
                 flags[number], changed[number] = HAS_PREIMAGE, keys[number] + old
                 state.kv_digest -= row_hash(keys[number], old)
                 if lease:
