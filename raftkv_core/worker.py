@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -25,11 +25,12 @@ from raftkv_core.directories.datadir import Layout
 from raftkv_core.errors import ConfigError, Overloaded, StorageError, Unavailable, node_stopping
 from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
-from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo, Record, Standing, Store
+from raftkv_core.interfaces.transport import ChangesPage, Lease, NamesNews, Range, ReadInfo, Record, Standing, Store
 from raftkv_core.machine.commands import check_key
 from raftkv_core.machine.records import decode_record
 from raftkv_core.node_socket.calls import (
     AdvertiseCall,
+    AuditCall,
     ChangesCall,
     FiguresCall,
     GetCall,
@@ -37,10 +38,12 @@ from raftkv_core.node_socket.calls import (
     LeaseCall,
     LeasesCall,
     MemberCall,
+    NamesCall,
     NoArguments,
     NodeCall,
     RangeCall,
     TransportCall,
+    UnconfirmedCall,
 )
 from raftkv_core.node_socket.client import NodeClient
 from raftkv_core.node_socket.messages import PROTOCOL
@@ -49,10 +52,13 @@ from raftkv_core.processes.launch import RESOLVED
 from raftkv_core.reading.reading import Reading, copy_error
 from raftkv_core.reading.store import ReadingStore
 from raftkv_core.registry import Registry
+from raftkv_core.rights import Administration
 
-__all__ = ["connect", "resolved_config"]
+__all__ = ["administration", "connect", "resolved_config"]
 
 CONNECT_WAIT_S: Final = 1.0
+NAMES_S: Final = 5.0
+"""Timeout for the node's answer about names, which it gives within a second."""
 
 ResultT = TypeVar("ResultT")
 
@@ -68,6 +74,18 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
     store = _open(resolved_config(resolved_path))
     await store.start()
     return store
+
+
+@asynccontextmanager
+async def administration(config: Config) -> AsyncIterator[Administration]:
+    """Manage names through the socket of a running node. Only the node's own user can open it, so this needs no
+    token. Requests raise Unavailable if the node is not running."""
+    store = SocketStore(config, Layout(config.node.data_dir))
+    await store.start()
+    try:
+        yield Administration(store)
+    finally:
+        await store.close()
 
 
 def resolved_config(path: Path | str | None = None) -> Config:
@@ -181,6 +199,15 @@ class WorkerStore:
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         await self._call("tell_figures", FiguresCall(transport, dict(figures)), _NOTHING)
 
+    async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
+        return await self._call("names", NamesCall(known, follower), _NAMES, NAMES_S)
+
+    async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
+        return await self._call("names_unconfirmed", UnconfirmedCall(number), _NODE_IDS, timeout_s)
+
+    async def audit(self, event: Mapping[str, Any]) -> None:
+        await self._call("audit", AuditCall(dict(event)), _NOTHING)
+
     async def status(self) -> dict[str, Any]:
         return await self._call("status", NoArguments(), _STATUS)
 
@@ -291,14 +318,20 @@ class SocketStore(WorkerStore):
         return await self._call("range", call, _RANGE, timeout_s)
 
     async def lease(
-        self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None
+        self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None
     ) -> tuple[Lease | None, ReadInfo]:
-        return await self._call("lease", LeaseCall(lease, level), _LEASE, timeout_s)
+        return await self._call("lease", LeaseCall(lease, level, owner), _LEASE, timeout_s)
 
     async def leases(
-        self, first: int = 1, *, limit: int = 100, level: Level = "linearizable", timeout_s: float | None = None
+        self,
+        first: int = 1,
+        *,
+        limit: int = 100,
+        level: Level = "linearizable",
+        timeout_s: float | None = None,
+        owner: str | None = None,
     ) -> tuple[list[Lease], ReadInfo]:
-        return await self._call("leases", LeasesCall(first, limit, level), _LEASES, timeout_s)
+        return await self._call("leases", LeasesCall(first, limit, level, owner), _LEASES, timeout_s)
 
     async def changes(
         self, after: int, *, start: bytes = b"", end: bytes | None = None, limit: int = 1_000
@@ -378,6 +411,8 @@ _ROWS: Final[msgspec.msgpack.Decoder[tuple[ReadInfo, list[bytes | None]]]] = msg
     tuple[ReadInfo, list[bytes | None]]
 )
 _STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decoder(dict[str, Any])
+_NAMES: Final[msgspec.msgpack.Decoder[NamesNews]] = msgspec.msgpack.Decoder(NamesNews)
+_NODE_IDS: Final[msgspec.msgpack.Decoder[list[str]]] = msgspec.msgpack.Decoder(list[str])
 _MEMBERS: Final[msgspec.msgpack.Decoder[list[MemberStatus]]] = msgspec.msgpack.Decoder(list[MemberStatus])
 _URLS: Final[msgspec.msgpack.Decoder[dict[str, list[str]]]] = msgspec.msgpack.Decoder(dict[str, list[str]])
 _NOTHING: Final[msgspec.msgpack.Decoder[None]] = msgspec.msgpack.Decoder(type(None))

@@ -24,13 +24,14 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapshot
-from raftkv_core.values import Change, ChangesPage, Lease, Outcome, Record, Standing
+from raftkv_core.values import Change, ChangesPage, Lease, NamesNews, Outcome, Record, Standing
 
 __all__ = [
     "Change",
     "ChangesPage",
     "InProcessTransport",
     "Lease",
+    "NamesNews",
     "Range",
     "ReadInfo",
     "Record",
@@ -102,14 +103,22 @@ class Store(Protocol):
         """Return rows with start <= key < end. `start` b"" means the first key; `end` None means no upper bound."""
 
     async def lease(
-        self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None
+        self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None
     ) -> tuple[Lease | None, ReadInfo]:
-        """Return the lease with its keys; None if it has ended or never existed."""
+        """Return the lease with its keys; None if it has ended or never existed, or with `owner`, if another name
+        made it."""
 
     async def leases(
-        self, first: int = 1, *, limit: int = 100, level: Level = "linearizable", timeout_s: float | None = None
+        self,
+        first: int = 1,
+        *,
+        limit: int = 100,
+        level: Level = "linearizable",
+        timeout_s: float | None = None,
+        owner: str | None = None,
     ) -> tuple[list[Lease], ReadInfo]:
-        """Return leases in order of their ids, starting at `first`, without their keys."""
+        """Return leases in order of their ids, starting at `first`, without their keys. With `owner`, return
+        only those that this name made."""
 
     async def changes(
         self, after: int, *, start: bytes = b"", end: bytes | None = None, limit: int = 1_000
@@ -160,6 +169,20 @@ class Store(Protocol):
 
     async def backup(self) -> Snapshot:
         """Begin a stream of all data that this node has applied, as `raftkv restore` reads it. Always close it."""
+
+    async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
+        """Return the names of callers that this node has applied. This and the next method serve
+        `raftkv_core.rights`, which transports use instead.
+
+        If the number of their last change is `known`, wait up to a second for another. A `follower` is a random id;
+        it confirms that its process enforces the change `known`.
+        """
+
+    async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
+        """Wait until all members enforce a change of names. Returns those that do not after `timeout_s`."""
+
+    async def audit(self, event: Mapping[str, Any]) -> None:
+        """Append an event to this node's audit log, if it has one. Values are text, integers or None."""
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         """Publish a transport's figures, summed over its processes, by name. `/v1/status` and `/metrics` show them

@@ -33,5 +33,6 @@ The rest, by topic:
     outgoing, stream_file, copies               the whole store as a stream: to a member, a file, a backup
     revisions                                   where a restored or recovered store may continue its revisions
     status, advertising, sealing                status reports, client URLs, and sealing a store for migration
+    names, audit                                telling workers the names of callers; the audit log
     environment, faults                         the clock and network given to plugins, and attributing plugin errors
 """

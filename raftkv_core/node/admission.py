@@ -15,6 +15,7 @@ from raftkv_core import limits
 from raftkv_core.claims.layout import is_claim
 from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError
 from raftkv_core.machine.apply import SEALED
+from raftkv_core.machine.authors import AUTHOR, split_author
 from raftkv_core.machine.decode import BadCommand, decode_in_turn
 from raftkv_core.machine.entries import command_weight
 from raftkv_core.machine.operations import Op, format_of, transactions
@@ -41,12 +42,16 @@ _CLIENTS: Final = frozenset(
         Op.PUT_LEASED,
         Op.TXN_LEASED,
         Op.TXN_WIDE,
+        Op.NAME_ADD,
+        Op.NAME_REMOVE,
     )
 )
 """Operations that clients may propose; only nodes propose the others."""
 
 _PUTS: Final = (Op.PUT, Op.PUT_LEASED)
 _IN_TURN: Final = int(Op.IN_TURN)
+_BY: Final = int(Op.BY)
+_FORM_OF_NAMES: Final = format_of(Op.BY)
 _INNER_OPERATION: Final = INNER + 1
 _FORM_OF_TURNS: Final = format_of(Op.IN_TURN)
 
@@ -80,7 +85,9 @@ class Admission:
             return
         try:
             operations = [command[1] for command in commands]
-            if _IN_TURN in operations:
+            if _BY in operations and self._machine.state.form >= _FORM_OF_NAMES:
+                operations = [*map(_operation, commands)]
+            elif _IN_TURN in operations:
                 if self._machine.state.form < _FORM_OF_TURNS and not self._knows_turns():
                     commands = [command[INNER:] if command[1] == _IN_TURN else command for command in commands]
                 operations = [command[_INNER_OPERATION if command[1] == _IN_TURN else 1] for command in commands]
@@ -128,6 +135,7 @@ class Admission:
 
     def _weigh(self, command: bytes) -> int:
         """Return the weight of a command that may be proposed now; raise the client's error otherwise."""
+        author, command = split_author(command)
         if len(command) > limits.COMMAND_BYTES_MAX:
             raise InvalidRequest(
                 f"the command has {len(command)} bytes; the largest allowed has {limits.COMMAND_BYTES_MAX}",
@@ -145,7 +153,7 @@ class Admission:
                 "this command is reserved for nodes; use put, delete, txn, compact or settings",
                 code="internal_command",
             )
-        self._check_format(form)
+        self._check_format(_FORM_OF_NAMES if author else form)
         if decoded[1] is None:  # a command with an idempotency key may have been applied before the seal
             self.refuse_if_sealed()
         puts = _puts(decoded)
@@ -156,6 +164,8 @@ class Admission:
                 code="value_too_large",
             )
         key = decoded[1]
+        if author and key is not None and (by := self._machine.names.authors.get(author)):
+            key = by.scope + key
         if (
             (puts or op in (Op.LEASE_GRANT, Op.ADD))
             and (reason := self._space.growth_refused())
@@ -164,6 +174,12 @@ class Admission:
         ):
             raise NoSpace(f"{reason}, then retry")
         return command_weight(decoded)
+
+
+def _operation(command: bytes) -> int:
+    """Return the operation behind a command's author and turn. Raises IndexError."""
+    at = AUTHOR + command[3] + 1 if command[1] == _BY else 1
+    return command[at + INNER] if command[at] == _IN_TURN else command[at]
 
 
 def _puts(decoded: Any) -> list[tuple[bytes, bytes, int]]:

@@ -40,6 +40,7 @@ from raftkv_core.log import Disk, DurableLog, RealDisk, SyncExecutor, ThreadExec
 from raftkv_core.machine.state import StateMachine
 from raftkv_core.node.admission import Admission
 from raftkv_core.node.advertising import Advertiser
+from raftkv_core.node.audit import AuditLog
 from raftkv_core.node.barrier import ReadBarrier
 from raftkv_core.node.catching_up import CatchingUp
 from raftkv_core.node.checks import (
@@ -57,6 +58,7 @@ from raftkv_core.node.faults import Blame, Fatal
 from raftkv_core.node.formats import check_format
 from raftkv_core.node.leading import Expirer, Genesis, Ticker
 from raftkv_core.node.machine import NodeMachine
+from raftkv_core.node.names import NamesWatch
 from raftkv_core.node.outgoing import OutgoingStream
 from raftkv_core.node.proposer import Proposer
 from raftkv_core.node.sealing import Sealing
@@ -178,6 +180,7 @@ class Assembly:
         if keeper is not None:
             machine.mark_durable(machine.visible)
         self._check_identity()
+        self.audit = AuditLog(config.security, machine, config.node.id, logger)
         low_bytes = low_bytes_of(self.storage, config.limits)
         self.committer = Committer(
             machine,
@@ -280,6 +283,17 @@ class Assembly:
         self._lease_reads = "lease_reads" in offered
         can_tell = {"replicated", "linearizable_reads"} <= offered
         self.catching_up = CatchingUp(machine, self.engine, self.around.clock, alone=not can_tell)
+        self._replays = make_engine is None
+        self.names = NamesWatch(
+            machine,
+            self.proposer.propose,
+            node_id=config.node.id,
+            members=self._member_ids,
+            now=self.around.clock.boottime,
+            confirmed_at=self._names_confirmed_at,
+            cut_off_s=config.security.cut_off_s,
+        )
+        self.node_machine.on_applied.append(self.names.poll)
         self.status = NodeStatus(
             config=config,
             machine=machine,
@@ -294,6 +308,7 @@ class Assembly:
                 "state": machine.figures,
                 "reads": self.barrier.figures,
                 "digests": self.digest_check.figures,
+                "audit": self.audit.figures,
             },
             replaying=lambda: not self.started,
             catching_up=self.catching_up,
@@ -311,6 +326,8 @@ class Assembly:
             standing=lambda: self.server.standing,
             advertiser=self.advertiser,
             backup=self._begin_backup,
+            names=self.names,
+            audit=self.audit,
             standstill=self.standstill,
             timeout_s=config.limits.request_timeout_s,
         )
@@ -430,7 +447,13 @@ class Assembly:
 
     async def _begin_backup(self) -> Snapshot:
         self.digest_check.refuse()
+        self.audit.write({"event": "backup"})
         return await self.node_machine.snapshot()
+
+    def _names_confirmed_at(self) -> float | None:
+        """A node that has not applied its own log, or whose data is faulty, cannot vouch for its names."""
+        has_replayed = self.started and self._replays and self.machine.applied >= self.node_machine.applied
+        return self.catching_up.complete_at if has_replayed and not self.digest_check.faulty else None
 
     def _fail(self, reason: str) -> None:
         self.node_machine.fatal(reason)

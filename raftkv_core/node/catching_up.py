@@ -60,6 +60,12 @@ class CatchingUp:
         return max(0, max(self.wanted, self._engine.status().commit_index) - self._machine.applied.index)
 
     @property
+    def complete_at(self) -> float | None:
+        """Boot time before which every acknowledged write is applied here; None until the first check after a
+        start."""
+        return self._clock.boottime() if self._alone else self._complete_at
+
+    @property
     def behind_s(self) -> float | None:
         """Age in seconds of the newest state known to be complete here: every write acknowledged before it is
         applied. None until the first check after a start."""

@@ -373,6 +373,7 @@ class NodeRuntime:
             parts.note_space()
             parts.genesis.poll()
             parts.advertiser.poll()
+            parts.names.poll()
             if self._read_only and self._has_room(parts):
                 self._fatal("there is space again: starting anew to replay the log")
             if parts.maintenance_due or self._around.clock.monotonic() - maintained >= MAINTAIN_S:

@@ -272,8 +272,9 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         if self._unsubscribe is not None:
             self._unsubscribe()
         self._services.watched.leave(self)
-        for stream_id in self._streams:
-            self._tasks[stream_id].cancel()
+        for task in self._tasks.values():
+            if task.get_name() in ("backup", "names"):
+                task.cancel()
         if self.greeted:
             self._services.logger.debug("a worker disconnected", reason=reason)
             self._services.worker_gone()
@@ -386,7 +387,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
 
     def _call(self, message: Call) -> None:
         if self._admit(message.id):
-            task = self._tasks[message.id] = self._loop.create_task(self._answer(message))
+            task = self._tasks[message.id] = self._loop.create_task(self._answer(message), name=message.method)
             task.add_done_callback(partial(self._call_ended, message.id))
 
     def _admit(self, request_id: int) -> bool:

@@ -15,8 +15,10 @@ from raftkv_core.machine import reads
 from raftkv_core.machine.commands import Outcome, check_key
 from raftkv_core.node.admission import Admission
 from raftkv_core.node.advertising import Advertiser
+from raftkv_core.node.audit import AuditLog
 from raftkv_core.node.barrier import ReadBarrier
 from raftkv_core.node.batches import FutureSink
+from raftkv_core.node.names import NamesWatch
 from raftkv_core.node.watched import Watched
 from raftkv_core.reading.feed import Feed
 from raftkv_core.reading.reading import Reading
@@ -67,6 +69,8 @@ class LocalStore(ReadingStore):
         advertiser: Advertiser,
         backup: Callable[[], Awaitable[Snapshot]],
         standstill: Standstill,
+        names: NamesWatch,
+        audit: AuditLog,
         timeout_s: float,
     ) -> None:
         self._feed = Feed(lambda begin, end: watched.subscribe(self._feed, begin, end))
@@ -78,6 +82,9 @@ class LocalStore(ReadingStore):
         self.standing = standing
         self._advertiser = advertiser
         self._backup = backup
+        self.names = names.names
+        self.names_unconfirmed = names.unconfirmed
+        self._audit = audit
         self._standstill = standstill
         self._transports: dict[str, Mapping[str, float]] = {}
         """The figures that each transport reported."""
@@ -110,6 +117,9 @@ class LocalStore(ReadingStore):
 
     async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
         return self._advertiser.client_urls(transport)
+
+    async def audit(self, event: Mapping[str, Any]) -> None:
+        self._audit.write(event)
 
     async def backup(self) -> Snapshot:
         return await self._backup()

@@ -19,6 +19,7 @@ from raftkv_core.interfaces.transport import ReadInfo, Store
 __all__ = [
     "CHANGES",
     "AdvertiseCall",
+    "AuditCall",
     "Calls",
     "ChangesCall",
     "FiguresCall",
@@ -27,11 +28,13 @@ __all__ = [
     "LeaseCall",
     "LeasesCall",
     "MemberCall",
+    "NamesCall",
     "NoArguments",
     "NodeCall",
     "RangeCall",
     "RowStore",
     "TransportCall",
+    "UnconfirmedCall",
 ]
 
 
@@ -96,12 +99,27 @@ class ChangesCall(Struct, array_like=True, frozen=True):
 class LeaseCall(Struct, array_like=True, frozen=True):
     lease: int
     level: Level
+    owner: str | None = None
 
 
 class LeasesCall(Struct, array_like=True, frozen=True):
     first: int
     limit: int
     level: Level
+    owner: str | None = None
+
+
+class NamesCall(Struct, array_like=True, frozen=True):
+    known: int
+    follower: int
+
+
+class UnconfirmedCall(Struct, array_like=True, frozen=True):
+    number: int
+
+
+class AuditCall(Struct, array_like=True, frozen=True):
+    event: dict[str, str | int | None]
 
 
 class MemberCall(Struct, array_like=True, frozen=True):
@@ -149,6 +167,9 @@ class Calls:
             "lease": (decoder(LeaseCall), store.lease),
             "leases": (decoder(LeasesCall), store.leases),
             "changes": (decoder(ChangesCall), _untimed(store.changes)),
+            "names": (decoder(NamesCall), _untimed(store.names)),
+            "names_unconfirmed": (decoder(UnconfirmedCall), store.names_unconfirmed),
+            "audit": (decoder(AuditCall), _untimed(store.audit)),
             "status": (decoder(NoArguments), _untimed(store.status)),
             "members": (decoder(NoArguments), self._members),
             "add_member": (decoder(MemberCall), self._add_member),

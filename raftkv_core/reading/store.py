@@ -110,28 +110,35 @@ class ReadingStore:
         return Range(rows, more, total, info)
 
     async def lease(
-        self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None
+        self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None
     ) -> tuple[Lease | None, ReadInfo]:
         _check_lease(lease)
-        found, info = await self._leases(lease, 1, level, timeout_s, keys=True)
-        return (found[0] if found and found[0].lease == lease else None), info
+        found, info = await self._leases(lease, 1, level, timeout_s, keys=True, owner=owner)
+        return (found[0] if found else None), info
 
     async def leases(
-        self, first: int = 1, *, limit: int = 100, level: Level = "linearizable", timeout_s: float | None = None
+        self,
+        first: int = 1,
+        *,
+        limit: int = 100,
+        level: Level = "linearizable",
+        timeout_s: float | None = None,
+        owner: str | None = None,
     ) -> tuple[list[Lease], ReadInfo]:
         _check_lease(first)
         _check_limit(limit)
-        return await self._leases(first, limit, level, timeout_s, keys=False)
+        return await self._leases(first, limit, level, timeout_s, keys=False, owner=owner)
 
     async def _leases(
-        self, first: int, limit: int, level: Level, timeout_s: float | None, *, keys: bool
+        self, first: int, limit: int, level: Level, timeout_s: float | None, *, keys: bool, owner: str | None
     ) -> tuple[list[Lease], ReadInfo]:
         return await self._reading.run(
-            lambda txn: reads.leases(txn, first, limit, keys=keys),
+            lambda txn: reads.leases(txn, first, limit, keys=keys, owner=owner),
             level=level,
             min_revision=None,
             timeout_s=self._patience(timeout_s),
-            slow=keys or limit > QUICK_ROWS,
+            slow=keys or limit > QUICK_ROWS or owner is not None,
+            whole_range=owner is not None and not keys,
         )
 
     async def changes(

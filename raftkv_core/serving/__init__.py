@@ -14,7 +14,7 @@ streams.py    connections: limits, timeouts, authentication, orderly stop
 failures.py   errors as clients should see them
 workers.py    processes; `python -m raftkv_core.serving` is the first of them
 sockets.py    listening sockets, and the limit of open files
-tokens.py     token files
+tokens.py     token files; `raftkv_core.rights` has names and their rights
 shared.py     counters shared by all workers
 """
 

@@ -46,7 +46,7 @@ def in_workers(settings: type[ServingSettings], *, load: str, summary: str = "")
             Listener(
                 "clients",
                 chosen.bind,
-                protected=bool(chosen.token_file or chosen.tls_cert_file),
+                protected=bool(chosen.token_file or chosen.tls_cert_file or chosen.access == "names"),
                 insecure=chosen.insecure,
             )
         ],

@@ -16,11 +16,11 @@ from typing import Any, ClassVar, Final
 
 from raftkv_core.errors import InvalidRequest, Overloaded, RequestError
 from raftkv_core.interfaces.transport import InProcessTransport, Store
+from raftkv_core.rights import Access, LimitedStore, subject_of
 from raftkv_core.serving.failures import told
 from raftkv_core.serving.settings import ServingSettings
 from raftkv_core.serving.shared import Figures
 from raftkv_core.serving.sockets import allow_files, listen
-from raftkv_core.serving.tokens import UNKNOWN_TOKEN
 
 __all__ = ["Client", "StreamTransport"]
 
@@ -40,6 +40,11 @@ class Client(asyncio.StreamReader):
     along with each request."""
     token = b""
     """The last token that the client sent."""
+    subject = ""
+    """The common name in its certificate."""
+    address = ""
+    store: LimitedStore
+    """The store, limited to the rights of the request in progress."""
 
     def __init__(self, settings: ServingSettings, bytes_max: int, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(bytes_max, loop)
@@ -94,6 +99,9 @@ class StreamTransport(InProcessTransport):
     request_bytes_max: ClassVar[int] = 4 << 20
     """Longest request that `readuntil` accepts. `readexactly` has no limit, so check lengths before you call it."""
 
+    limits_callers: ClassVar[bool] = False
+    """Set this if `answer` uses only the `store` of the request's client. Otherwise, only admins are let in."""
+
     listener: socket | None = None
     """The socket to listen on; a worker sets it before `start`."""
 
@@ -101,7 +109,8 @@ class StreamTransport(InProcessTransport):
         self.store = store
         self.settings: ServingSettings = settings
         self.figures = Figures(settings.figures())
-        self._tokens = self.settings.tokens()
+        self._access = Access(store)
+        self._door = self._access.door(token_file=settings.token_file, names=settings.access == "names")
         self._clients: set[Client] = set()
         self._tasks: list[asyncio.Task[None]] = []
         self._stopping = False
@@ -124,7 +133,7 @@ class StreamTransport(InProcessTransport):
 
     def token(self, _request: Any) -> bytes | None:
         """Return the token in a request, which is also valid for later requests on the connection. A protocol without
-        tokens refuses all clients if `token_file` is set."""
+        tokens admits only certificates, unless the listener is open."""
         return None
 
     # ---------------------------------------------------------------- called by the node or a worker
@@ -142,6 +151,8 @@ class StreamTransport(InProcessTransport):
                 Client(settings, self.request_bytes_max, loop), self._accept, loop=loop
             )
 
+        if not self._door.is_open:
+            await self._access.start()
         self._server = await loop.create_server(connection, sock=self.listener, ssl=tls)
         self._tasks = [loop.create_task(self._look()), loop.create_task(self._tell())]
 
@@ -157,6 +168,7 @@ class StreamTransport(InProcessTransport):
         for task in busy:
             task.cancel()
         await asyncio.gather(*busy, *others, return_exceptions=True)
+        await self._access.close()
 
     # ---------------------------------------------------------------- connections
 
@@ -168,6 +180,8 @@ class StreamTransport(InProcessTransport):
             writer.write(self.failure(Overloaded(f"{self._connections_max} clients are connected; retry later")))
             writer.close()
             return
+        client.subject = subject_of(writer.get_extra_info("peercert"))
+        client.address = (writer.get_extra_info("peername") or ("",))[0]
         client.task = asyncio.get_running_loop().create_task(self._serve(client))
         self._clients.add(client)
         self.figures["connections"] += 1
@@ -206,9 +220,7 @@ class StreamTransport(InProcessTransport):
         try:
             if (shown := self.token(request)) is not None:
                 client.token = shown
-            if self._tokens is not None and not self._tokens.allows(client.token):
-                why = UNKNOWN_TOKEN if client.token else "this listener requires a token"
-                raise InvalidRequest(why, code="unauthorized")
+            self._admit(client)
             answer = await self.answer(request)
             if isinstance(answer, bytes):
                 await client.send(answer)
@@ -217,6 +229,7 @@ class StreamTransport(InProcessTransport):
                 return
             client.busy, client.watches = False, True
             async for part in answer:
+                self._admit(client)
                 await client.send(part)
         except Exception as error:
             if not isinstance(error, RequestError):
@@ -224,6 +237,11 @@ class StreamTransport(InProcessTransport):
             await client.send(self.failure(told(error)))
         finally:
             client.watches = False
+
+    def _admit(self, client: Client) -> None:
+        client.store = self._door.enter(client.token, client.subject, client.address)
+        if not self.limits_callers:
+            client.store.require("admin")
 
     async def _look(self) -> None:
         """Close connections at their deadlines, with one timer for all: one each would cost more than a request."""

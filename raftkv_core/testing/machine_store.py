@@ -29,11 +29,14 @@ from raftkv_core.machine.meta import read_state
 from raftkv_core.machine.settings import DEFAULTS
 from raftkv_core.machine.state import StateMachine
 from raftkv_core.machine.stream import StreamSource
+from raftkv_core.node.names import NamesWatch
+from raftkv_core.standstill import boottime
 
 __all__ = ["MachineStore"]
 
 _HISTORY: Final = b"h" * 16
 _CLUSTER: Final = b"c" * 16
+_CUT_OFF_S: Final = 30.0
 _TERM: Final = 3
 _PAGE_CHANGES: Final = 100
 
@@ -83,6 +86,20 @@ class MachineStore:
         """Advertised URLs by transport and node id."""
         self.on_moved: list[Callable[[], object]] = []
         """Called when the revision may have changed."""
+        self.audited: list[Mapping[str, Any]] = []
+        """The events that were sent to the audit log."""
+        self._is_cut_off = False
+        self._names = NamesWatch(
+            self._machine,
+            lambda command, _timeout_s: asyncio.ensure_future(self.propose(command)),
+            node_id="node1",
+            members=lambda: ["node1"],
+            now=boottime,
+            confirmed_at=lambda: boottime() - _CUT_OFF_S * self._is_cut_off,
+            cut_off_s=_CUT_OFF_S,
+        )
+        self.names = self._names.names
+        self.names_unconfirmed = self._names.unconfirmed
         self.closed = False
         self.apply(commands.genesis(_CLUSTER, _HISTORY, DEFAULTS))
 
@@ -91,6 +108,16 @@ class MachineStore:
     @property
     def revision(self) -> int:
         return self._machine.revision
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Set this to act like a node that has had no leader for too long to confirm its names."""
+        return self._is_cut_off
+
+    @is_cut_off.setter
+    def is_cut_off(self, is_cut_off: bool) -> None:
+        self._is_cut_off = is_cut_off
+        self._names.answer_now()
 
     def put(self, key: bytes, value: bytes) -> None:
         """Set a key directly, without recording a request."""
@@ -140,6 +167,7 @@ class MachineStore:
         self.release()
         self.asked.clear()
         self.commands.clear()
+        self.audited.clear()
 
     # ---------------------------------------------------------------- the state machine
 
@@ -156,6 +184,7 @@ class MachineStore:
         self._machine.end_commit(layer, synced=False)
         moved, self._moved = self._moved, asyncio.Event()
         moved.set()
+        self._names.poll()
         for callback in self.on_moved:
             callback()
         return outcome
@@ -199,22 +228,32 @@ class MachineStore:
             return reads.get(txn, key, revision), self._info(level, state.revision, state.index)
 
     async def lease(
-        self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None
+        self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None
     ) -> tuple[Lease | None, ReadInfo]:
         await self._enter("lease", level=level, timeout_s=timeout_s)
-        found, info = self._leases(lease, 1, level, keys=True)
-        return (found[0] if found and found[0].lease == lease else None), info
+        found, info = self._leases(lease, 1, level, keys=True, owner=owner)
+        return (found[0] if found else None), info
 
     async def leases(
-        self, first: int = 1, *, limit: int = 100, level: Level = "linearizable", timeout_s: float | None = None
+        self,
+        first: int = 1,
+        *,
+        limit: int = 100,
+        level: Level = "linearizable",
+        timeout_s: float | None = None,
+        owner: str | None = None,
     ) -> tuple[list[Lease], ReadInfo]:
         await self._enter("leases", level=level, timeout_s=timeout_s)
-        return self._leases(first, limit, level, keys=False)
+        return self._leases(first, limit, level, keys=False, owner=owner)
 
-    def _leases(self, first: int, limit: int, level: Level, *, keys: bool) -> tuple[list[Lease], ReadInfo]:
+    def _leases(
+        self, first: int, limit: int, level: Level, *, keys: bool, owner: str | None
+    ) -> tuple[list[Lease], ReadInfo]:
         with self._storage.read() as txn:
             state = read_state(txn)
-            return reads.leases(txn, first, limit, keys=keys), self._info(level, state.revision, state.index)
+            return reads.leases(txn, first, limit, keys=keys, owner=owner), self._info(
+                level, state.revision, state.index
+            )
 
     async def get_rows(
         self, keys: Sequence[bytes], *, level: Level, timeout_s: float
@@ -305,6 +344,9 @@ class MachineStore:
         await self._enter("backup")
         with self._storage.read() as txn:
             return _Backup(StreamSource(txn))
+
+    async def audit(self, event: Mapping[str, Any]) -> None:
+        self.audited.append(event)
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         self.figures[transport] = figures

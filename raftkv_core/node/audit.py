@@ -1,0 +1,146 @@
+"""Writes the audit log: one JSON object per line, in a file of this node.
+
+Changes of rights, settings and chosen keys are logged when they are applied. So the log says what happened, not what
+was asked, and every member logs the changes of the whole cluster. Workers report the rest: refusals and member
+changes.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timezone
+from typing import Any, Final
+
+from raftkv_core.config import SecuritySettings
+from raftkv_core.errors import ConfigError, InvalidRequest
+from raftkv_core.machine.authors import name_of, split_author
+from raftkv_core.machine.decode import decode_command
+from raftkv_core.machine.entries import DecodedEntry
+from raftkv_core.machine.operations import Op
+from raftkv_core.machine.records import CHANGE_PUT, decode_change
+from raftkv_core.machine.rules import TOKEN_ID_BYTES, Rules, check_rules
+from raftkv_core.machine.state import StateMachine
+from raftkv_core.values import Outcome
+
+__all__ = ["AuditLog"]
+
+TAIL_BYTES: Final = 1 << 20
+"""How much of the file's end is searched for the last entry that was logged."""
+
+_FIELDS: Final[dict[int, tuple[str, ...]]] = {
+    Op.NAME_ADD: ("target", "read", "write", "admin", "metrics", "subject", "token_id"),
+    Op.NAME_REMOVE: ("target", "read", "write", "admin", "metrics", "subject", "token_id"),
+    Op.SETTINGS: ("settings",),
+    Op.COMPACT: ("up_to",),
+    Op.SEAL: (),
+}
+"""The operations that are logged, and what their arguments are called."""
+
+Event = Mapping[str, Any]
+
+
+class AuditLog:
+    """Does nothing without `audit_file`."""
+
+    def __init__(self, settings: SecuritySettings, machine: StateMachine, node_id: str, logger: Any) -> None:
+        """Raises ConfigError for an unusable file or prefix."""
+        self._path = settings.audit_file
+        self._machine = machine
+        self._node_id = node_id
+        self._logger = logger
+        self._is_failing = False
+        self.lines_lost = 0
+        rules = [prefix.removesuffix("*") + "*" for prefix in settings.audit_prefixes]
+        try:
+            check_rules(rules)
+            self._logged = _last_entry(self._path) if self._path else ("", 0)
+            """History and index of the last entry that was logged, which a replay must not repeat."""
+        except InvalidRequest as error:
+            raise ConfigError(f"security.audit_prefixes: {error}") from error
+        except OSError as error:
+            raise ConfigError(f"security.audit_file: {error}; choose a file that this user may write") from error
+        self._keys = Rules(rules)
+        if self._path:
+            machine.on_executed = self.executed
+
+    def figures(self) -> dict[str, int]:
+        return {"lines_lost": self.lines_lost}
+
+    def write(self, *events: Event) -> None:
+        """Append events. The file is opened each time, so that it can be rotated. If it cannot be written, the node
+        logs that and goes on."""
+        if not self._path or not events:
+            return
+        now = datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        lines = "".join(json.dumps({"time": now, "node": self._node_id, **event}) + "\n" for event in events)
+        try:
+            with open(self._path, "ab", opener=_private) as file:
+                file.write(lines.encode())
+        except OSError as error:
+            self.lines_lost += len(events)
+            if not self._is_failing:
+                self._logger.error("the audit log cannot be written; its lines are lost", error=str(error))
+            self._is_failing = True
+        else:
+            self._is_failing = False
+
+    def executed(self, index: int, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> None:
+        """Implement `StateMachine.on_executed`."""
+        history = entry.history_id.hex()
+        if history == self._logged[0] and index <= self._logged[1]:
+            return
+        self._logged = history, index
+        changed: dict[int, list[tuple[bytes, bool]]] = {}
+        if self._keys.bounds:
+            for changed_at, change in self._machine.changes_since(revision, decode_change):
+                if change.key in self._keys:
+                    changed.setdefault(changed_at, []).append((change.key, change.op == CHANGE_PUT))
+        events: list[Event] = []
+        for data, outcome in zip(entry.commands, outcomes, strict=True):
+            if not outcome.status and not outcome.replayed:
+                events += _events(data, outcome, changed)
+        self.write(
+            *({**event, "via": entry.proposal.node_id, "history": history, "index": index} for event in events)
+        )
+
+
+def _events(data: bytes, outcome: Outcome, changed: dict[int, list[tuple[bytes, bool]]]) -> Iterator[Event]:
+    """Describe a command. It takes its changes out of `changed`: later commands may report the same revision."""
+    author, command = split_author(data)
+    op = command[1]
+    for key, is_put in changed.pop(outcome.revision, ()):
+        event = "expire" if op == Op.EXPIRE else "put" if is_put else "delete"
+        yield {"event": event, "name": name_of(author), **_key(key), "revision": outcome.revision}
+    if op in _FIELDS:
+        facts = dict(zip(_FIELDS[op], decode_command(command)[2:], strict=False))
+        if "token_id" in facts:
+            facts["token_id"] = facts["token_id"][:TOKEN_ID_BYTES].hex()
+        yield {"event": Op(op).name.lower(), "name": name_of(author), **facts}
+
+
+def _key(key: bytes) -> Event:
+    try:
+        return {"key": key.decode()}
+    except UnicodeDecodeError:
+        return {"key_hex": key.hex()}
+
+
+def _private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
+
+
+def _last_entry(path: str) -> tuple[str, int]:
+    """Create the file if it is missing. Returns history and index of the last entry in it."""
+    with open(path, "a+b", opener=_private) as file:
+        file.seek(max(0, file.tell() - TAIL_BYTES))
+        tail = file.read(TAIL_BYTES)
+        if tail and not tail.endswith(b"\n"):  # a crash tore the last line
+            file.write(b"\n")
+    for line in reversed(tail.splitlines()):
+        with suppress(ValueError, KeyError, TypeError):
+            event = json.loads(line)
+            return str(event["history"]), int(event["index"])
+    return "", 0

@@ -1,0 +1,23 @@
+"""Gives each caller a store that is limited to its rights. All transports share this one place of enforcement.
+
+access = Access(store); await access.start()            # one in each process
+door = access.door(token_file="", names=True)           # one for each listener
+limited = door.enter(token)                             # for each request; raises Unauthorized
+await limited.get(b"app/a")                             # raises Forbidden
+
+access.py           turns credentials into callers
+following.py        keeps this process's copy of the names up to date
+token_files.py      the tokens of admins that a listener's configuration names
+callers.py          what one caller may do, and the errors that say what it may not
+needs.py            the rights that a command needs
+limited.py          the store of one caller
+guards.py           ends watches and waits whose right is withdrawn
+administration.py   adds, lists and removes names
+"""
+
+from raftkv_core.rights.access import Access, Door, subject_of
+from raftkv_core.rights.administration import Administration
+from raftkv_core.rights.callers import Forbidden, Unauthorized
+from raftkv_core.rights.limited import LimitedStore
+
+__all__ = ["Access", "Administration", "Door", "Forbidden", "LimitedStore", "Unauthorized", "subject_of"]

@@ -1,0 +1,52 @@
+"""Ends watches and waits as soon as their right is withdrawn, since silence would look like "no change"."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from types import TracebackType
+
+from raftkv_core.errors import RequestError
+
+__all__ = ["Guard"]
+
+
+class Guard:
+    """`with guard:` raises the error of `check`: at the start, at the end, and in between once `review` finds one."""
+
+    __slots__ = ("_check", "_entered", "_error", "_task")
+
+    def __init__(self, check: Callable[[], None], entered: set[Guard]) -> None:
+        """The guard is in `entered` while a task is inside it."""
+        self._check = check
+        self._entered = entered
+        self._error: RequestError | None = None
+
+    def __enter__(self) -> None:
+        self._check()
+        task = asyncio.current_task()
+        assert task is not None
+        self._task = task
+        self._entered.add(self)
+
+    def review(self) -> None:
+        """Interrupt the task if the check fails now."""
+        try:
+            self._check()
+        except RequestError as error:
+            self._error = error
+            self._entered.discard(self)
+            self._task.cancel()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, _error: BaseException | None, _traceback: TracebackType | None
+    ) -> None:
+        self._entered.discard(self)
+        error, self._error = self._error, None
+        if error is not None:
+            is_cancelled_by_others = sys.version_info >= (3, 11) and self._task.uncancel() > 0
+            if not is_cancelled_by_others:
+                raise error from None
+        elif kind is None or issubclass(kind, Exception):  # errors may reveal data too
+            self._check()
