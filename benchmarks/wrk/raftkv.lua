@@ -3,6 +3,9 @@
 -- `add` adds to one counter. `turn` sends puts that can be repeated safely, as the Python client does; each thread is one
 -- client, so it has one connection. `plain` sends plain puts, but with as much work in wrk as `turn`: that work takes
 -- caches and time away from the nodes, so both must have it.
+-- With RAFTKV_BENCH_TOKEN, plain puts and gets carry that token.
+local token = os.getenv("RAFTKV_BENCH_TOKEN")
+if token and token ~= "" then wrk.headers["Authorization"] = "Bearer " .. token end
 local value = string.rep("v", 256)
 local add, put, plain, turn, suffix, last, puts
 local name, made, first = nil, 0, nil

@@ -19,6 +19,9 @@ from raftkv_core.testing.deployment import Deployment
 
 __all__ = ["Lost", "NotApplied", "NotSent", "Reply", "Session", "Unanswered"]
 
+ADMIN_TOKEN = "of-the-rig"
+"""All clients send it. Only clusters with names ask for it."""
+AS_ADMIN = {"Authorization": f"Bearer {ADMIN_TOKEN}"}
 CONNECT_S = 1.0
 REQUEST_S = 1.5
 """What the node is asked to answer within."""
@@ -160,7 +163,7 @@ async def _exchange(
     body: bytes,
     headers: Mapping[str, str],
 ) -> Reply:
-    fields = {"Host": "127.0.0.1", "Content-Length": str(len(body)), **headers}
+    fields = {"Host": "127.0.0.1", "Content-Length": str(len(body)), **AS_ADMIN, **headers}
     head = [f"{method} {path} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items()), "", ""]
     writer.write("\r\n".join(head).encode() + body)
     await writer.drain()

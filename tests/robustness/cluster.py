@@ -23,10 +23,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raftkv_core.testing.deployment import Deployment, wait_for
+from raftkv_core.testing.deployment import Answer, Deployment, wait_for
 from raftkv_core.testing.mounts import Image, Mounts
 from raftkv_core.testing.namespaces import Network
 from raftkv_core.testing.ports import free_ports
+from tests.robustness.client import ADMIN_TOKEN, AS_ADMIN
 from tests.robustness.examine import rivals, rows, unsound
 
 __all__ = ["NAMES", "Cluster", "last_words"]
@@ -47,7 +48,14 @@ reserve_bytes = 4194304
 """
 PATIENCE_S = 600.0
 """For a cluster to be whole again, on a machine ten times slower than ours."""
+CUT_OFF_S = 5.0
+"""The shortest that a node accepts, so that most partitions outlast it."""
 ResultT = TypeVar("ResultT")
+
+
+class _Node(Deployment):
+    def request(self, method, path, body=None, headers=None, **options) -> Answer:
+        return super().request(method, path, body, {**AS_ADMIN, **(headers or {})}, **options)
 
 
 def last_words(node: Deployment) -> str:
@@ -69,9 +77,10 @@ class Cluster:
         mounts: Mounts | None = None,
         environ: Mapping[str, str] | None = None,
         enter: tuple[str, ...] = (),
+        names: bool = False,
     ) -> None:
         """`extra` is TOML for all; a fault's own `environ` (planted/sitecustomize.py) goes to their processes, and
-        `enter` before their commands."""
+        `enter` before their commands. With `names`, the listeners ask for a token."""
         self.engine = engine
         self.network = network
         self._folder = folder
@@ -83,6 +92,13 @@ class Cluster:
         secret = folder / "secret"
         folder.mkdir(parents=True, exist_ok=True)
         secret.write_text("of the cluster that is tested\n")
+        if names:
+            (folder / "tokens").write_text(ADMIN_TOKEN)
+            self._environ = {
+                **(environ or {}),
+                "RAFTKV_TRANSPORT__HTTP__TOKEN_FILE": str(folder / "tokens"),
+                "RAFTKV_SECURITY__CUT_OFF_S": str(CUT_OFF_S),
+            }
         self._cluster = f'[cluster]\nsecret_file = "{secret}"\n'
         self._common = f"[consensus.{engine}]\n{extra}"
         self.disks: dict[str, Image] = {}
@@ -96,7 +112,7 @@ class Cluster:
         """By machine."""
 
     def _make(self, machine: str, node_id: str, address: str, named: str) -> Deployment:
-        made = Deployment(
+        made = _Node(
             self._folder / node_id,
             storage=self._storage,
             extra=self._cluster + named + self._common,

@@ -23,6 +23,7 @@ from tests.robustness.cluster import PATIENCE_S, Cluster
 from tests.robustness.faults import Run
 from tests.robustness.history import History
 from tests.robustness.holders import Holders
+from tests.robustness.tenants import Tenants
 from tests.robustness.workload import FINAL_S, Workload
 from tests.robustness.writers import Writers
 
@@ -55,12 +56,16 @@ class Outcome:
     """Promises to who held a lock or a lease, or counted."""
     returned: list[str] | None
     """Older values that undid newer ones of the same client."""
+    breaches: list[str] | None
+    """Reads and writes beyond a name's rights."""
     differences: list[str] | None
     rivals: list[str]
     verdict: Verdict
     held: Counter[str]
     """What came of locks."""
     written: Counter[str]
+    tried: Counter[str]
+    """What came of requests with names."""
     history: Path
     notes: list[str] = field(default_factory=list)
     broken_off: list[str] = field(default_factory=list)
@@ -76,6 +81,7 @@ class Outcome:
             *(self.lost or ()),
             *(self.unkept or ()),
             *(self.returned or ()),
+            *(self.breaches or ()),
             *(self.differences or ()),
             *self.rivals,
             *verdict,
@@ -93,6 +99,7 @@ class Outcome:
             f"acknowledged and lost: {_found(self.lost)}",
             f"locks, leases and counters: {_counted(self.held)}; promises not kept: {_found(self.unkept)}",
             f"the Python client: {_counted(self.written)}; older values that came back: {_found(self.returned)}",
+            f"names: {_counted(self.tried) or 'none'}; requests beyond their rights: {_found(self.breaches)}",
             f"differences between the nodes: {_found(self.differences)}",
             f"terms with two leaders: {_found(self.rivals)}",
             f"verdict: {verdict} ({verdict.keys} keys, at most {verdict.longest} operations each)",
@@ -135,10 +142,12 @@ def run(
         # While members run released code, nobody can hold a lock.
         holders = None if options.get("enter") else Holders(cluster.nodes, folder / "holders", seed=seed)
         writers = None if options.get("enter") else Writers(cluster.nodes, seed=seed)
+        tenants = Tenants(cluster.nodes, seed=seed) if options.get("names") else None
         with (
             Workload(cluster.nodes, history, seed=seed, levels=levels) as workload,
             holders or nullcontext(),
             writers or nullcontext(),
+            tenants or nullcontext(),
         ):
             done = Run(cluster, workload, seed, stretch_s, overlap)
             try:
@@ -147,6 +156,7 @@ def run(
                 broken_off.append(traceback.format_exc())
                 interrupted = isinstance(error, KeyboardInterrupt)
                 patience_s = last_reads_s = GIVEN_UP_S
+            breaches = unless_broken(tenants.finish) if tenants else []
             unkept = unless_broken(lambda: holders.finish(last_reads_s)) if holders else []
             returned = unless_broken(lambda: writers.finish(last_reads_s)) if writers else []
             lost = unless_broken(lambda: workload.finish(last_reads_s))
@@ -164,6 +174,8 @@ def run(
             lost=lost,
             unkept=unkept,
             returned=returned,
+            breaches=breaches,
+            tried=tenants.happened if tenants else Counter(),
             differences=differences,
             rivals=cluster.rivals(),
             verdict=check(history.path, drawing=folder / "not-linearizable.html"),

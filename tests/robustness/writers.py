@@ -24,6 +24,7 @@ from raftkv_client import Client, ClientError, OutcomeUnknown, RequestError, soc
 from raftkv_client.nodes import Node
 from raftkv_client.wire import NotSent
 from raftkv_core.testing.deployment import Deployment
+from tests.robustness.client import ADMIN_TOKEN
 
 __all__ = ["Writers"]
 
@@ -40,7 +41,7 @@ class Program:
         self._key = f"written/{number}"
         self._choice = random.Random(f"{seed} {number}")
         self._happened = happened
-        self.db = Client([_url(node) for node in nodes.values()])
+        self.db = Client([_url(node) for node in nodes.values()], token=ADMIN_TOKEN)
         self._sent = 0
         self._newest = 0
         """The highest number that was acknowledged or read."""
