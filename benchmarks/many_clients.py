@@ -38,7 +38,7 @@ from raftkv_core.python_build import this_python
 
 TTL_S: Final = 3_600
 OPENED_AT_ONCE: Final = 200
-NEWS: Final = 5
+NEWS: Final = 30
 """Changes that all clients watch."""
 NEWS_TIMEOUT_S: Final = 60.0
 WRITTEN_AT: Final = re.compile(rb"at=([0-9.]+);")
@@ -202,9 +202,10 @@ async def heard(took_s: asyncio.Queue[float], events: int) -> list[float]:
 
 
 async def tell_all(peer: Peer, clients: int) -> None:
-    """Of changes that every client watches."""
+    """Measure changes that every client watches."""
     took_s: asyncio.Queue[float] = asyncio.Queue()
     transports = await peer.watch(["news/"] * clients, took_s)
+    await peer.idle_cores(1.0)  # the work of opening the watches is over
     last_s, before = [], peer.cpu_s()
     for _ in range(NEWS):
         await asyncio.to_thread(peer.put_time, "news/of")
@@ -216,7 +217,6 @@ async def tell_all(peer: Peer, clients: int) -> None:
 
 
 async def measure(peer: Peer, clients: int, rounds: int, seconds: float, every_s: float) -> None:
-    print(f"{peer.name}, {clients:,} clients", flush=True)
     await peer.put_us(seconds)  # warms up
     alone = [await peer.put_us(seconds) for _ in range(rounds)]
     memory_mib = peer.memory_mib()
@@ -238,7 +238,6 @@ async def measure(peer: Peer, clients: int, rounds: int, seconds: float, every_s
     print(f"  from a write to its event: median {1_000 * delays[49]:.1f} ms, 99 % within {1_000 * delays[98]:.1f} ms")
     for transport in transports:
         transport.close()
-    await tell_all(peer, clients)
 
 
 def main() -> None:
@@ -249,6 +248,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=3.0, help="of each round")
     parser.add_argument("--peers", default="raftkv,etcd")
     parser.add_argument("--source", type=Path, help="another copy of this repository, whose code is run")
+    parser.add_argument("--only-news", action="store_true", help="measure only the change that all clients watch")
     arguments = parser.parse_args()
     print(this_python(), flush=True)
     names = arguments.peers.split(",")
@@ -265,8 +265,11 @@ def main() -> None:
                 else:
                     [url], process = stack.enter_context(raftkv(Path(folder), "lmdb", source=arguments.source))
                     peer = RaftKV(url, [*members(process.pid).values()])
+                print(f"{peer.name}, {clients:,} clients", flush=True)
                 try:
-                    asyncio.run(measure(peer, clients, arguments.rounds, arguments.seconds, arguments.every_s))
+                    if not arguments.only_news:
+                        asyncio.run(measure(peer, clients, arguments.rounds, arguments.seconds, arguments.every_s))
+                    asyncio.run(tell_all(peer, clients))
                 except (OSError, asyncio.TimeoutError) as error:
                     print(f"  broke: {error!r}")
 

@@ -1,8 +1,9 @@
 """Delivers changes to the watches of one process.
 
 The node reports which stretches of the history contain changes watched here (`node.watched`). The feed reads each
-stretch once and passes each change to the watches of its key; other watches are not woken. A watch reads storage
-itself until it has caught up, and again if it fell too far behind the feed.
+stretch once and passes each change to the watches of its key; other watches are not woken. Watches of the same range
+get the same page object, so a transport can encode it once. A watch reads storage itself until it has caught up, and
+again if it fell too far behind the feed.
 
     feed = Feed(subscribe)
     feed.changes = store.changes
@@ -49,9 +50,12 @@ class ReadChanges(Protocol):
 class _Watch:
     """The position of one watch, and the pages it has not taken yet."""
 
-    __slots__ = ("after", "is_patient", "pages", "since", "waiter")
+    __slots__ = ("_due", "_loop", "_timer", "after", "is_patient", "pages", "since", "waiter")
 
     def __init__(self, after: int, since: int | None, *, is_patient: bool) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._due = 0.0
         self.after = after
         """The client has received everything up to this revision."""
         self.since = since
@@ -67,16 +71,26 @@ class _Watch:
         """Whether the watch has caught up and needs only the feed's pages."""
         return self.since is not None and self.after >= self.since
 
-    async def woken(self, timeout_s: float) -> bool:
-        """Wait until the watch is woken. Returns False after `timeout_s`."""
-        loop = asyncio.get_running_loop()
-        self.waiter = loop.create_future()
-        timer = loop.call_later(timeout_s, self.wake, False)
-        try:
-            return await self.waiter
-        finally:
-            timer.cancel()
-            self.waiter = None
+    def woken(self, timeout_s: float) -> asyncio.Future[bool]:
+        """Wait until the watch is woken. The result is False after `timeout_s`, which must be the same each time.
+
+        The timer outlives the wait and moves on when it rings early: a new one would cost more than the event."""
+        waiter = self.waiter = self._loop.create_future()
+        self._due = self._loop.time() + timeout_s
+        if self._timer is None:
+            self._timer = self._loop.call_at(self._due, self._ring, self._due)
+        return waiter
+
+    def _ring(self, due: float) -> None:
+        if self._due > due:
+            self._timer = self._loop.call_at(self._due, self._ring, self._due)
+        else:
+            self._timer = None
+            self.wake(has_news=False)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
 
     def wake(self, has_news: bool = True) -> None:
         if self.waiter is not None and not self.waiter.done():
@@ -99,7 +113,9 @@ class Feed:
         `watching`. `check` raises Unavailable while the node cannot be reached."""
         self._subscribe = subscribe
         self._check = check
-        self._ranges: Ranges[_Watch] = Ranges()
+        self._watches: dict[Range, dict[_Watch, None]] = {}
+        self._ranges: Ranges[Range] = Ranges()
+        """Finds the keys of `_watches` that contain a key."""
         self._subscribed: dict[Range, bool] = {}
         """Ranges subscribed at the node, and whether it has confirmed them."""
         self._begin: list[Range] = []
@@ -155,17 +171,21 @@ class Feed:
             self._tell_soon()
             self._begin.append(wanted)
         watch = _Watch(after, self._told if self._subscribed[wanted] else None, is_patient=is_patient)
-        self._ranges.add(*wanted, watch)
+        self._ranges.add(*wanted, wanted)
+        self._watches.setdefault(wanted, {})[watch] = None
         return watch
 
     def _leave(self, watch: _Watch, wanted: Range) -> None:
-        self._ranges.remove(*wanted, watch)
+        watch.close()
         self._untaken.pop(watch, None)
-        if not self._ranges.members(wanted):
+        del self._watches[wanted][watch]
+        if not self._watches[wanted]:
+            del self._watches[wanted]
+            self._ranges.remove(*wanted, wanted)
             asyncio.get_running_loop().call_later(LINGER_S, self._forget, wanted)
 
     def _forget(self, wanted: Range) -> None:
-        if self._ranges.members(wanted) or wanted not in self._subscribed:
+        if wanted in self._watches or wanted not in self._subscribed:
             return
         if self._subscribed[wanted]:
             del self._subscribed[wanted]
@@ -210,7 +230,7 @@ class Feed:
         for wanted in self._asked.popleft():
             if wanted in self._subscribed:
                 self._subscribed[wanted] = True
-                for watch in self._ranges.members(wanted):
+                for watch in self._watches.get(wanted, ()):
                     if watch.since is None:
                         watch.since = revision
                         watch.wake()
@@ -238,7 +258,7 @@ class Feed:
                 watch.waiter.set_exception(error)
 
     def _all(self) -> list[_Watch]:
-        return [watch for wanted in self._ranges for watch in self._ranges.members(wanted)]
+        return [watch for watches in self._watches.values() for watch in watches]
 
     def close(self) -> None:
         if self._reading is not None:
@@ -273,17 +293,19 @@ class Feed:
                 await asyncio.sleep(AGAIN_S)
                 continue
             after = min(page.revision, revision)  # above `revision`, only this range was read
-            wanted: dict[_Watch, list[Change]] = {}
+            found: dict[Range, list[Change]] = {}
             size = 0
             for change in page.changes:
-                if change.revision <= revision and (watches := self._ranges.of(change.key)):
+                if change.revision <= revision and (ranges := self._ranges.of(change.key)):
                     size += _bytes_of(change)
-                    for watch in watches:
-                        wanted.setdefault(watch, []).append(change)
-            for watch, changes in wanted.items():
-                watch.pages.append((self._handed_bytes, ChangesPage(changes, after)))
-                self._untaken.setdefault(watch)
-                watch.wake()
+                    for wanted in ranges:
+                        found.setdefault(wanted, []).append(change)
+            for wanted, changes in found.items():
+                shared = self._handed_bytes, ChangesPage(changes, after)
+                self._untaken.update(self._watches[wanted])
+                for watch in self._watches[wanted]:
+                    watch.pages.append(shared)
+                    watch.wake()
             self._handed_bytes += size
             self._let_go(after)
 

@@ -128,3 +128,30 @@ def test_no_page_skips_a_change(monkeypatch: pytest.MonkeyPatch, seeds: range) -
     monkeypatch.setattr(feed, "LINGER_S", 0.1)
     for seed in seeds:
         run_virtual(follow_all(seed))
+
+
+def test_watches_of_a_range_share_their_pages_and_get_heartbeats_on_time() -> None:
+    """A transport encodes the shared page once. A heartbeat comes after a full interval without changes."""
+
+    async def watch(world: World) -> list[tuple[float, ChangesPage]]:
+        clock, got = asyncio.get_running_loop().time, []
+        async with aclosing(world.feed.follow(0, b"", None, is_patient=True, heartbeat_s=100.0)) as pages:
+            for _ in range(3):
+                page = await anext(pages)
+                got.append((clock(), page))
+        return got
+
+    async def run() -> None:
+        world = World(1)
+        committing = asyncio.ensure_future(world.commit())
+        watching = asyncio.gather(watch(world), watch(world))
+        await asyncio.sleep(60)
+        await world.write(1)
+        one, other = await watching
+        committing.cancel()
+        times, pages = zip(*one, strict=True)
+        assert [page.changes for page in pages] == [world.history, [], []]
+        assert pages[0] is other[0][1]
+        assert [times[1] - times[0], times[2] - times[1]] == pytest.approx([100, 100])
+
+    run_virtual(run())

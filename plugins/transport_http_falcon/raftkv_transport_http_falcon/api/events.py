@@ -30,16 +30,24 @@ class Events:
     def __init__(self) -> None:
         self._known: dict[tuple[int, int, bool], tuple[Change, bytes]] = {}
         self._bytes = 0
+        self._newest: dict[bool, tuple[ChangesPage, bytes]] = {}
+        """The last page, with and without previous values. Watches of one range get the same page in a row."""
 
     def of(self, page: ChangesPage, *, with_previous: bool) -> bytes:
         """Encode the changes of a page; b"" if it has none."""
+        newest = self._newest.get(with_previous)
+        if newest is not None and newest[0] is page:
+            return newest[1]
         events = []
         changes = page.changes
         for number, change in enumerate(changes):
             if number + 1 == len(changes) or changes[number + 1].revision != change.revision:
                 events.append(b"id: %d\n" % change.revision)
             events.append(self._event(change, with_previous))
-        return b"".join(events)
+        encoded = b"".join(events)
+        if len(encoded) <= KEPT_BYTES:
+            self._newest[with_previous] = page, encoded
+        return encoded
 
     def _event(self, change: Change, with_previous: bool) -> bytes:
         place = change.revision, change.sub, with_previous
