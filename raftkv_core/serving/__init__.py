@@ -18,9 +18,22 @@ tokens.py     token files; `raftkv_core.rights` has names and their rights
 shared.py     counters shared by all workers
 """
 
+from typing import TYPE_CHECKING, Any
+
 from raftkv_core.serving.failures import told
 from raftkv_core.serving.settings import ServingSettings, in_workers
-from raftkv_core.serving.streams import Client, StreamTransport
 from raftkv_core.values import carried_out
 
+if TYPE_CHECKING:
+    from raftkv_core.serving.streams import Client, StreamTransport
+
 __all__ = ["Client", "ServingSettings", "StreamTransport", "carried_out", "in_workers", "told"]
+
+
+def __getattr__(name: str) -> Any:
+    """Import connections on first use: every command that reads a configuration imports this package's settings."""
+    if name not in ("Client", "StreamTransport"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from raftkv_core.serving import streams  # noqa: PLC0415
+
+    return getattr(streams, name)

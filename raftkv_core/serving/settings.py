@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from msgspec import Meta
 
 from raftkv_core.hookspecs import Listener, TransportPlugin
 from raftkv_core.listening import END_S, ListenerSettings, Seconds
-from raftkv_core.serving.tokens import TokenFile
+
+if TYPE_CHECKING:
+    from raftkv_core.serving.tokens import TokenFile
 
 __all__ = ["ServingSettings", "in_workers"]
 
@@ -32,6 +34,8 @@ class ServingSettings(ListenerSettings, kw_only=True):
 
     def tokens(self) -> TokenFile | None:
         """Return the accepted tokens, or None if clients need none. Raises ConfigError for an unusable file."""
+        from raftkv_core.serving.tokens import TokenFile  # noqa: PLC0415 - slow to import
+
         return TokenFile(Path(self.token_file)) if self.token_file else None
 
 

@@ -116,7 +116,9 @@ def test_who_listens_beyond_the_machine_is_told_what_to_set(tmp_path: Path) -> N
     """Keys that this transport has."""
     file = tmp_path / "raftkv.toml"
     file.write_text("transport.use = ['reference']\ntransport.reference.bind = '0.0.0.0:7000'")
-    with pytest.raises(ConfigError, match=r"set its token_file, or set its tls_cert_file, or set insecure = true"):
+    with pytest.raises(
+        ConfigError, match=r"reference\.token_file, or set .*tls_cert_file, or set .*insecure to true"
+    ):
         load_config(file, environ={}, options={}, registry=registry_of(PROCESS))
 
 
