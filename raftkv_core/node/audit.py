@@ -14,10 +14,11 @@ from contextlib import suppress
 from datetime import datetime, timezone
 from typing import Any, Final
 
+import msgpack
+
 from raftkv_core.config import SecuritySettings
 from raftkv_core.errors import ConfigError, InvalidRequest
 from raftkv_core.machine.authors import name_of, split_author
-from raftkv_core.machine.decode import decode_command
 from raftkv_core.machine.entries import DecodedEntry
 from raftkv_core.machine.operations import Op
 from raftkv_core.machine.records import CHANGE_PUT, decode_change
@@ -115,7 +116,7 @@ def _events(data: bytes, outcome: Outcome, changed: dict[int, list[tuple[bytes, 
         event = "expire" if op == Op.EXPIRE else "put" if is_put else "delete"
         yield {"event": event, "name": name_of(author), **_key(key), "revision": outcome.revision}
     if op in _FIELDS:
-        facts = dict(zip(_FIELDS[op], decode_command(command)[2:], strict=False))
+        facts = dict(zip(_FIELDS[op], msgpack.unpackb(command)[2:], strict=False))
         if "token_id" in facts:
             facts["token_id"] = facts["token_id"][:TOKEN_ID_BYTES].hex()
         yield {"event": Op(op).name.lower(), "name": name_of(author), **facts}

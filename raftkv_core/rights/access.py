@@ -104,7 +104,7 @@ class Door:
                 store.look_up()
         except Unauthorized as error:
             self._entered.pop(credential, None)
-            self._follower.refused(error, address=address)
+            self._follower.refused(error, "", address=address)
             raise
         if len(self._entered) >= ENTERED_MAX:
             self._entered.clear()

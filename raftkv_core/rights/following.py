@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+from collections import Counter
 from collections.abc import Mapping
 from math import inf
 from typing import Any, Final
@@ -24,7 +25,8 @@ AGAIN_S: Final = 0.1
 REVIEW_S: Final = 1.0
 """Interval at which waits are checked for token files that changed, and for names that are no longer confirmed."""
 REFUSALS_A_SECOND: Final = 10
-"""Limit on refusals that one process writes to the audit log. The next line counts those left out."""
+"""Limit on refusals that one process writes to the audit log, for each name, so that a flood of strangers hides
+nothing else. The next line counts those left out."""
 
 _PREFIX: Final = TOKEN_PREFIX.encode()
 _logger = logging.getLogger("raftkv.transport")
@@ -47,7 +49,10 @@ class Follower:
         self.guards: set[Guard] = set()
         """The watches and waits in progress."""
         self._reports: set[asyncio.Task[None]] = set()
-        self._second = self._refusals = self._left_out = 0
+        self._second = 0
+        self._refusals: Counter[str] = Counter()
+        """In this second, by name."""
+        self._left_out: Counter[str] = Counter()
 
     def caller(self, token: bytes, subject: str) -> Caller:
         """Look up a token, or without one a subject. Raises Unauthorized, or Unavailable if this node cannot tell."""
@@ -109,17 +114,18 @@ class Follower:
 
     # ---------------------------------------------------------------- the audit log
 
-    def refused(self, error: RequestError, **facts: Any) -> None:
+    def refused(self, error: RequestError, name: str, **facts: Any) -> None:
         """Report a refusal to the audit log, unless there are too many."""
         second = int(boottime())
         if second != self._second:
-            self._second, self._refusals = second, 0
-        self._refusals += 1
-        if self._refusals > REFUSALS_A_SECOND:
-            self._left_out += 1
+            self._second = second
+            self._refusals.clear()
+        self._refusals[name] += 1
+        if self._refusals[name] > REFUSALS_A_SECOND:
+            self._left_out[name] += 1
             return
-        left_out, self._left_out = self._left_out, 0
-        self.report({"event": "refused", **facts, "code": error.code, "reason": str(error), "left_out": left_out})
+        facts.update(code=error.code, reason=str(error), left_out=self._left_out.pop(name, 0))
+        self.report({"event": "refused", "name": name, **facts})
 
     def report(self, event: Mapping[str, Any]) -> None:
         """Send an event to the node's audit log. If the node is down, it goes to this process's own log."""

@@ -66,7 +66,7 @@ class LimitedStore:
         return self._caller
 
     def _refusal(self, error: Forbidden) -> Forbidden:
-        self._follower.refused(error, name=error.name, right=error.right)
+        self._follower.refused(error, error.name, right=error.right)
         return error
 
     # ---------------------------------------------------------------- rights

@@ -159,13 +159,16 @@ async def test_a_node_that_is_cut_off_refuses_names(token_file, teams):
 
 
 async def test_refusals_cannot_flood_the_audit_log(teams, monkeypatch):
-    """The next line counts those left out, and none has the token."""
+    """The next line counts those left out, none has the token, and the refusals of names are still logged."""
     for second, count in ((1.0, 25), (2.0, 1)):
         monkeypatch.setattr(following, "boottime", lambda second=second: second)
         for _ in range(count):
             with pytest.raises(Unauthorized):
                 teams.door.enter(b"almost-a-secret", address="192.0.2.1")
-    await teams.until(lambda: len(teams.store.audited) == 11)
-    assert [event["left_out"] for event in teams.store.audited] == [0] * 10 + [15]
+        with pytest.raises(Forbidden):
+            teams.red.require("admin")
+    await teams.until(lambda: len(teams.store.audited) == 13)
+    logged = [(event["name"], event["left_out"]) for event in teams.store.audited]
+    assert logged == [*[("", 0)] * 10, ("red", 0), ("", 15), ("red", 0)]
     assert "192.0.2.1" in str(teams.store.audited)
     assert "almost" not in str(teams.store.audited)
