@@ -32,6 +32,11 @@ _PREFIX: Final = TOKEN_PREFIX.encode()
 _logger = logging.getLogger("raftkv.transport")
 
 
+def _only_monitors(known: Name) -> bool:
+    """Such a name needs no confirmation: it gets no data, and figures matter most when there is no leader."""
+    return known.metrics and not (known.admin or known.read or known.write)
+
+
 class Follower:
     """Run `follow` and `review` as tasks. Each question to the node also confirms that this process enforces the
     last answer."""
@@ -58,13 +63,13 @@ class Follower:
         """Look up a token, or without one a subject. Raises Unauthorized, or Unavailable if this node cannot tell."""
         if token and not token.startswith(_PREFIX):
             raise Unauthorized(UNKNOWN_TOKEN)
-        if boottime() > self._trust.until:
+        name = self._credentials.get(digest_of(token) if token else subject)
+        if boottime() > self._trust.until and not (name and _only_monitors(self._names[name])):
             raise Unavailable(
                 "this node cannot confirm that names and rights are up to date, because it has no contact with a "
                 "leader; retry later, or ask another node",
                 code="names_unconfirmed",
             )
-        name = self._credentials.get(digest_of(token) if token else subject)
         if name is None:
             raise Unauthorized(UNKNOWN_TOKEN if token else f"no name has the certificate's subject {subject!r}")
         return Caller(self._trust, name, self._names[name])

@@ -141,15 +141,19 @@ async def test_a_slow_watcher_gets_nothing_after_its_right(teams):
 
 
 async def test_a_node_that_is_cut_off_refuses_names(token_file, teams):
-    """Also for stale reads and running watches. Token files go on working, and names return with the leader."""
+    """Also for stale reads and running watches. Token files and monitoring go on; names return with the leader."""
     door = teams.access.door(token_file=str(token_file))
     watching = asyncio.ensure_future(anext(teams.red.watch(0, start=b"red/", end=b"red0", heartbeat_s=600)))
+    await teams.add("monitor", metrics=True)
+    await teams.add("curious", metrics=True, read=["a"])
     teams.store.is_cut_off = True
     for request in (watching, teams.red.get(b"red/a", level="stale")):
         with pytest.raises(Unavailable, match="cannot confirm"):
             await request
-    with pytest.raises(Unavailable):
-        door.enter(teams.tokens["red"])
+    for name in ("red", "curious"):
+        with pytest.raises(Unavailable):
+            door.enter(teams.tokens[name])
+    door.enter(teams.tokens["monitor"]).require("metrics")
     with pytest.raises(Unauthorized):
         door.enter(b"wrong")
     await door.enter(b"old").get(b"a", level="stale")
