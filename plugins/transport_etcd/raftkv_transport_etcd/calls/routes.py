@@ -33,8 +33,8 @@ class CodedRoute:
     def admit(self, exchange: Exchange) -> LimitedStore:
         """Return the store with the client's rights."""
         head, connection = exchange.head, exchange.connection
-        if head.is_from_browser and not head.token:  # any page can make a browser send a POST, also to loopback
-            raise InvalidRequest("a request from a web page needs a token", code="foreign_origin")
+        if head.is_from_browser and (self._door.is_open or not head.token):  # any page can POST, also to loopback
+            raise InvalidRequest("web pages need a token, and a listener that requires one", code="foreign_origin")
         try:
             return self._door.enter(head.token, connection.subject, connection.address)
         except Unauthorized as error:

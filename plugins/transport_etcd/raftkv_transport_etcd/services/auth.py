@@ -30,4 +30,4 @@ class Auth:
         return pb.AuthenticateResponse(header=self._node.header(self._node.newest_told), token=request.password)
 
     async def status(self, _request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
-        return pb.AuthStatusResponse(header=self._node.header(self._node.newest_told), enabled=not self._door.is_open)
+        return pb.AuthStatusResponse(header=self._node.header(0), enabled=not self._door.is_open)
