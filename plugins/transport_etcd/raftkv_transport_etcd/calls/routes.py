@@ -6,9 +6,8 @@ import asyncio
 from contextlib import nullcontext
 from typing import Any, Final, Generic
 
-from raftkv_core.rights import Door, LimitedStore, Unauthorized
-
 from raftkv_core.errors import InvalidRequest
+from raftkv_core.rights import Door, LimitedStore, Unauthorized
 from raftkv_transport_etcd.calls.coding import Coding
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.failures import failure_of

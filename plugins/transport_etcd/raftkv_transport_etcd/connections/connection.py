@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Protocol, cast
 
 from raftkv_core.rights import subject_of
-
 from raftkv_core.serving.shared import Figures
 from raftkv_transport_etcd.connections.frames import PREFACE
 from raftkv_transport_etcd.plugin import EtcdSettings

@@ -11,14 +11,13 @@ from contextlib import suppress
 from itertools import groupby
 from typing import Final
 
-from raftkv_core.rights import LimitedStore
-
 from raftkv_core.claims.claims import CLAIMS_MOST
 from raftkv_core.errors import Compacted, InvalidRequest, Overloaded, Refused, RequestError
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.machine import commands
 from raftkv_core.machine.commands import Operation, Operator, Target
 from raftkv_core.machine.records import decode_record
+from raftkv_core.rights import LimitedStore
 from raftkv_core.values import Outcome, Record, carried_out
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.kinds import Call

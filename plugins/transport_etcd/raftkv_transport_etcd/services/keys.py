@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from raftkv_core.rights import LimitedStore
-
 from raftkv_core.errors import Compacted, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.machine import commands
 from raftkv_core.machine.records import decode_record
+from raftkv_core.rights import LimitedStore
 from raftkv_core.values import carried_out
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services import transactions

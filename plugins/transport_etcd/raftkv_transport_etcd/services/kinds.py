@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from google.protobuf.message import Message
+
 from raftkv_core.rights import LimitedStore
 
 __all__ = ["Call", "Method", "RequestT", "Streaming", "Unary"]

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from google.protobuf.message import Message
-from raftkv_core.rights import Door
 
+from raftkv_core.rights import Door
 from raftkv_core.serving.shared import Figures
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings

@@ -6,10 +6,9 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from raftkv_core.rights import Forbidden, LimitedStore
-
 from raftkv_core.errors import Compacted
 from raftkv_core.reading.survivors import surviving_changes
+from raftkv_core.rights import Forbidden, LimitedStore
 from raftkv_core.serving.shared import Figures
 from raftkv_core.values import ChangesPage
 from raftkv_transport_etcd.generated import etcd_pb2 as pb

@@ -8,10 +8,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from raftkv_core.rights import Access
-
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.transport import InProcessTransport, Store
+from raftkv_core.rights import Access
 from raftkv_core.serving.shared import Figures
 from raftkv_core.serving.sockets import listen
 from raftkv_core.worker import resolved_config
