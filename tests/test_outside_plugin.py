@@ -62,6 +62,8 @@ def followed(wheels: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
             patch.delenv(variable, raising=False)
         patch.setattr(doc_terminals, "DEADLINE_S", 900.0)  # it installs things, and runs the whole kit
         with Reader(home) as reader:
+            lines = home / "raftkv/docs/examples/lines.toml"  # its port moves like those in the page's commands
+            lines.write_text(reader.ports.real(lines.read_text("utf-8")), "utf-8")
             reader.follow(GUIDE)
     return home
 
