@@ -3,160 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import os
-from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from types import TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import Any, Literal
 
-from raftkv_client import batches, holding
+from raftkv_client import batches, bulk
+from raftkv_client.async_handles import AsyncFlag, AsyncLease, AsyncLock, AsyncStream
 from raftkv_client.async_pool import AsyncPool
-from raftkv_client.attempts import Steps
-from raftkv_client.batches import Batches
-from raftkv_client.bulk import batch, delete_range, put_many
-from raftkv_client.holding import Claim, FencedHandle, Handle, Hold, Raised
+from raftkv_client.holding import Claim, Hold
 from raftkv_client.keeping import Keepers, Keeping
-from raftkv_client.methods import showing
 from raftkv_client.nodes import Nodes
-from raftkv_client.operations import Operations
+from raftkv_client.operations import Level, Operations
+from raftkv_client.transactions import Compare, Operation
+from raftkv_client.values import Change, Data, Entry, Leased, Line, Transacted
 
 __all__ = ["AsyncClient", "AsyncFlag", "AsyncLease", "AsyncLock", "AsyncStream"]
-
-P = ParamSpec("P")
-T = TypeVar("T")
-H = TypeVar("H", bound=Hold)
-L = TypeVar("L", bound="AsyncLease")
-S = TypeVar("S", bound="AsyncStream[Any]")
-
-
-def _awaited(
-    operation: Callable[Concatenate[Operations, P], Steps[T]],
-) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
-    @showing(operation)
-    async def method(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:  # async def: mocks check for it
-        return await self._pool.run(operation(self._operations, *args, **kwargs))
-
-    return method
-
-
-def _iterated(
-    source: Callable[Concatenate[Operations, P], Batches[T]],
-) -> Callable[Concatenate[AsyncClient, P], AsyncStream[T]]:
-    @showing(source, AsyncStream)
-    def method(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> AsyncStream[T]:
-        pool = self._waiting if source is batches.watch else self._pool
-        return AsyncStream(pool, source(self._operations, *args, **kwargs))
-
-    return method
-
-
-def _held(
-    kind: Callable[[AsyncPool, Keepers, H], L], hold: Callable[Concatenate[Operations, P], H]
-) -> Callable[Concatenate[AsyncClient, P], L]:
-    """Make a method of AsyncClient that returns a lease or a lock for an `async with` block."""
-
-    @showing(hold, kind)
-    def method(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> L:
-        made = hold(self._operations, *args, **kwargs)
-        return kind(self._waiting if isinstance(made, Claim) else self._renewing, self._keepers, made)
-
-    return method
-
-
-class AsyncStream(Generic[T]):
-    """An iterator that fetches more from a node when it needs to. Only one task at a time may use it."""
-
-    def __init__(self, pool: AsyncPool, source: Batches[T]) -> None:
-        self._pool = pool
-        self._source = source
-        self._ready: deque[T] = deque()
-
-    async def begin(self: S) -> S:
-        """Ask a node now rather than when the first entry is awaited: `changes = await db.watch("jobs/").begin()`."""
-        await self._pool.run(self._source.begin())
-        return self
-
-    @property
-    def revision(self) -> int:
-        """See `Stream.revision`. Raises RuntimeError before the first await."""
-        if not self._source.has_begun:
-            raise RuntimeError("the revision is not known yet; first await `begin()` or an entry")
-        return self._source.revision
-
-    def __aiter__(self) -> AsyncIterator[T]:
-        return self
-
-    async def __anext__(self) -> T:
-        while not self._ready:
-            batch = await self._pool.run(self._source.following())
-            if batch is None:
-                raise StopAsyncIteration
-            self._ready.extend(batch)
-        return self._ready.popleft()
-
-
-class AsyncFlag(Raised[asyncio.Event]):
-    """True once the lease or lock is no longer held."""
-
-    async def wait(self) -> None:
-        """Wait until it is lost."""
-        await self._event.wait()
-
-
-class AsyncLease(Handle):
-    """A lease that a task keeps alive while the `async with` block runs."""
-
-    def __init__(self, pool: AsyncPool, keepers: Keepers, hold: Hold) -> None:
-        self._pool = pool
-        self._keepers = keepers
-        self._hold = hold
-        self._keeping: Keeping | None = None
-        self.lost = AsyncFlag(hold, asyncio.Event())
-
-    async def __aenter__(self: L) -> L:
-        """Take the lease or lock. Raises RequestError."""
-        self._begin()
-        try:
-            await self._pool.run(self._hold.take())
-            self.lost = AsyncFlag(self._hold, asyncio.Event())
-            home = (os.getpid(), asyncio.get_running_loop())
-            self._keeping = self._keepers.keep(home, self._hold, self.lost)
-        except BaseException:
-            await self._give_back()
-            raise
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        """Release it. Raises Lost if it was lost meanwhile, unless the block itself raised an exception."""
-        was_lost = bool(self.lost)
-        was_there = await self._give_back()
-        if kind is None and (was_lost or not was_there):
-            raise self._loss()
-
-    async def acquire(self: L) -> L:
-        """Do what `async with` does on entry. Raises RequestError."""
-        return await self.__aenter__()
-
-    async def release(self) -> None:
-        """Do what `async with` does on exit. Raises Lost if it was lost meanwhile."""
-        await self.__aexit__(None, None, None)
-
-    async def _give_back(self) -> bool:
-        """Release it, even if the task is cancelled meanwhile."""
-        if self._keeping is not None:
-            self._keeping.leave(self._hold)
-        self.lost.set()
-        try:
-            return await asyncio.shield(self._pool.run(self._hold.give_back()))
-        finally:
-            self._hold.in_use.release()
-
-
-class AsyncLock(FencedHandle, AsyncLease):
-    """A lock or the leadership of an election, with one holder at a time."""
 
 
 def _start(pool: AsyncPool, keeping: Keeping) -> Callable[[], object]:
@@ -214,20 +75,172 @@ class AsyncClient:
             pool.close()
         await asyncio.sleep(0)  # the loop closes them in its next iteration
 
-    get = _awaited(Operations.get)
-    put = _awaited(Operations.put)
-    delete = _awaited(Operations.delete)
-    add = _awaited(Operations.add)
-    txn = _awaited(Operations.txn)
-    batch = _awaited(batch)
-    put_many = _awaited(put_many)
-    delete_range = _awaited(delete_range)
-    leader = _awaited(Operations.leader)
-    line = _awaited(Operations.line)
-    keep_alive = _awaited(Operations.keep_alive)
-    range = _iterated(batches.range)
-    watch = _iterated(batches.watch)
-    lease = _held(AsyncLease, holding.lease)
-    semaphore = _held(AsyncLease, holding.semaphore)
-    lock = _held(AsyncLock, holding.lock)
-    elect = _held(AsyncLock, holding.elect)
+    async def get(
+        self,
+        key: Data,
+        *,
+        level: Level | None = None,
+        revision: int | None = None,
+        min_revision: int | None = None,
+        timeout: float | None = None,
+    ) -> Entry | None:
+        """Read a key. See `Client.get`."""
+        return await self._pool.run(
+            self._operations.get(key, level=level, revision=revision, min_revision=min_revision, timeout=timeout)
+        )
+
+    async def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: float | None = None,
+        lease: str | Leased | None = None,
+        if_revision: int | None = None,
+        content_type: str | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Set a key. See `Client.put`."""
+        return await self._pool.run(
+            self._operations.put(
+                key, value, ttl=ttl, lease=lease, if_revision=if_revision, content_type=content_type, timeout=timeout
+            )
+        )
+
+    async def delete(self, key: Data, *, if_revision: int | None = None, timeout: float | None = None) -> bool:
+        """Remove a key. See `Client.delete`."""
+        return await self._pool.run(self._operations.delete(key, if_revision=if_revision, timeout=timeout))
+
+    async def add(self, key: Data, delta: int = 1, *, timeout: float | None = None) -> int:
+        """Add to the number in a key, 0 if the key does not exist. See `Client.add`."""
+        return await self._pool.run(self._operations.add(key, delta, timeout=timeout))
+
+    async def txn(
+        self,
+        when: Iterable[Compare] = (),
+        then: Iterable[Operation] = (),
+        otherwise: Iterable[Operation] = (),
+        *,
+        timeout: float | None = None,
+    ) -> Transacted:
+        """Carry out `then` if all conditions in `when` hold, else `otherwise`; atomically, as one revision.
+
+        See `Client.txn`.
+        """
+        return await self._pool.run(self._operations.txn(when, then, otherwise, timeout=timeout))
+
+    async def batch(self, changes: Iterable[Operation], *, timeout: float | None = None) -> list[Any]:
+        """Carry out any number of transaction operations, in order. See `Client.batch`."""
+        return await self._pool.run(bulk.batch(self._operations, changes, timeout=timeout))
+
+    async def put_many(
+        self,
+        entries: Mapping[Any, Data] | Iterable[tuple[Data, Data]],
+        *,
+        lease: str | Leased | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Set any number of keys, given as a mapping or as pairs. See `Client.put_many`."""
+        return await self._pool.run(bulk.put_many(self._operations, entries, lease=lease, timeout=timeout))
+
+    async def delete_range(
+        self, prefix: Data = "", *, start: Data | None = None, end: Data | None = None, timeout: float | None = None
+    ) -> int:
+        """Remove all keys that begin with `prefix`, or from `start` up to `end`, exclusive.
+
+        See `Client.delete_range`.
+        """
+        return await self._pool.run(
+            bulk.delete_range(self._operations, prefix, start=start, end=end, timeout=timeout)
+        )
+
+    def range(
+        self,
+        prefix: Data = "",
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        level: Level | None = None,
+        revision: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncStream[Entry]:
+        """Iterate over the entries whose keys begin with `prefix`, or from `start` up to `end`, exclusive.
+
+        See `Client.range`.
+        """
+        source = batches.range(
+            self._operations,
+            prefix,
+            start=start,
+            end=end,
+            limit=limit,
+            reverse=reverse,
+            keys_only=keys_only,
+            level=level,
+            revision=revision,
+            timeout=timeout,
+        )
+        return AsyncStream(self._pool, source)
+
+    def watch(
+        self,
+        prefix: Data = "",
+        *,
+        key: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        after: int | None = None,
+        catch_up: bool = True,
+    ) -> AsyncStream[Change]:
+        """Iterate over every change in a range: in order, each once, without end. See `Client.watch`.
+
+        Without `after`, it begins when `begin()` is awaited, or else its first change.
+        """
+        source = batches.watch(
+            self._operations, prefix, key=key, start=start, end=end, after=after, catch_up=catch_up
+        )
+        return AsyncStream(self._waiting, source)
+
+    def lock(
+        self, name: str, *, ttl: float = 10.0, wait: float | None = None, holder: str | None = None
+    ) -> AsyncLock:
+        """A lock for an `async with` block: only one program at a time is inside. See `Client.lock`."""
+        hold = Claim(self._operations, "locks", name, ttl=ttl, wait=wait, holder=holder)
+        return AsyncLock(self._waiting, self._keepers, hold)
+
+    def elect(self, name: str, holder: str, *, ttl: float = 10.0, wait: float | None = None) -> AsyncLock:
+        """A lock for leaders: the program inside its `async with` block leads. See `Client.elect`."""
+        hold = Claim(self._operations, "elections", name, holder=holder, ttl=ttl, wait=wait)
+        return AsyncLock(self._waiting, self._keepers, hold)
+
+    def semaphore(
+        self, name: str, holders: int, *, ttl: float = 10.0, wait: float | None = None, holder: str | None = None
+    ) -> AsyncLease:
+        """A lock for several: up to `holders` programs at a time are inside. See `Client.semaphore`."""
+        hold = Claim(self._operations, "semaphores", name, ttl=ttl, wait=wait, holder=holder, holders=holders)
+        return AsyncLease(self._waiting, self._keepers, hold)
+
+    def lease(self, ttl: float = 10.0) -> AsyncLease:
+        """A lease for keys: those set with `put(key, value, lease=lease)` exist while the `async with` block runs.
+
+        See `Client.lease`.
+        """
+        hold = Hold(self._operations, ttl)
+        return AsyncLease(self._renewing, self._keepers, hold)
+
+    async def keep_alive(self, lease: str | Leased, *, timeout: float | None = None) -> bool:
+        """Renew a lease for its full time to live. See `Client.keep_alive`."""
+        return await self._pool.run(self._operations.keep_alive(lease, timeout=timeout))
+
+    async def line(
+        self, name: str, *, kind: Literal["locks", "elections", "semaphores"] = "locks", timeout: float | None = None
+    ) -> Line:
+        """Return the holders of a lock, election or semaphore, and those waiting for it. See `Client.line`."""
+        return await self._pool.run(self._operations.line(name, kind=kind, timeout=timeout))
+
+    async def leader(self, election: str, *, timeout: float | None = None) -> str | None:
+        """Return the name of an election's leader, or None if there is none. See `Client.leader`."""
+        return await self._pool.run(self._operations.leader(election, timeout=timeout))

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import socket
 import time
 from collections import defaultdict
 from typing import TypeVar, cast
 
+from raftkv_client.addresses import Race
 from raftkv_client.attempts import Pause, Steps
 from raftkv_client.nodes import Node
 from raftkv_client.places import Places
@@ -169,8 +171,7 @@ def _take(idle: list[AsyncConnection]) -> AsyncConnection | None:
 async def _connect(node: Node, timeout: float) -> AsyncConnection:
     """Connect to a node. Raises NotSent. Avoids `wait_for`, which can swallow a cancellation before Python 3.12."""
     made = AsyncConnection()
-    connecting = asyncio.get_running_loop().create_connection(lambda: made, node.host, node.port, ssl=node.tls)
-    task = asyncio.ensure_future(connecting)
+    task = asyncio.ensure_future(_open(node, made, timeout))
     try:
         if not (await asyncio.wait({task}, timeout=timeout))[0]:
             raise NotSent("timed out")
@@ -182,3 +183,33 @@ async def _connect(node: Node, timeout: float) -> AsyncConnection:
             raise NotSent(str(error) or type(error).__name__) from error
         raise
     return made
+
+
+async def _open(node: Node, connection: AsyncConnection, timeout: float) -> None:
+    """Connect to the first of the node's addresses that accepts. Raises OSError."""
+    loop = asyncio.get_running_loop()
+    try:  # an IP address needs no look-up in a thread
+        addresses = socket.getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        addresses = await asyncio.to_thread(socket.getaddrinfo, node.host, node.port, type=socket.SOCK_STREAM)
+    with Race(addresses, timeout) as race:
+        while (sock := race.winner()) is None:
+            wait = race.advance()
+            await _writable(list(race.pending), wait)
+    name = node.host if node.tls else None
+    await loop.create_connection(lambda: connection, sock=sock, ssl=node.tls, server_hostname=name)
+
+
+async def _writable(numbers: list[int], wait: float) -> None:
+    """Wait until one of these file descriptors is writable, at most `wait` seconds."""
+    loop = asyncio.get_running_loop()
+    woken = asyncio.Event()
+    timer = loop.call_later(wait, woken.set)
+    try:
+        for number in numbers:
+            loop.add_writer(number, woken.set)
+        await woken.wait()
+    finally:
+        timer.cancel()
+        for number in numbers:
+            loop.remove_writer(number)

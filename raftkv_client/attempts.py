@@ -133,7 +133,9 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
                 if error.code == "turn_passed" and (not is_unknown or clock() - began < _remembered_s(answer)):
                     turn, is_unknown = Turn(), False
                     continue
-            is_unknown = is_unknown or (error.outcome == "unknown" and call.request.method != "GET")
+            if error.outcome == "unknown" and call.request.method == "GET":  # a proxy's page; a read changes nothing
+                error = Unavailable(str(error), code=error.code, retryable=error.retryable)
+            is_unknown = is_unknown or error.outcome == "unknown"
             if error.retryable:
                 nodes.leave(node)
             pause = _pause(*divmod(call.tried, len(nodes.all)), error)

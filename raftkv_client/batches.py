@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any, Final, Protocol, TypeVar
 
-from raftkv_client.attempts import Call, Pause, Steps, attempts
+from raftkv_client.attempts import Call, Pause, Steps, attempts, clock
 from raftkv_client.errors import Compacted, RequestError
 from raftkv_client.operations import Level, Operations, query
 from raftkv_client.values import Change, Data, Entry, entry_of, field_of, octets
@@ -17,6 +18,8 @@ T = TypeVar("T")
 PAGE: Final = 1_000
 WAIT_S: Final = 15.0
 """How long a node may wait for changes before it answers. This also limits how late a hung node is noticed."""
+ANSWER_S: Final = 1.0
+"""How long after the caller's time limit an answer may still arrive."""
 
 
 class Batches(Protocol[T]):
@@ -30,9 +33,9 @@ class Batches(Protocol[T]):
     def begin(self) -> Steps[None]:
         """Learn `revision` now. Otherwise, the first `following` does."""
 
-    def following(self, wait: float = WAIT_S) -> Steps[list[T] | None]:
-        """Return the next part, or None at the end. `wait`: seconds to wait for changes; the part is empty if there
-        are none. Raises RequestError."""
+    def following(self, wait: float = math.inf) -> Steps[list[T] | None]:
+        """Return the next part, or None at the end. `wait`: seconds to wait for changes, or for a node; the part is
+        empty if there are none. Raises RequestError."""
 
 
 class Pages:
@@ -54,7 +57,7 @@ class Pages:
         if not self.has_begun:
             self._first = yield from self.following()
 
-    def following(self, wait: float = WAIT_S) -> Steps[list[Entry] | None]:  # noqa: ARG002
+    def following(self, wait: float = math.inf) -> Steps[list[Entry] | None]:  # noqa: ARG002
         if self._first is not None:
             first, self._first = self._first, None
             return first
@@ -95,46 +98,52 @@ class Watching:
             except RequestError as error:
                 yield self._pause(error)
 
-    def following(self, wait: float = WAIT_S) -> Steps[list[Change] | None]:
+    def following(self, wait: float = math.inf) -> Steps[list[Change] | None]:
         self.revision = self._next
-        while True:
+        until = clock() + wait
+        while (left := until - clock()) > 0:
+            patience = min(self._operations.timeout, left + ANSWER_S) if left < math.inf else None
             try:
                 if not self.has_begun or (self._catch_up and self._keys is None):
-                    yield from self._begin()
-                return (yield from self._changes(min(wait, WAIT_S)))
+                    yield from self._begin(patience)
+                return (yield from self._changes(left))
             except Compacted:
                 if self._keys is None:  # without them, deletions cannot be found
                     raise
                 return (yield from self._difference())
             except RequestError as error:
-                yield self._pause(error)
+                yield self._pause(error, until - clock())
+        return []
 
-    def _pause(self, error: RequestError) -> Pause:
+    def _pause(self, error: RequestError, left: float = math.inf) -> Pause:
         """The pause before a retry. Raises the error if a retry would not help, or if no node has ever answered."""
         if not error.retryable or not self._operations.nodes.have_answered:
             raise error
-        return Pause(0.5)
+        return Pause(max(0.0, min(0.5, left)))
 
-    def _begin(self) -> Steps[None]:
+    def _begin(self, timeout: float | None = None) -> Steps[None]:
         if self.has_begun and self.revision == 0:  # the store was empty
             self._keys = set()
             return
-        entries, revision = yield from self._list(self.revision if self.has_begun else None, keys_only=True)
+        entries, revision = yield from self._list(self.revision if self.has_begun else None, timeout, keys_only=True)
         self._keys = {entry.key for entry in entries} if self._catch_up else None
         self.revision = self._next = revision
         self.has_begun = True
 
-    def _list(self, revision: int | None, *, keys_only: bool) -> Steps[tuple[list[Entry], int]]:
+    def _list(
+        self, revision: int | None, timeout: float | None, *, keys_only: bool
+    ) -> Steps[tuple[list[Entry], int]]:
         options = {**self._bounds, "revision": revision, "keys_only": "true" if keys_only else None}
-        pages = Pages(self._operations, options, limit=None if self._catch_up else 1, timeout=None)
+        pages = Pages(self._operations, options, limit=None if self._catch_up else 1, timeout=timeout)
         entries: list[Entry] = []
         while (page := (yield from pages.following())) is not None:
             entries += page
         return entries, pages.revision
 
-    def _changes(self, wait: float) -> Steps[list[Change]]:
+    def _changes(self, left: float) -> Steps[list[Change]]:
+        wait = min(left, WAIT_S)
         target = f"/v1/changes{query(**self._bounds, after=self.revision, wait_s=wait, limit=PAGE)}"
-        timeout = wait + self._operations.timeout
+        timeout = min(wait + self._operations.timeout, left + ANSWER_S)
         call = Call(Request("GET", target), document, timeout=timeout, waits=wait)
         page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
         changes = [_change(row) for row in page["changes"]]
@@ -146,7 +155,7 @@ class Watching:
 
     def _difference(self) -> Steps[list[Change]]:
         """Compare two lists to replace the changes that are no longer kept."""
-        entries, revision = yield from self._list(None, keys_only=False)
+        entries, revision = yield from self._list(None, None, keys_only=False)
         keys = {entry.key for entry in entries}
         gone = [Change("delete", key, b"", revision, True) for key in sorted((self._keys or set()) - keys)]
         put = [
@@ -172,10 +181,6 @@ def range(
     revision: int | None = None,
     timeout: float | None = None,
 ) -> Batches[Entry]:
-    """Iterate over the entries whose keys begin with `prefix`, or from `start` up to `end`, exclusive.
-
-    They are sorted by the bytes of their keys, and all as of one revision. `timeout` is for each page.
-    """
     flags = {name: "true" for name, is_set in (("reverse", reverse), ("keys_only", keys_only)) if is_set}
     options = {**bounds(prefix, start, end), **flags, "level": level, "revision": revision}
     return Pages(operations, options, limit=limit, timeout=timeout)
@@ -191,15 +196,6 @@ def watch(
     after: int | None = None,
     catch_up: bool = True,
 ) -> Batches[Change]:
-    """Iterate over every change in a range: in order, each once, without end.
-
-    key: watch this key alone. With a `prefix` of "config/theme", changes of "config/theme-old" come too.
-    after: begin after this revision; by default now. For `AsyncClient.watch()`, "now" is when `begin()` is awaited,
-        or else the first change.
-    catch_up: if the store no longer keeps all changes since the last one, report the difference instead, marked with
-        `Change.caught_up`. For this, the client lists the keys of the range at the beginning and remembers them. If
-        False, the watch raises Compacted.
-    """
     if key is not None:
         if prefix or start is not None or end is not None:
             raise ValueError("pass either a key or a range, not both")

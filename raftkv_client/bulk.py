@@ -26,11 +26,6 @@ PART_BYTES: Final = 256 << 10
 
 
 def batch(operations: Operations, changes: Iterable[Operation], *, timeout: float | None = None) -> Steps[list[Any]]:
-    """Carry out any number of transaction operations, in order. Returns their results.
-
-    This is not atomic: it sends transactions of up to 256 operations. If it fails, the first ones may be applied and
-    the rest not. `timeout` is for each transaction.
-    """
     results: list[Any] = []
     yield from in_parts(operations, changes, results, timeout)
     return results
@@ -43,11 +38,6 @@ def put_many(
     lease: str | Leased | None = None,
     timeout: float | None = None,
 ) -> Steps[int]:
-    """Set any number of keys, given as a mapping or as pairs. Returns the revision of the last change.
-
-    This is not atomic, see `batch`. After a failure, it is safe to repeat, unless others have changed some of the
-    keys.
-    """
     pairs = entries.items() if isinstance(entries, Mapping) else entries
     changes = (transactions.put(key, value, lease=lease) for key, value in pairs)
     return (yield from in_parts(operations, changes, deque(maxlen=0), timeout))
@@ -61,12 +51,6 @@ def delete_range(
     end: Data | None = None,
     timeout: float | None = None,
 ) -> Steps[int]:
-    """Remove all keys that begin with `prefix`, or from `start` up to `end`, exclusive. Returns how many it removed.
-
-    This is not atomic: it removes up to 256 keys at a time, in order, and keys put meanwhile may remain. After a
-    failure, repeat the call to remove the rest. `timeout` is for each part. To empty the whole store, pass
-    `start=""`.
-    """
     if not prefix and start is None and end is None:
         raise ValueError("this would remove every key; pass start='' if you mean that")
     options = {**bounds(prefix, start, end), "keys_only": "true"}

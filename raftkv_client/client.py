@@ -1,214 +1,30 @@
-"""The blocking client, safe to share between threads."""
+"""The blocking client, safe to share between threads.
+
+Its methods are written out, here and in `aio.py`, because editors cannot show the parameters of generated ones.
+"""
 
 from __future__ import annotations
 
-import os
 import threading
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from types import TracebackType
-from typing import Concatenate, Generic, ParamSpec, TypeVar
+from typing import Any, Literal
 
-from raftkv_client import batches, holding
-from raftkv_client.attempts import Steps, clock
-from raftkv_client.batches import Batches
-from raftkv_client.bulk import batch, delete_range, put_many
-from raftkv_client.holding import FencedHandle, Handle, Hold, Raised
+from raftkv_client import batches, bulk
+from raftkv_client.handles import Flag, Lease, Lock, Stream, Watch
+from raftkv_client.holding import Claim, Hold
 from raftkv_client.keeping import Keepers, Keeping
-from raftkv_client.methods import showing
 from raftkv_client.nodes import Nodes
-from raftkv_client.operations import Operations
-from raftkv_client.sockets import Sockets, Stopped
+from raftkv_client.operations import Level, Operations
+from raftkv_client.sockets import Sockets
+from raftkv_client.transactions import Compare, Operation
+from raftkv_client.values import Change, Data, Entry, Leased, Line, Transacted
 
 __all__ = ["Client", "Flag", "Lease", "Lock", "Stream", "Watch"]
-
-P = ParamSpec("P")
-T = TypeVar("T")
-H = TypeVar("H", bound=Hold)
-L = TypeVar("L", bound="Lease")
-
-
-def _blocking(operation: Callable[Concatenate[Operations, P], Steps[T]]) -> Callable[Concatenate[Client, P], T]:
-    """Make a blocking method of Client from an operation."""
-
-    @showing(operation)
-    def method(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._sockets.run(operation(self._operations, *args, **kwargs))
-
-    return method
-
-
-def _iterated(
-    source: Callable[Concatenate[Operations, P], Batches[T]],
-) -> Callable[Concatenate[Client, P], Stream[T]]:
-    @showing(source, Stream)
-    def method(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Stream[T]:
-        return Stream(self._sockets, source(self._operations, *args, **kwargs))
-
-    return method
-
-
-def _watched(source: Callable[Concatenate[Operations, P], Batches[T]]) -> Callable[Concatenate[Client, P], Watch[T]]:
-    @showing(source, Watch)
-    def method(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Watch[T]:
-        watch = Watch(Sockets(), source(self._operations, *args, **kwargs))
-        watch.begin()
-        return watch
-
-    return method
-
-
-def _held(
-    kind: Callable[[Sockets, Keepers, H], L], hold: Callable[Concatenate[Operations, P], H]
-) -> Callable[Concatenate[Client, P], L]:
-    """Make a method of Client that returns a lease or a lock for a `with` block."""
-
-    @showing(hold, kind)
-    def method(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> L:
-        return kind(self._sockets, self._keepers, hold(self._operations, *args, **kwargs))
-
-    return method
-
-
-class Stream(Generic[T]):
-    """An iterator that fetches more from a node when it needs to. Only one thread at a time may use it."""
-
-    def __init__(self, sockets: Sockets, source: Batches[T]) -> None:
-        self._sockets = sockets
-        self._source = source
-        self._ready: deque[T] = deque()
-
-    def begin(self) -> None:
-        """Ask a node now rather than when the first entry is read."""
-        self._sockets.run(self._source.begin())
-
-    @property
-    def revision(self) -> int:
-        """The revision at which a range was read. For a watch, the last revision whose changes were all returned:
-        pass it as `after` to continue there with another watch."""
-        self.begin()
-        return self._source.revision
-
-    def __iter__(self) -> Iterator[T]:
-        return self
-
-    def __next__(self) -> T:
-        while not self._ready:
-            batch = self._sockets.run(self._source.following())
-            if batch is None:
-                raise StopIteration
-            self._ready.extend(batch)
-        return self._ready.popleft()
-
-
-class Watch(Stream[T]):
-    """Iterates over changes until it is closed. It uses its own connection, so it delays no other call."""
-
-    def begin(self) -> None:
-        """Start watching. `watch()` has already done this."""
-        try:
-            super().begin()
-        except BaseException:
-            self._sockets.close()
-            raise
-
-    def __next__(self) -> T:
-        try:
-            return super().__next__()
-        except Stopped:
-            raise StopIteration from None
-        except BaseException:
-            self._sockets.close()
-            raise
-
-    def wait(self, timeout: float) -> T | None:
-        """Return the next change, or None if none arrives within `timeout` seconds or the watch is closed. Raises
-        RequestError."""
-        until = clock() + timeout
-        while not self._ready:
-            left = until - clock()
-            if left <= 0:
-                return None
-            try:
-                batch = self._sockets.run(self._source.following(left))
-            except Stopped:
-                return None
-            self._ready.extend(batch or [])
-        return self._ready.popleft()
-
-    def close(self) -> None:
-        """End the iteration, even if it runs in another thread."""
-        self._sockets.stop()
-
-
-class Flag(Raised[threading.Event]):
-    """True once the lease or lock is no longer held."""
-
-    def wait(self, timeout: float | None = None) -> bool:
-        """Wait until it is lost, at most `timeout` seconds. Return whether it is lost."""
-        return self._event.wait(timeout) or bool(self)
 
 
 class _Left(Exception):
     """Ends the keep-alive thread after the last `with` block."""
-
-
-class Lease(Handle):
-    """A lease that a thread keeps alive while the `with` block runs."""
-
-    def __init__(self, sockets: Sockets, keepers: Keepers, hold: Hold) -> None:
-        self._sockets = sockets
-        self._keepers = keepers
-        self._hold = hold
-        self._keeping: Keeping | None = None
-        self._process = 0
-        self.lost = Flag(hold, threading.Event())
-
-    def __enter__(self: L) -> L:
-        """Take the lease or lock. Raises RequestError."""
-        self._begin()
-        self._process = os.getpid()
-        try:
-            self._sockets.run(self._hold.take())
-            self.lost = Flag(self._hold, threading.Event())
-            self._keeping = self._keepers.keep(self._process, self._hold, self.lost)
-        except BaseException:
-            self._give_back()
-            raise
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        """Release it. Raises Lost if it was lost meanwhile, unless the block itself raised an exception."""
-        if self._process != os.getpid():  # it is the parent's
-            return
-        was_lost = bool(self.lost)
-        was_there = self._give_back()
-        if kind is None and (was_lost or not was_there):
-            raise self._loss()
-
-    def acquire(self: L) -> L:
-        """Do what `with` does on entry, for programs that cannot use a block. Raises RequestError."""
-        return self.__enter__()
-
-    def release(self) -> None:
-        """Do what `with` does on exit. Raises Lost if it was lost meanwhile."""
-        self.__exit__(None, None, None)
-
-    def _give_back(self) -> bool:
-        if self._keeping is not None:
-            self._keeping.leave(self._hold)
-        self.lost.set()
-        try:
-            return self._sockets.run(self._hold.give_back())
-        finally:
-            self._hold.in_use.release()
-
-
-class Lock(FencedHandle, Lease):
-    """A lock or the leadership of an election, with one holder at a time."""
 
 
 def _start(sockets: Sockets, keeping: Keeping) -> Callable[[], object]:
@@ -275,20 +91,202 @@ class Client:
         """Close idle connections. The client remains usable."""
         self._sockets.close()
 
-    get = _blocking(Operations.get)
-    put = _blocking(Operations.put)
-    delete = _blocking(Operations.delete)
-    add = _blocking(Operations.add)
-    txn = _blocking(Operations.txn)
-    batch = _blocking(batch)
-    put_many = _blocking(put_many)
-    delete_range = _blocking(delete_range)
-    leader = _blocking(Operations.leader)
-    line = _blocking(Operations.line)
-    keep_alive = _blocking(Operations.keep_alive)
-    range = _iterated(batches.range)
-    watch = _watched(batches.watch)
-    lease = _held(Lease, holding.lease)
-    semaphore = _held(Lease, holding.semaphore)
-    lock = _held(Lock, holding.lock)
-    elect = _held(Lock, holding.elect)
+    def get(
+        self,
+        key: Data,
+        *,
+        level: Level | None = None,
+        revision: int | None = None,
+        min_revision: int | None = None,
+        timeout: float | None = None,
+    ) -> Entry | None:
+        """Read a key. Returns None if it does not exist.
+
+        level: `linearizable` (the default) sees every write acknowledged before. `stale` returns what the node has,
+            at once and even without a quorum; with `min_revision`, it first waits until the node has that revision.
+        revision: read the key as of this revision. Raises Compacted if it is no longer kept.
+        """
+        return self._sockets.run(
+            self._operations.get(key, level=level, revision=revision, min_revision=min_revision, timeout=timeout)
+        )
+
+    def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: float | None = None,
+        lease: str | Leased | None = None,
+        if_revision: int | None = None,
+        content_type: str | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Set a key. Returns the new revision.
+
+        ttl: seconds until the key is removed, unless it is put again.
+        lease: a lease that the key ends with, instead of `ttl`.
+        if_revision: set the key only if this is the revision of its last change; 0: only if it does not exist. Raises
+            PreconditionFailed otherwise.
+        """
+        return self._sockets.run(
+            self._operations.put(
+                key, value, ttl=ttl, lease=lease, if_revision=if_revision, content_type=content_type, timeout=timeout
+            )
+        )
+
+    def delete(self, key: Data, *, if_revision: int | None = None, timeout: float | None = None) -> bool:
+        """Remove a key. Returns whether it existed. `if_revision` works as in `put`."""
+        return self._sockets.run(self._operations.delete(key, if_revision=if_revision, timeout=timeout))
+
+    def add(self, key: Data, delta: int = 1, *, timeout: float | None = None) -> int:
+        """Add to the number in a key, 0 if the key does not exist. Returns the sum; raises Conflict for other
+        values."""
+        return self._sockets.run(self._operations.add(key, delta, timeout=timeout))
+
+    def txn(
+        self,
+        when: Iterable[Compare] = (),
+        then: Iterable[Operation] = (),
+        otherwise: Iterable[Operation] = (),
+        *,
+        timeout: float | None = None,
+    ) -> Transacted:
+        """Carry out `then` if all conditions in `when` hold, else `otherwise`; atomically, as one revision."""
+        return self._sockets.run(self._operations.txn(when, then, otherwise, timeout=timeout))
+
+    def batch(self, changes: Iterable[Operation], *, timeout: float | None = None) -> list[Any]:
+        """Carry out any number of transaction operations, in order. Returns their results.
+
+        This is not atomic: it sends transactions of up to 256 operations. If it fails, the first ones may be applied
+        and the rest not. `timeout` is for each transaction.
+        """
+        return self._sockets.run(bulk.batch(self._operations, changes, timeout=timeout))
+
+    def put_many(
+        self,
+        entries: Mapping[Any, Data] | Iterable[tuple[Data, Data]],
+        *,
+        lease: str | Leased | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Set any number of keys, given as a mapping or as pairs. Returns the revision of the last change.
+
+        This is not atomic, see `batch`. After a failure, it is safe to repeat, unless others have changed some of the
+        keys.
+        """
+        return self._sockets.run(bulk.put_many(self._operations, entries, lease=lease, timeout=timeout))
+
+    def delete_range(
+        self, prefix: Data = "", *, start: Data | None = None, end: Data | None = None, timeout: float | None = None
+    ) -> int:
+        """Remove all keys that begin with `prefix`, or from `start` up to `end`, exclusive. Returns their number.
+
+        This is not atomic: it removes up to 256 keys at a time, in order, and keys put meanwhile may remain. After a
+        failure, repeat the call to remove the rest. `timeout` is for each part. To empty the whole store, pass
+        `start=""`.
+        """
+        return self._sockets.run(bulk.delete_range(self._operations, prefix, start=start, end=end, timeout=timeout))
+
+    def range(
+        self,
+        prefix: Data = "",
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        level: Level | None = None,
+        revision: int | None = None,
+        timeout: float | None = None,
+    ) -> Stream[Entry]:
+        """Iterate over the entries whose keys begin with `prefix`, or from `start` up to `end`, exclusive.
+
+        They are sorted by the bytes of their keys, and all as of one revision. `timeout` is for each page.
+        """
+        source = batches.range(
+            self._operations,
+            prefix,
+            start=start,
+            end=end,
+            limit=limit,
+            reverse=reverse,
+            keys_only=keys_only,
+            level=level,
+            revision=revision,
+            timeout=timeout,
+        )
+        return Stream(self._sockets, source)
+
+    def watch(
+        self,
+        prefix: Data = "",
+        *,
+        key: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        after: int | None = None,
+        catch_up: bool = True,
+    ) -> Watch[Change]:
+        """Iterate over every change in a range: in order, each once, without end.
+
+        key: watch this key alone. With a `prefix` of "config/theme", changes of "config/theme-old" come too.
+        after: begin after this revision; by default now.
+        catch_up: if the store no longer keeps all changes since the last one, report the difference instead, marked
+            with `Change.caught_up`. For this, the client lists the keys of the range at the beginning and remembers
+            them. If False, the watch raises Compacted.
+        """
+        source = batches.watch(
+            self._operations, prefix, key=key, start=start, end=end, after=after, catch_up=catch_up
+        )
+        watch = Watch(Sockets(), source)
+        watch.begin()
+        return watch
+
+    def lock(self, name: str, *, ttl: float = 10.0, wait: float | None = None, holder: str | None = None) -> Lock:
+        """A lock for a `with` block: only one program at a time is inside.
+
+        ttl: seconds after which others can take the lock if its holder stops renewing it.
+        wait: seconds to wait for the lock, without limit by default; 0: not at all. When they are over, `with` raises
+            Held.
+        holder: the name that others see; by default the host name and process id.
+        """
+        hold = Claim(self._operations, "locks", name, ttl=ttl, wait=wait, holder=holder)
+        return Lock(self._sockets, self._keepers, hold)
+
+    def elect(self, name: str, holder: str, *, ttl: float = 10.0, wait: float | None = None) -> Lock:
+        """A lock for leaders: the program inside its `with` block leads, and `leader` returns its name, `holder`."""
+        hold = Claim(self._operations, "elections", name, holder=holder, ttl=ttl, wait=wait)
+        return Lock(self._sockets, self._keepers, hold)
+
+    def semaphore(
+        self, name: str, holders: int, *, ttl: float = 10.0, wait: float | None = None, holder: str | None = None
+    ) -> Lease:
+        """A lock for several: up to `holders` programs at a time are inside. All must give the same number."""
+        hold = Claim(self._operations, "semaphores", name, ttl=ttl, wait=wait, holder=holder, holders=holders)
+        return Lease(self._sockets, self._keepers, hold)
+
+    def lease(self, ttl: float = 10.0) -> Lease:
+        """A lease for keys: those set with `put(key, value, lease=lease)` exist while the `with` block runs.
+
+        ttl: seconds until they are removed if the program dies.
+        """
+        hold = Hold(self._operations, ttl)
+        return Lease(self._sockets, self._keepers, hold)
+
+    def keep_alive(self, lease: str | Leased, *, timeout: float | None = None) -> bool:
+        """Renew a lease for its full time to live. Returns whether it still existed.
+
+        Leases and locks held by a `with` block are renewed automatically.
+        """
+        return self._sockets.run(self._operations.keep_alive(lease, timeout=timeout))
+
+    def line(
+        self, name: str, *, kind: Literal["locks", "elections", "semaphores"] = "locks", timeout: float | None = None
+    ) -> Line:
+        """Return the holders of a lock, election or semaphore, and those waiting for it."""
+        return self._sockets.run(self._operations.line(name, kind=kind, timeout=timeout))
+
+    def leader(self, election: str, *, timeout: float | None = None) -> str | None:
+        """Return the name of an election's leader, or None if there is none."""
+        return self._sockets.run(self._operations.leader(election, timeout=timeout))

@@ -55,6 +55,13 @@ def _refusal(node: Node, error: BaseException | None) -> str:
         )
     if not isinstance(error, ssl.SSLError) or isinstance(error, ssl.SSLEOFError) or "EOF" in reason:
         return ""
+    if reason.endswith("_ALERT_CERTIFICATE_EXPIRED"):
+        return f"{node.url} refused the client certificate in {CERTIFICATE_FILE}, because it has expired; renew it"
+    if reason.endswith("_ALERT_UNKNOWN_CA"):
+        return (
+            f"{node.url} refused the client certificate in {CERTIFICATE_FILE}, because it does not trust its CA; use "
+            "one that is signed by a CA in the node's tls_ca_file"
+        )
     if "_ALERT_" in reason:
         return (
             f"{node.url} refused the TLS connection ({reason}); if it requires a client certificate, set "

@@ -3,7 +3,8 @@
 ClientError                     base class
 ├── RequestError                a call failed: `code`, `outcome`, `retryable`
 │   ├── InvalidRequest          the request itself is wrong
-│   │   └── Unauthorized        the token is missing or unknown
+│   │   ├── Unauthorized        the token is missing or unknown
+│   │   └── Forbidden           the caller lacks a right: `name`, `right`, `key`
 │   ├── PreconditionFailed      the key is not at the expected revision
 │   ├── Held                    the lock did not become free within the time to wait
 │   ├── Conflict                the stored data does not allow it: not a number, no such lease, a sealed store, …
@@ -25,6 +26,7 @@ __all__ = [
     "ClientError",
     "Compacted",
     "Conflict",
+    "Forbidden",
     "Held",
     "InvalidRequest",
     "Lost",
@@ -56,6 +58,7 @@ class RequestError(ClientError):
     code: the server's error code, which is stable (`key_too_long`, `held`, …).
     outcome: `not_applied`: the change was certainly not made; `unknown`: it may have been made, or may still be.
     retryable: whether the same call may succeed later. The client has already retried until the timeout.
+    details: the server's whole problem document; empty if no node answered.
     """
 
     def __init__(
@@ -65,6 +68,7 @@ class RequestError(ClientError):
         self.code = code
         self.outcome: Outcome = outcome
         self.retryable = retryable
+        self.details: Mapping[str, Any] = {}
 
 
 class InvalidRequest(RequestError):
@@ -73,6 +77,25 @@ class InvalidRequest(RequestError):
 
 class Unauthorized(InvalidRequest):
     """The server requires a token, and the request had none or an unknown one."""
+
+
+class Forbidden(InvalidRequest):
+    """The server knows the caller, who lacks a right."""
+
+    @property
+    def name(self) -> str:
+        """The name that the caller's token or certificate leads to."""
+        return str(self.details.get("name", ""))
+
+    @property
+    def right(self) -> str:
+        """The missing right: `read`, `write`, `admin` or `metrics`; `lease` if the lease is another name's."""
+        return str(self.details.get("right", ""))
+
+    @property
+    def key(self) -> str:
+        """The key, or the prefix and a `*`, for which the right is missing. Empty if no single rule would give it."""
+        return str(self.details.get("rule", ""))
 
 
 class PreconditionFailed(RequestError):
@@ -109,6 +132,7 @@ class OutcomeUnknown(RequestError):
 
 _BY_CODE: Final[Mapping[str, type[RequestError]]] = {
     "unauthorized": Unauthorized,
+    "forbidden": Forbidden,
     "precondition_failed": PreconditionFailed,
     "held": Held,
     "compacted": Compacted,
@@ -140,7 +164,9 @@ def error_of(status: int, body: bytes) -> RequestError:
     except (ValueError, KeyError, TypeError):  # a proxy's own page
         return _foreign(status)
     kind = OutcomeUnknown if outcome == "unknown" else _BY_CODE.get(code) or _BY_STATUS.get(status, InvalidRequest)
-    return kind(detail, code=code, outcome=outcome, retryable=retryable)
+    error = kind(detail, code=code, outcome=outcome, retryable=retryable)
+    error.details = problem
+    return error
 
 
 def _foreign(status: int) -> RequestError:

@@ -22,19 +22,7 @@ from raftkv_client.operations import Operations, query, quoted
 from raftkv_client.transactions import Compare, compare
 from raftkv_client.wire import Incoming, Request, document
 
-__all__ = [
-    "Claim",
-    "FencedHandle",
-    "Handle",
-    "Hold",
-    "Raised",
-    "clock",
-    "elect",
-    "lease",
-    "lock",
-    "renew",
-    "semaphore",
-]
+__all__ = ["Claim", "FencedHandle", "Handle", "Hold", "Raised", "clock", "renew"]
 
 WAIT_MOST_S: Final = 3_600.0
 GIVE_UP_S: Final = 1.0
@@ -152,7 +140,7 @@ class Claim(Hold):
         kind: str,
         name: str,
         *,
-        holder: str,
+        holder: str | None,
         ttl: float,
         wait: float | None,
         holders: int | None = None,
@@ -162,7 +150,7 @@ class Claim(Hold):
         self.what = repr(name)
         self._path = f"/v1/{kind}/{quoted(name)}"
         self._prefix = f"{kind}/{name.replace('%', '%25').replace('/', '%2F')}/"
-        self._holder = holder
+        self._holder = holder or f"{gethostname()}:{os.getpid()}"
         self._holders = holders
         self._wait = math.inf if wait is None else float(wait)
         self._asked = ""
@@ -181,9 +169,8 @@ class Claim(Hold):
         nodes = self._operations.nodes
         until = clock() + self._wait
         while True:
-            left = (
-                max(0.0, until - clock()) if nodes.have_answered else 0.0
-            )  # no node has answered: the URL may be wrong
+            # As long as no node has answered, the URL may be wrong.
+            left = max(0.0, until - clock()) if nodes.have_answered else 0.0
             try:
                 yield from self._stand_in_line(min(left, WAIT_MOST_S))
                 yield from renew(self._operations, [self])
@@ -272,48 +259,3 @@ class FencedHandle(Handle):
         """Call this last in the `with` block to leave the lock taken until `ttl` is over, so that latecomers skip the
         job."""
         self._hold.lease = ""  # `give_back` then releases nothing
-
-
-def lease(operations: Operations, ttl: float = 10.0) -> Hold:
-    """A lease for keys: those set with `put(key, value, lease=lease)` exist while the `with` block runs.
-
-    ttl: seconds until they are removed if the program dies.
-    """
-    return Hold(operations, ttl)
-
-
-def lock(
-    operations: Operations, name: str, *, ttl: float = 10.0, wait: float | None = None, holder: str | None = None
-) -> Claim:
-    """A lock for a `with` block: only one program at a time is inside.
-
-    ttl: seconds after which others can take the lock if its holder stops renewing it.
-    wait: seconds to wait for the lock, without limit by default; 0: not at all. When they are over, `with` raises
-        Held.
-    holder: the name that others see; by default the host name and process id.
-    """
-    return Claim(operations, "locks", name, holder=holder or _this_process(), ttl=ttl, wait=wait)
-
-
-def elect(operations: Operations, name: str, holder: str, *, ttl: float = 10.0, wait: float | None = None) -> Claim:
-    """A lock for leaders: the program inside its `with` block leads, and `leader` returns its name, `holder`."""
-    return Claim(operations, "elections", name, holder=holder, ttl=ttl, wait=wait)
-
-
-def semaphore(
-    operations: Operations,
-    name: str,
-    holders: int,
-    *,
-    ttl: float = 10.0,
-    wait: float | None = None,
-    holder: str | None = None,
-) -> Claim:
-    """A lock for several: up to `holders` programs at a time are inside. All must give the same number."""
-    return Claim(
-        operations, "semaphores", name, holder=holder or _this_process(), ttl=ttl, wait=wait, holders=holders
-    )
-
-
-def _this_process() -> str:
-    return f"{gethostname()}:{os.getpid()}"

@@ -1,7 +1,7 @@
 """The operations of both clients. Each method returns steps that a driver carries out.
 
-`client.py` and `aio.py` take signatures, types and docstrings from here. Every operation takes `timeout`, in seconds
-for the whole call including retries; None means the client's.
+The methods of `Client` with the same names describe them. Every operation takes `timeout`, in seconds for the whole
+call including retries; None means the client's.
 
 Reads and writes are retried until the timeout, whatever became of earlier attempts. Each write has an idempotency key
 for that (`turns.py`). Without one, not even a plain put could be retried: its first attempt may still arrive after
@@ -44,12 +44,6 @@ class Operations:
         min_revision: int | None = None,
         timeout: float | None = None,
     ) -> Steps[Entry | None]:
-        """Read a key. Returns None if it does not exist.
-
-        level: `linearizable` (the default) sees every write acknowledged before. `stale` returns what the node has,
-            at once and even without a quorum; with `min_revision`, it first waits until the node has that revision.
-        revision: read the key as of this revision. Raises Compacted if it is no longer kept.
-        """
         name = octets(key)
         target = f"/v1/kv/{quote_from_bytes(name, safe='')}"
         if level is not None or revision is not None or min_revision is not None:
@@ -61,7 +55,8 @@ class Operations:
             if content_type == "application/octet-stream":
                 content_type = ""
             text = name.decode("utf-8", "surrogateescape")
-            return Entry(text, bytes(answer.body), int(headers["etag"].strip('"')), content_type)
+            changed = int(headers["etag"].strip('"'))
+            return Entry(text, bytes(answer.body), changed, content_type, writer=headers.get("raftkv-writer", ""))
 
         call = Call(Request("GET", target), read, timeout=timeout, absent={"key_not_found": None})
         return attempts(self.nodes, call, self.timeout)
@@ -77,13 +72,6 @@ class Operations:
         content_type: str | None = None,
         timeout: float | None = None,
     ) -> Steps[int]:
-        """Set a key. Returns the new revision.
-
-        ttl: seconds until the key is removed, unless it is put again.
-        lease: a lease that the key ends with, instead of `ttl`.
-        if_revision: set the key only if this is the revision of its last change; 0: only if it does not exist. Raises
-            PreconditionFailed otherwise.
-        """
         headers = {} if if_revision is None else conditions(if_revision)
         if content_type is not None:
             if not (content_type.isascii() and content_type.isprintable()):
@@ -96,7 +84,6 @@ class Operations:
         return attempts(self.nodes, call, self.timeout)
 
     def delete(self, key: Data, *, if_revision: int | None = None, timeout: float | None = None) -> Steps[bool]:
-        """Remove a key. Returns whether it existed. `if_revision` works as in `put`."""
         headers = {} if if_revision is None else conditions(if_revision)
 
         def was_there(answer: Incoming) -> bool:
@@ -107,8 +94,6 @@ class Operations:
         return attempts(self.nodes, call, self.timeout)
 
     def add(self, key: Data, delta: int = 1, *, timeout: float | None = None) -> Steps[int]:
-        """Add to the number in a key, 0 if the key does not exist. Returns the sum; raises Conflict for other
-        values."""
         request = Request("POST", f"/v1/counters/{quoted(key)}?add={index(delta)}")
         call = Call(request, lambda answer: int(answer.body), timeout=timeout, in_turn=True)
         return attempts(self.nodes, call, self.timeout)
@@ -121,16 +106,11 @@ class Operations:
         *,
         timeout: float | None = None,
     ) -> Steps[Transacted]:
-        """Carry out `then` if all conditions in `when` hold, else `otherwise`; atomically, as one revision."""
         headers = {"content-type": "application/json"}
         request = Request("POST", "/v1/txn", headers, transactions.encode(when, then, otherwise))
         return attempts(self.nodes, Call(request, transactions.decode, timeout=timeout, in_turn=True), self.timeout)
 
     def keep_alive(self, lease: str | Leased, *, timeout: float | None = None) -> Steps[bool]:
-        """Renew a lease for its full time to live. Returns whether it still existed.
-
-        Leases and locks held by a `with` block are renewed automatically.
-        """
         request = Request("POST", f"/v1/leases/{quoted(lease_id(lease) or '')}")
         call = Call(request, lambda _answer: True, timeout=timeout, absent={"lease_not_found": False})
         return attempts(self.nodes, call, self.timeout)
@@ -138,7 +118,6 @@ class Operations:
     def line(
         self, name: str, *, kind: Literal["locks", "elections", "semaphores"] = "locks", timeout: float | None = None
     ) -> Steps[Line]:
-        """Return the holders of a lock, election or semaphore, and those waiting for it."""
 
         def read(answer: Incoming) -> Line:
             found = document(answer)
@@ -148,7 +127,6 @@ class Operations:
         return attempts(self.nodes, call, self.timeout)
 
     def leader(self, election: str, *, timeout: float | None = None) -> Steps[str | None]:
-        """Return the name of an election's leader, or None if there is none."""
 
         def read(answer: Incoming) -> str | None:
             holders = document(answer)["holders"]

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
+from raftkv_client.addresses import first_to_accept
 from raftkv_client.attempts import Pause, Steps
 from raftkv_client.nodes import Node, Nodes
 from raftkv_client.wire import Incoming, NotSent, SpeaksTls
@@ -37,7 +38,8 @@ def connect(node: Node, timeout: float) -> BlockingConnection:
     """Connect to a node. Raises NotSent."""
     host = node.host.encode() if node.host.isascii() else node.host  # for text, Python would import a codec
     try:
-        sock = socket.create_connection((host, node.port), timeout)  # type: ignore[arg-type]
+        sock = first_to_accept(socket.getaddrinfo(host, node.port, type=socket.SOCK_STREAM), timeout)
+        sock.settimeout(timeout)
         keep_watch(sock)
         return BlockingConnection(node.tls.wrap_socket(sock, server_hostname=node.host) if node.tls else sock)
     except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name

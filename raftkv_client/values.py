@@ -44,10 +44,12 @@ class Entry(NamedTuple):
     """The revision of its last change."""
     content_type: str = ""
     created: int | None = None
-    """The revision that created it. Ranges and transactions set this field and those below; `get` does not."""
+    """The revision that created it. Ranges and transactions set this field and the next two; `get` does not."""
     version: int | None = None
     """The number of times it was written since then, counting its creation."""
     lease: str | None = None
+    writer: str = ""
+    """The name that wrote it last; empty if the writer had none. `get` sets this too."""
 
     @property
     def text(self) -> str:
@@ -134,4 +136,5 @@ def entry_of(row: Mapping[str, Any]) -> Entry:
         row["create_revision"],
         row["version"],
         row.get("lease"),
+        row.get("writer", ""),
     )

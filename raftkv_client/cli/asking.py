@@ -49,7 +49,7 @@ JsonLines = Annotated[bool, typer.Option("--json", help="Print one JSON object p
 AlwaysJson = Annotated[bool, typer.Option("--json", help="Print JSON; this is always on.")]
 
 
-def _option(name: str, kind: Any, default: Any, variable: str, text: str) -> Parameter:
+def _option(name: str, kind: Any, default: Any, variable: str | list[str], text: str) -> Parameter:
     flag = f"--{name.replace('_', '-')}"
     about = typer.Option(flag, envvar=variable, help=text, show_default=default is not None)
     return Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, about])
@@ -61,10 +61,15 @@ _URL: Final = _option(
 _MANAGEMENT_URL: Final = _option(
     "url", str, MANAGEMENT_URL, "RAFTKV_MANAGEMENT_URL", "Management address of a node, or of several."
 )
-_CREDENTIALS: Final = (
-    _option("token_file", Path | None, None, "RAFTKV_TOKEN_FILE", "File that contains the bearer token."),
-    _option("ca_file", Path | None, None, "RAFTKV_CA_FILE", "CA certificates (PEM) to trust for https."),
+_TOKEN: Final = _option("token_file", Path | None, None, "RAFTKV_TOKEN_FILE", "File that contains the bearer token.")
+_MANAGEMENT_TOKEN: Final = _option(
+    "token_file",
+    Path | None,
+    None,
+    ["RAFTKV_MANAGEMENT_TOKEN_FILE", "RAFTKV_TOKEN_FILE"],
+    "File that contains the token for the management address. The first variable that is set counts.",
 )
+_CA: Final = _option("ca_file", Path | None, None, "RAFTKV_CA_FILE", "CA certificates (PEM) to trust for https.")
 _TIMEOUT: Final = Parameter("timeout", Parameter.KEYWORD_ONLY, default=TIMEOUT_S, annotation=Timeout)
 
 
@@ -93,12 +98,12 @@ def _with_options(
 
 def asking(command: Callable[Concatenate[Connect, P], None]) -> Callable[P, None]:
     """Decorator for commands that use the clients' listener."""
-    return _with_options(command, (_URL, *_CREDENTIALS, _TIMEOUT))
+    return _with_options(command, (_URL, _TOKEN, _CA, _TIMEOUT))
 
 
 def managing(command: Callable[Concatenate[Connect, P], None]) -> Callable[P, None]:
     """Decorator for commands that use the management listener, and have their own `--timeout`."""
-    return _with_options(command, (_MANAGEMENT_URL, *_CREDENTIALS))
+    return _with_options(command, (_MANAGEMENT_URL, _MANAGEMENT_TOKEN, _CA))
 
 
 class Cluster(Client):

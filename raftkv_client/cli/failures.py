@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,7 +12,7 @@ from typing import Final
 import typer
 
 from raftkv_client.cli.printing import printable
-from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, Unavailable
+from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, OutcomeUnknown, RequestError, Unavailable
 
 __all__ = ["HELD", "reported"]
 
@@ -27,10 +28,36 @@ def reported() -> Iterator[None]:
     try:
         yield
     except (ClientError, OSError) as error:
+        _drop_what_cannot_be_written()
+        if isinstance(error.__cause__ or error, BrokenPipeError) and not isinstance(error, RequestError):
+            raise typer.Exit(1) from None  # the reader has had enough, as `head` does
         if os.environ.get("RAFTKV_DEBUG", "") not in {"", "0", "false"}:
             sys.excepthook(type(error), error, error.__traceback__)
         text = str(error)
         if isinstance(error, OSError) and error.strerror:
             text = f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+        if isinstance(error, Forbidden) and (line := _granting(error)):
+            text += f"; an admin can allow it: {line}"
         typer.echo(f"raftkv: {printable(text)}", err=True)  # it may quote other clients' keys and names
         raise typer.Exit(next((code for kind, code in _EXIT_CODES if isinstance(error, kind)), 1)) from None
+
+
+def _granting(error: Forbidden) -> str:
+    """Return the command that gives the caller the missing right; empty if there is none."""
+    if error.right in ("read", "write") and error.key:
+        right = [f"--{error.right}", error.key]
+    elif error.right in ("admin", "metrics"):
+        right = [f"--{error.right}"]
+    else:
+        return ""
+    if not (error.name and error.key.isprintable()):  # escaped for the terminal, it would name another key
+        return ""
+    return shlex.join(["raftkv", "token", "add", error.name, *right, "--no-token"])
+
+
+def _drop_what_cannot_be_written() -> None:
+    """Keep Python from reporting a broken standard output again at exit, with another exit code."""
+    try:
+        sys.stdout.flush()
+    except OSError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from codecs import BOM_UTF8
 from pathlib import Path
 from typing import Annotated, cast
 
@@ -43,8 +44,15 @@ IdempotencyKey = Annotated[
 
 def write_headers(if_revision: int | None, idempotency_key: str) -> dict[str, str]:
     """Headers for conditions and idempotency. Without a key here, the client makes its own (`Cluster.write`)."""
-    once = {"idempotency-key": idempotency_key} if idempotency_key else {}
+    once = {"idempotency-key": _in_header("--idempotency-key", idempotency_key)} if idempotency_key else {}
     return once if if_revision is None else {**conditions(if_revision), **once}
+
+
+def _in_header(option: str, text: str) -> str:
+    """Return an option's value for a header. Raises InvalidRequest if it could end the header, or is not ASCII."""
+    if not (text.isascii() and text.isprintable()):
+        raise InvalidRequest(f"{option} must be printable ASCII, not {text!r}")
+    return text
 
 
 @asking
@@ -70,8 +78,8 @@ def get(
         row: dict[str, object] = {}
         put_octets(row, "key", entry.key)
         put_octets(row, "value", entry.value)
-        about = {"content_type": entry.content_type} if entry.content_type else {}
-        typer.echo(json.dumps({**row, "mod_revision": entry.revision, **about}))
+        about = {"mod_revision": entry.revision, "content_type": entry.content_type, "writer": entry.writer}
+        typer.echo(json.dumps(row | {name: fact for name, fact in about.items() if fact}))
     elif sys.stdout.isatty():
         typer.echo(shown(entry.value, f"({len(entry.value)} bytes of binary data; redirect the output to a file)"))
     else:
@@ -103,7 +111,7 @@ def put(
     if create:
         headers["if-none-match"] = "*"
     if content_type:
-        headers["content-type"] = content_type
+        headers["content-type"] = _in_header("--content-type", content_type)
     body = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
     with connect() as db:
         target = f"/v1/kv/{quoted(os.fsencode(key))}{query(ttl_s=ttl)}"
@@ -144,7 +152,7 @@ def txn(
     For example: {"then": [{"op": "put", "key": "a", "value": "1"}]}
     """
     try:
-        body = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
+        body = (sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()).removeprefix(BOM_UTF8)
     except OSError as error:
         raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
     headers = {"content-type": "application/json", **write_headers(None, idempotency_key)}

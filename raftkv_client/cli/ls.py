@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftkv_client.cli.asking import Connect, JsonLines, asking, document
-from raftkv_client.cli.printing import one_line, write
+from raftkv_client.cli.printing import escaped, one_line, write
 from raftkv_client.errors import InvalidRequest
 from raftkv_client.operations import query
 from raftkv_client.values import field_of
@@ -42,7 +42,11 @@ def ls(
     ] = False,
     as_json: JsonLines = False,
 ) -> None:
-    """List keys in order, as of one revision."""
+    """List keys in order, as of one revision.
+
+    Each key takes one line: control characters are escaped, a line feed as \\n.
+    For the exact bytes, use --null or --json.
+    """
     if as_json and null:
         raise InvalidRequest("--json prints one line per key; it cannot be combined with --null")
     if values and null:
@@ -53,13 +57,17 @@ def ls(
         delimiter=os.fsencode(delimiter) if delimiter else None,
         keys_only=None if values else "true",
     )
-    end = b"\0" if null else b"\n"
     with connect() as db:
         target = f"/v1/kv{options}&limit={_PAGE_ROWS if limit is None else min(limit, _PAGE_ROWS)}"
         while True:
             page = db.ask("GET", target, read=document)
             rows = sorted((*page["rows"], *page.get("folders", ())), key=lambda row: field_of(row, "key"))[:left]
-            write(b"".join(_line(row, values=values, as_json=as_json) + end for row in rows))
+            write(
+                b"".join(
+                    (field_of(row, "key") + b"\0" if null else _line(row, values=values, as_json=as_json))
+                    for row in rows
+                )
+            )
             if left is not None:
                 left -= len(rows)
             if not page["more"] or left == 0:
@@ -69,9 +77,9 @@ def ls(
 
 def _line(row: dict[str, Any], *, values: bool, as_json: bool) -> bytes:
     if as_json:
-        return json.dumps(row).encode()
+        return json.dumps(row).encode() + b"\n"
     key, value = field_of(row, "key"), field_of(row, "value")
     if sys.stdout.isatty():
         key = one_line(key, repr(key)).encode()
         value = one_line(value, f"({len(value)} bytes of binary data)").encode()
-    return key + b"\t" + value if values else key
+    return escaped(key) + (b"\t" + escaped(value) if values else b"") + b"\n"

@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 import typer
 
 from raftkv_client.cli.asking import MANAGEMENT_URL, MOVED_URL, Connect, Json, document, managing
-from raftkv_client.cli.printing import print_table, progress, tell
+from raftkv_client.cli.printing import print_table, printable, progress, tell
 from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, Unavailable
 
 __all__ = ["app"]
@@ -242,7 +242,7 @@ def _progress(node_id: str, connect: Connect) -> Iterator[Callable[[str], None]]
                 if sys.stderr.isatty():
                     show(line)
                 else:
-                    typer.echo(line, err=True)
+                    typer.echo(printable(line), err=True)
 
         watching = threading.Thread(target=watch)
         watching.start()

@@ -6,15 +6,19 @@ Tables are made here, because importing rich would take as long as the rest of a
 from __future__ import annotations
 
 import json
-import os
+import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Final
 
 import typer
 
-__all__ = ["one_line", "print_table", "printable", "progress", "shown", "tell", "write"]
+from raftkv_client.errors import ClientError
+
+__all__ = ["escaped", "one_line", "print_table", "printable", "progress", "shown", "tell", "write"]
+
+_CONTROL: Final = re.compile(rb"[\x00-\x1f\x7f]|\xc2[\x80-\x9f]")
 
 
 def tell(found: Any, text: str, *, as_json: bool) -> None:
@@ -65,17 +69,19 @@ def shown(data: bytes, otherwise: str) -> str:
 
 
 def one_line(data: bytes, otherwise: str) -> str:
-    """Like `shown`, with line feeds escaped."""
-    return shown(data, otherwise).replace("\n", "\\n")
+    """Like `shown`, with line feeds and tabs escaped."""
+    return printable(shown(data, otherwise))
+
+
+def escaped(data: bytes) -> bytes:
+    """Escape control characters, so that data takes one field of one line in a pipe. Other bytes stay unchanged."""
+    return _CONTROL.sub(lambda found: printable(found[0].decode()).encode(), data)
 
 
 def write(data: bytes) -> None:
-    """Write to standard output and flush it. Ends the command if the reader has closed the pipe."""
+    """Write to standard output and flush it. Raises ClientError, which no caller takes for a broken connection."""
     try:
         sys.stdout.buffer.write(data)
         sys.stdout.buffer.flush()
-    except BrokenPipeError:
-        os.dup2(
-            os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno()
-        )  # otherwise Python reports the error again at exit
-        raise typer.Exit(1) from None
+    except OSError as error:
+        raise ClientError(f"standard output cannot be written: {error.strerror}") from error

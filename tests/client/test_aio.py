@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable
-from inspect import signature
+from inspect import getsource, signature
 from pydoc import plain, render_doc
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock
@@ -13,7 +14,7 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 import uvloop
 
-from raftkv_client import AsyncClient, Change, Client, Entry, Held, Lost, Unavailable
+from raftkv_client import AsyncClient, Change, Client, Entry, Held, Lost, Unavailable, async_pool, sockets, streams
 from raftkv_client.aio import AsyncLease, AsyncStream
 from raftkv_client.client import Lock, Stream
 from raftkv_core.testing.deployment import DEADLINE_S, wait_for
@@ -52,12 +53,28 @@ def test_help_says_what_the_caller_gets() -> None:
         (AsyncClient, "lease", AsyncLease),
     ):
         method = getattr(client, name)
-        assert signature(method).return_annotation == got
+        assert signature(method, eval_str=True).return_annotation == got
         assert next(iter(signature(method).parameters)) == "self"
         assert f"{name}(" in plain(render_doc(method))
-    assert signature(Client.get).parameters["key"].annotation == str | bytes
+    assert signature(Client.get, eval_str=True).parameters["key"].annotation == str | bytes
     assert repr(Client("http://a,http://b")) == "Client('http://a,http://b')"
     assert repr(AsyncClient(["http://a"])) == "AsyncClient('http://a')"
+
+
+@pytest.mark.parametrize("client", [Client, AsyncClient])
+def test_editors_can_show_every_method(client: type) -> None:
+    """Each is written in the class with its parameters and a docstring, since editors read the source."""
+    (found,) = ast.parse(getsource(client)).body
+    written = {each.name: each for each in found.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)}
+    for name in (name for name in dir(client) if not name.startswith("_")):
+        assert ast.get_docstring(written[name]), name
+        assert (written[name].args.vararg, written[name].args.kwarg) == (None, None), name
+
+
+def test_released_names_can_be_imported() -> None:
+    """They lead to the classes that have other names now."""
+    assert streams.Streams is async_pool.AsyncPool
+    assert sockets.Connection is sockets.BlockingConnection
 
 
 def test_a_mock_is_used_like_the_client() -> None:

@@ -73,6 +73,14 @@ def test_what_may_have_been_applied_is_sent_again(failure: Any) -> None:
     assert raised.value.outcome == "unknown"
 
 
+@pytest.mark.parametrize("failure", [SILENT, UNKNOWN, BAD_GATEWAY])
+def test_a_read_has_no_unknown_outcome(failure: Any) -> None:
+    """A read changes nothing, so even a proxy's 502 only means that no node is available."""
+    with pytest.raises(Unavailable) as raised:
+        carry_out([failure], call=Call(Request("GET", "/"), lambda got: got.status, timeout=10))
+    assert (raised.value.outcome, raised.value.retryable) == ("not_applied", True)
+
+
 def test_an_open_outcome_stays_open() -> None:
     """If the last attempt was refused, the first may still have been applied."""
     with pytest.raises(OutcomeUnknown):

@@ -57,6 +57,16 @@ def test_a_change_is_waited_for_as_long_as_told(db: Client) -> None:
     assert changes.wait(DEADLINE_S) == Change("put", "a", b"x", 1)
 
 
+def test_the_time_limit_holds_while_no_node_can_answer(db: Client, served: Any) -> None:
+    """`wait` returns without a change, and the watch continues later."""
+    changes = db.watch()
+    served.store.error = Unavailable("no leader")
+    assert changes.wait(0.01) is None
+    served.store.error = None
+    db.put("a", "x")
+    assert changes.wait(DEADLINE_S) == Change("put", "a", b"x", 1)
+
+
 def test_a_range_knows_its_revision(db: Client) -> None:
     """The revision is known before the first entry is read, and for an empty range; no entry is lost by that."""
     db.put("a", "x")

@@ -1,0 +1,116 @@
+"""The objects that `AsyncClient` returns: iterators, and leases and locks for `async with` blocks."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import deque
+from collections.abc import AsyncIterator
+from types import TracebackType
+from typing import Any, Generic, TypeVar
+
+from raftkv_client.async_pool import AsyncPool
+from raftkv_client.batches import Batches
+from raftkv_client.holding import FencedHandle, Handle, Hold, Raised
+from raftkv_client.keeping import Keepers, Keeping
+
+__all__ = ["AsyncFlag", "AsyncLease", "AsyncLock", "AsyncStream"]
+
+T = TypeVar("T")
+L = TypeVar("L", bound="AsyncLease")
+S = TypeVar("S", bound="AsyncStream[Any]")
+
+
+class AsyncStream(Generic[T]):
+    """An iterator that fetches more from a node when it needs to. Only one task at a time may use it."""
+
+    def __init__(self, pool: AsyncPool, source: Batches[T]) -> None:
+        self._pool = pool
+        self._source = source
+        self._ready: deque[T] = deque()
+
+    async def begin(self: S) -> S:
+        """Ask a node now rather than when the first entry is awaited: `changes = await db.watch("jobs/").begin()`."""
+        await self._pool.run(self._source.begin())
+        return self
+
+    @property
+    def revision(self) -> int:
+        """See `Stream.revision`. Raises RuntimeError before the first await."""
+        if not self._source.has_begun:
+            raise RuntimeError("the revision is not known yet; first await `begin()` or an entry")
+        return self._source.revision
+
+    def __aiter__(self) -> AsyncIterator[T]:
+        return self
+
+    async def __anext__(self) -> T:
+        while not self._ready:
+            batch = await self._pool.run(self._source.following())
+            if batch is None:
+                raise StopAsyncIteration
+            self._ready.extend(batch)
+        return self._ready.popleft()
+
+
+class AsyncFlag(Raised[asyncio.Event]):
+    """True once the lease or lock is no longer held."""
+
+    async def wait(self) -> None:
+        """Wait until it is lost."""
+        await self._event.wait()
+
+
+class AsyncLease(Handle):
+    """A lease that a task keeps alive while the `async with` block runs."""
+
+    def __init__(self, pool: AsyncPool, keepers: Keepers, hold: Hold) -> None:
+        self._pool = pool
+        self._keepers = keepers
+        self._hold = hold
+        self._keeping: Keeping | None = None
+        self.lost = AsyncFlag(hold, asyncio.Event())
+
+    async def __aenter__(self: L) -> L:
+        """Take the lease or lock. Raises RequestError."""
+        self._begin()
+        try:
+            await self._pool.run(self._hold.take())
+            self.lost = AsyncFlag(self._hold, asyncio.Event())
+            home = (os.getpid(), asyncio.get_running_loop())
+            self._keeping = self._keepers.keep(home, self._hold, self.lost)
+        except BaseException:
+            await self._give_back()
+            raise
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Release it. Raises Lost if it was lost meanwhile, unless the block itself raised an exception."""
+        was_lost = bool(self.lost)
+        was_there = await self._give_back()
+        if kind is None and (was_lost or not was_there):
+            raise self._loss()
+
+    async def acquire(self: L) -> L:
+        """Do what `async with` does on entry. Raises RequestError."""
+        return await self.__aenter__()
+
+    async def release(self) -> None:
+        """Do what `async with` does on exit. Raises Lost if it was lost meanwhile."""
+        await self.__aexit__(None, None, None)
+
+    async def _give_back(self) -> bool:
+        """Release it, even if the task is cancelled meanwhile."""
+        if self._keeping is not None:
+            self._keeping.leave(self._hold)
+        self.lost.set()
+        try:
+            return await asyncio.shield(self._pool.run(self._hold.give_back()))
+        finally:
+            self._hold.in_use.release()
+
+
+class AsyncLock(FencedHandle, AsyncLease):
+    """A lock or the leadership of an election, with one holder at a time."""
