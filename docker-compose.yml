@@ -9,8 +9,7 @@ name: raftkv
 
 x-node: &node
   image: raftkv:latest
-  build: .
-  pull_policy: build
+  pull_policy: never
   depends_on:
     secret:
       condition: service_completed_successfully
@@ -28,13 +27,15 @@ x-environment: &environment
   RAFTKV_TRANSPORT__HTTP__MANAGEMENT_INSECURE: "true"
 
 services:
-  # Creates the secret that the nodes share, the first time; later it does nothing.
+  # Creates the secret that the nodes share, the first time; later it does nothing. This service also builds the
+  # image for all: several builds of one tag at once can fail.
   secret:
     image: raftkv:latest
     build: .
     pull_policy: build
     command: [config, secret, /secret/cluster.secret]
     network_mode: none
+    tmpfs: /data # instead of a new anonymous volume at each start
     volumes: ["secret:/secret"]
 
   node1:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -54,8 +55,36 @@ def test_nodes_start_when_the_secret_is_made() -> None:
         assert SERVICES[name]["depends_on"] == {"secret": {"condition": "service_completed_successfully"}}
         assert SERVICES[name]["restart"] == "unless-stopped"
     assert "restart" not in SERVICES["secret"]
+
+
+def test_one_service_builds_the_image_for_all() -> None:
+    """Several builds of one tag at once can fail, and no registry has the image."""
+    found = {name: (each["image"], each.get("build"), each["pull_policy"]) for name, each in SERVICES.items()}
+    assert found.pop("secret") == ("raftkv:latest", ".", "build")
+    assert set(found.values()) == {("raftkv:latest", None, "never")}
+
+
+def test_no_service_leaves_an_anonymous_volume() -> None:
+    """Each mounts something at every volume of the image."""
     for service in SERVICES.values():
-        assert (service["image"], service["build"], service["pull_policy"]) == ("raftkv:latest", ".", "build")
+        assert set(IMAGE.volumes) <= {service.get("tmpfs"), *(each.split(":")[1] for each in service["volumes"])}
+
+
+def test_the_image_alone_names_all_that_it_lacks() -> None:
+    """One refusal has every open listener and its variable. With those, a founder is warned of its address."""
+    registry = Registry.discover()
+    environ = {**IMAGE.environment, "BOOTSTRAP": "true"}
+    with pytest.raises(ConfigError) as raised:
+        load_config(None, environ=environ, options={}, registry=registry)
+    assert str(raised.value).count("without a credential") == 3
+    environ |= dict(re.findall(r"(RAFTKV_\w+)=(true)", str(raised.value)))
+
+    def warnings() -> str:
+        return "".join(load_config(None, environ=environ, options={}, registry=registry).warnings)
+
+    assert "other members cannot connect to 0.0.0.0:8088" in warnings()
+    environ["RAFTKV_NODE__RAFT_ADVERTISE"] = "node1:8088"
+    assert "cannot connect" not in warnings()
 
 
 def test_every_node_knows_all_peers_and_one_begins() -> None:

@@ -26,6 +26,7 @@ pytestmark = [pytest.mark.install, pytest.mark.timeout(600)]
 
 BUILD, FINAL = stages()
 IMAGE = Image()
+LIBRARY = "usr/local/lib/python3"
 
 
 def ignored(path: Path) -> bool:
@@ -62,6 +63,9 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
     shell(next(each.text for each in BUILD if each.name == "RUN"), root, source)
     assert [each.text for each in FINAL if each.name == "COPY"] == ["--from=build /opt/raftkv /opt/raftkv"]
     shutil.rmtree(source)  # the build stage's: nothing of it is in the image
+    (root / LIBRARY / "test").mkdir(parents=True)
+    (root / LIBRARY / "json.py").touch()
+    (root / LIBRARY / "test/badsyntax.py").write_text("(")
     shell(IMAGE.run, root, root)
     return root
 
@@ -73,7 +77,9 @@ def shell(text: str, root: Path, folder: Path) -> None:
     for name in ("useradd", "chown"):
         (stubs / name).write_text(f'#!/bin/sh\necho "{name} $*" >> {root}/asked\n')
         (stubs / name).chmod(0o755)
-    moved = re.sub(r"(?<=\s)/(opt|data|secret)\b", rf"{root}/\1", text)
+    moved = re.sub(r"(?<=\s)/(opt|data|secret|usr)\b", rf"{root}/\1", re.sub(r"--mount=\S+\s+", "", text))
+    (stubs / "python").write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
+    (stubs / "python").chmod(0o755)
     environ = {**os.environ, "PATH": f"{stubs}{os.pathsep}{os.environ['PATH']}", "PYTHON": sys.executable}
     (root / "opt").mkdir(exist_ok=True)
     done = subprocess.run(["sh", "-ec", moved], cwd=folder, env=environ, capture_output=True, text=True, check=False)
@@ -163,11 +169,23 @@ def test_the_sidecar_is_in_the_image(image: Path) -> None:
     assert ended.returncode == 64, ended.stderr  # it refuses a configuration without anything in it
 
 
+def test_pythons_own_modules_are_compiled(image: Path) -> None:
+    """With a read-only root, each process and each health check would compile them again."""
+    assert list((image / LIBRARY / "__pycache__").glob("json.*.pyc"))
+
+
+def test_a_changed_line_builds_little_again() -> None:
+    """Downloads and the sidecar's program are cached, and the last stage copies the product after its other steps."""
+    assert "--mount=type=cache,target=/root/.cache " in next(each.text for each in BUILD if each.name == "RUN")
+    assert [each.name for each in FINAL if each.name in {"RUN", "COPY"}] == ["RUN", "COPY"]
+
+
 def test_the_user_owns_what_it_writes_to(image: Path) -> None:
     """The node is not root; volumes that are mounted at its folders get their owner."""
     asked = [line.split() for line in (image / "asked").read_text().splitlines()]
     assert [words[0] for words in asked] == ["useradd", "chown"]
-    assert asked[0][-1] == IMAGE.user == "raftkv"
+    assert asked[0][-1] == "raftkv"
+    assert int(IMAGE.user) == int(asked[0][asked[0].index("--uid") + 1]) > 0  # Kubernetes cannot check a name
     assert asked[1][1:] == ["raftkv:", f"{image}/data", f"{image}/secret"]
     assert (image / "data").is_dir()
     assert (image / "secret").is_dir()
