@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -68,23 +67,6 @@ def test_no_service_leaves_an_anonymous_volume() -> None:
     """Each mounts something at every volume of the image."""
     for service in SERVICES.values():
         assert set(IMAGE.volumes) <= {service.get("tmpfs"), *(each.split(":")[1] for each in service["volumes"])}
-
-
-def test_the_image_alone_names_all_that_it_lacks() -> None:
-    """One refusal has every open listener and its variable. With those, a founder is warned of its address."""
-    registry = Registry.discover()
-    environ = {**IMAGE.environment, "BOOTSTRAP": "true"}
-    with pytest.raises(ConfigError) as raised:
-        load_config(None, environ=environ, options={}, registry=registry)
-    assert str(raised.value).count("without a credential") == 3
-    environ |= dict(re.findall(r"(RAFTKV_\w+)=(true)", str(raised.value)))
-
-    def warnings() -> str:
-        return "".join(load_config(None, environ=environ, options={}, registry=registry).warnings)
-
-    assert "other members cannot connect to 0.0.0.0:8088" in warnings()
-    environ["RAFTKV_NODE__RAFT_ADVERTISE"] = "node1:8088"
-    assert "cannot connect" not in warnings()
 
 
 def test_every_node_knows_all_peers_and_one_begins() -> None:

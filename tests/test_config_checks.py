@@ -261,14 +261,6 @@ def test_who_joins_under_no_address_is_told_what_to_set(tmp_path: Path) -> None:
     assert not any("cannot connect" in each for each in resolve(tmp_path, joining).warnings)
 
 
-def test_a_founder_without_an_address_is_warned(tmp_path: Path) -> None:
-    """The cluster would record 0.0.0.0, where later members reach themselves. `cluster.members` gives an address."""
-    founding = RAFT + "[node]\nid = 'a'\nbootstrap = true\nraft_insecure = true\nraft_bind = '0.0.0.0:8088'\n"
-    assert "cannot connect to 0.0.0.0:8088" in "".join(resolve(tmp_path, founding).warnings)
-    founding += "[cluster.members]\na = '10.0.0.4:8088'\n"
-    assert "cannot connect" not in "".join(resolve(tmp_path, founding).warnings)
-
-
 def test_what_a_start_would_get_is_not_got_by_a_check(tmp_path: Path) -> None:
     """An engine that can build its program does so before a node starts; a check only tells that it is missing."""
     program = tmp_path / "program"

@@ -220,54 +220,35 @@ def _ports(config: Config, registry: Registry, replicated: bool) -> str:
 _REMEDIES: Final = {
     "token_file": "set its token_file",
     "tls_cert_file": "set its tls_cert_file",
-    "insecure": "set {}insecure = true for it if the network is trusted",
+    "insecure": "set insecure = true for it if the network is trusted",
 }
 """Remedies by the setting that they use; a transport may lack some of these settings."""
 
 
 def _exposure(config: Config, registry: Registry, where: Where) -> str:
-    """Name all open listeners at once: a container's are open together, and each refusal costs a start."""
-    faults = list(_open_listeners(config, registry, where))
-    text = "; also, ".join(fault for fault, _key in faults)
-    variables = [f"RAFTKV_{key.upper().replace('.', '__')}=true" for _fault, key in faults if key]
-    if variables and "(environment " in text:
-        text += f". For a trusted network, the variables are {' '.join(variables)}"
-    return text
-
-
-def _open_listeners(config: Config, registry: Registry, where: Where) -> Iterator[tuple[str, str]]:
-    """Yield the message for each listener that is open without permission, and the key that permits it, if any."""
     if not config.node.raft_insecure and _lets_any_peer_in(config, registry):
-        fault = (
+        return (
             f"node.raft_bind = {config.node.raft_bind}{where('node.raft_bind')} accepts peers from other machines "
             "without a credential. Set cluster.secret_file (`raftkv config secret` creates one), "
             "bind it to 127.0.0.1, or set node.raft_insecure = true if the network is trusted"
         )
-        yield fault, "node.raft_insecure"
     for transport, listener in listeners(config, registry):
         if not (listener.protected or listener.insecure or Address.parse(listener.bind).is_loopback):
             keys = registry.transport(transport).settings.__struct_fields__
-            own = f"{listener.name}_" if f"{listener.name}_insecure" in keys else ""
-            remedies = ["bind it to 127.0.0.1", *(text.format(own) for key, text in _REMEDIES.items() if key in keys)]
-            fault = (
-                f"transport.{transport} listener {listener.name!r} on {listener.bind}"
-                f"{where(f'transport.{transport}.{own}bind')} accepts clients from other machines without a "
-                f"credential: {', or '.join(remedies)}"
+            remedies = ["bind it to 127.0.0.1", *(text for key, text in _REMEDIES.items() if key in keys)]
+            return (
+                f"transport.{transport} listener {listener.name!r} on {listener.bind} accepts clients from other "
+                f"machines without a credential: {', or '.join(remedies)}"
             )
-            yield fault, f"transport.{transport}.{own}insecure" if "insecure" in keys else ""
+    return ""
 
 
 def _warnings(config: Config, registry: Registry) -> Iterator[str]:
     for listener in insecure_listeners(config, registry):
         yield f"listener {listener} is open to the network without a credential (insecure = true)"
-    replicated = "replicated" in capabilities(config, registry)
     at = config.node.raft_advertise or config.node.raft_bind
-    founds_alone = config.node.bootstrap and not config.cluster.members
-    if (config.node.join_addr or founds_alone) and Address.parse(at).is_wildcard and replicated:
-        yield (
-            f"other members cannot connect to {at}; set node.raft_advertise to an address that they can reach, "
-            "before the node's first start: the cluster records it then"
-        )
+    if config.node.join_addr and Address.parse(at).is_wildcard:
+        yield f"other members cannot connect to {at}; set node.raft_advertise to an address that they can reach"
     if not config.log.sync:
         yield "log.sync = false: a power loss loses the newest acknowledged writes"
 

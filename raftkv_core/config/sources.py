@@ -46,12 +46,10 @@ INTERNAL_VARIABLES: Final = frozenset(
         "RAFTKV_MANAGEMENT_URL",
         "RAFTKV_CERT_FILE",
         "RAFTKV_TOKEN_FILE",
-        "RAFTKV_MANAGEMENT_TOKEN_FILE",
         "RAFTKV_CA_FILE",
         "RAFTKV_LOCK_TOKEN",
         "RAFTKV_TYPE",
         "RAFTKV_KEY",
-        "RAFTKV_KEY_BASE64",
         "RAFTKV_REVISION",
     }
 )
