@@ -205,10 +205,16 @@ class AsyncClient:
         return AsyncStream(self._waiting, source)
 
     def lock(
-        self, name: str, *, ttl: float = 10.0, wait: float | None = None, holder: str | None = None
+        self,
+        name: str,
+        *,
+        ttl: float = 10.0,
+        wait: float | None = None,
+        holder: str | None = None,
+        shared: bool = False,
     ) -> AsyncLock:
         """A lock for an `async with` block: only one program at a time is inside. See `Client.lock`."""
-        hold = Claim(self._operations, "locks", name, ttl=ttl, wait=wait, holder=holder)
+        hold = Claim(self._operations, "locks", name, ttl=ttl, wait=wait, holder=holder, shared=shared)
         return AsyncLock(self._waiting, self._keepers, hold)
 
     def elect(self, name: str, holder: str, *, ttl: float = 10.0, wait: float | None = None) -> AsyncLock:

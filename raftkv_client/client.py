@@ -243,15 +243,24 @@ class Client:
         watch.begin()
         return watch
 
-    def lock(self, name: str, *, ttl: float = 10.0, wait: float | None = None, holder: str | None = None) -> Lock:
+    def lock(
+        self,
+        name: str,
+        *,
+        ttl: float = 10.0,
+        wait: float | None = None,
+        holder: str | None = None,
+        shared: bool = False,
+    ) -> Lock:
         """A lock for a `with` block: only one program at a time is inside.
 
         ttl: seconds after which others can take the lock if its holder stops renewing it.
         wait: seconds to wait for the lock, without limit by default; 0: not at all. When they are over, `with` raises
             Held.
         holder: the name that others see; by default the host name and process id.
+        shared: hold it as a reader, together with other readers. Readers and writers get it in order of arrival.
         """
-        hold = Claim(self._operations, "locks", name, ttl=ttl, wait=wait, holder=holder)
+        hold = Claim(self._operations, "locks", name, ttl=ttl, wait=wait, holder=holder, shared=shared)
         return Lock(self._sockets, self._keepers, hold)
 
     def elect(self, name: str, holder: str, *, ttl: float = 10.0, wait: float | None = None) -> Lock:

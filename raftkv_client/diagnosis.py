@@ -60,7 +60,7 @@ def _refusal(node: Node, error: BaseException | None) -> str:
     if reason.endswith("_ALERT_UNKNOWN_CA"):
         return (
             f"{node.url} refused the client certificate in {CERTIFICATE_FILE}, because it does not trust its CA; use "
-            "one that is signed by a CA in the node's tls_ca_file"
+            "one that is signed by a CA in the node's tls_client_ca_file"
         )
     if "_ALERT_" in reason:
         return (

@@ -144,6 +144,7 @@ class Claim(Hold):
         ttl: float,
         wait: float | None,
         holders: int | None = None,
+        shared: bool = False,
     ) -> None:
         """`wait`: seconds; None: without limit; 0: not at all. `holders`: how many can hold a semaphore at a time."""
         super().__init__(operations, ttl)
@@ -151,7 +152,7 @@ class Claim(Hold):
         self._path = f"/v1/{kind}/{quoted(name)}"
         self._prefix = f"{kind}/{name.replace('%', '%25').replace('/', '%2F')}/"
         self._holder = holder or f"{gethostname()}:{os.getpid()}"
-        self._holders = holders
+        self._terms = {"holders": holders, "shared": "true" if shared else None}
         self._wait = math.inf if wait is None else float(wait)
         self._asked = ""
         """The idempotency key of a request that is not answered yet."""
@@ -195,7 +196,7 @@ class Claim(Hold):
 
     def _call(self, wait: float, timeout: float | None) -> Call[None]:
         """Retries share an idempotency key: after a lost answer, a second claim would compete with the first."""
-        options = query(ttl_s=self.ttl, wait_s=wait or None, holder=self._holder, holders=self._holders)
+        options = query(ttl_s=self.ttl, wait_s=wait or None, holder=self._holder, **self._terms)
         request = Request("POST", self._path + options, {"idempotency-key": self._asked})
         return Call(request, self._note, timeout=timeout, waits=wait)
 

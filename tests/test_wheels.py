@@ -13,7 +13,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import typer
 
+from raftkv_client.cli import COMMANDS
 from tools.constraints import NO_WHEELS
 from tools.distributions import client, distributions
 from tools.interpreters import dotted, find_interpreters
@@ -139,6 +141,39 @@ def test_the_client_is_there_whoever_brings_it(wheels: dict[str, Path], tmp_path
     for name in files_of(wheels[PRODUCT.name]):
         (packages / name).unlink()
     assert folder() == "raftkv_client"
+
+
+def test_the_client_brings_the_commands_that_ask_a_node(wheels: dict[str, Path], tmp_path: Path) -> None:
+    """Without typer, `raftkv` names the extra. Beside the product it has all commands, though its file is the
+    client's. The product also starts beside a client that is too old to have commands."""
+    run(sys.executable, "-m", "venv", "--without-pip", tmp_path, cwd=tmp_path)
+    pip = (sys.executable, "-m", "pip", "--isolated", "--python", tmp_path / "bin/python")
+    run(*pip, "install", "--quiet", "--no-index", "--no-compile", wheels[CLIENT.name], cwd=tmp_path)
+    (packages,) = tmp_path.glob("lib/*/site-packages")
+
+    def raftkv(*words: str) -> tuple[int, str]:
+        done = subprocess.run(
+            [tmp_path / "bin/raftkv", *words], cwd=tmp_path, capture_output=True, text=True, check=False
+        )
+        return done.returncode, done.stdout + done.stderr
+
+    assert raftkv("get", "a") == (2, "raftkv: the commands need typer; run `pip install 'raftkv-client[cli]'`\n")
+    libraries = Path(typer.__file__).parent.parent  # linked, except the product that these tests run with
+    for library in libraries.iterdir():
+        if "raftkv" not in library.name and library.suffix != ".pth" and not (packages / library.name).exists():
+            (packages / library.name).symlink_to(library)
+    status, said = raftkv("--help")
+    assert (status, [name for name, _load, _summary in COMMANDS if f" {name} " not in said]) == (0, [])
+    for words in (("get", "a"), ("members", "list")):
+        status, said = raftkv(*words, "--url", "http://127.0.0.1:1")
+        assert (status, said.startswith("raftkv: nothing answers at")) == (4, True)
+    assert raftkv("version")[0] == 2
+    zipfile.ZipFile(wheels[PRODUCT.name]).extractall(packages)
+    assert raftkv("version")[1].startswith(f"raftkv {PRODUCT.version}")
+    shutil.rmtree(packages / "raftkv_client/cli")
+    said = run(tmp_path / "bin/python", "-m", "raftkv_core.cli", "plugins", cwd=tmp_path)
+    assert "upgrade or uninstall raftkv-client" in said
+    assert re.search(r"http +raftkv .* ok", said)
 
 
 @pytest.fixture(scope="module")

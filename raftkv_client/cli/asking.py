@@ -196,16 +196,18 @@ class Cluster(Client):
         call = Call(transfer.request(target, headers), read, timeout=None, waits=self._operations.timeout)
         return transfer.run(attempts(self._operations.nodes, call, self._operations.timeout))
 
-    def ask_once(self, method: str, target: str) -> None:
-        """Send a request to the current node, without retries. Raises the error that it answers."""
+    def ask_once(self, method: str, target: str, body: bytes = b"") -> Incoming:
+        """Send a request to the current node, without retries. `body`: JSON. Raises the error that it answers."""
         node = self._operations.nodes.current
-        call = Call(Request(method, target), read=lambda _answer: None, timeout=None)
+        headers = {"content-type": "application/json"} if body else {}
+        call = Call(Request(method, target, headers, body), read=lambda _answer: None, timeout=None)
         try:
             answer = self._sockets.exchange(node, call.request.encode(node.head), self._operations.timeout)
         except OSError as error:
             raise silence(node, error, call) from error
         if answer.status >= 300:
             raise client.error_of(answer.status, bytes(answer.body))
+        return answer
 
 
 Connect = Callable[..., Cluster]

@@ -15,7 +15,7 @@ import typer
 
 from raftkv_client.cli.asking import AlwaysJson, Connect, Json, asking, document
 from raftkv_client.cli.printing import progress, tell, write
-from raftkv_client.errors import ClientError, InvalidRequest, Unavailable
+from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, RequestError, Unavailable
 from raftkv_client.operations import query
 from raftkv_client.transfers import Transfer
 
@@ -94,6 +94,9 @@ def import_lines(
     If the import fails, the error names the line to continue from. Starting over
     is safe, too: the same lines set the same keys. An export without its end line
     is imported, but with exit code 1: it broke off, so keys may be missing.
+
+    Keys with a time to live or a lease are skipped and counted: their owners set
+    them again.
     """
     with ExitStack() as stack:
         lines, size = cast("BufferedReader", sys.stdin.buffer), 0
@@ -107,8 +110,22 @@ def import_lines(
         db = stack.enter_context(connect())
         last = _LastLine()
         transfer = Transfer(parts=_parts(lines, size, last, say))
-        answer = db.transfer(transfer, "/v1/import", {"content-type": "application/x-ndjson"}, document)
+        try:
+            answer = db.transfer(transfer, "/v1/import", {"content-type": "application/x-ndjson"}, document)
+        except RequestError as error:
+            if not (written := error.details.get("written")):
+                raise
+            kind = (
+                OutcomeUnknown if error.outcome == "unknown" else ClientError
+            )  # others promise that nothing changed
+            raise kind(f"{error}. The {written:,} keys before that line were written") from error
     tell(answer, f"{answer['written']:,} keys written, revision {answer['revision']}", as_json=as_json)
+    if skipped := answer.get("skipped"):
+        typer.echo(
+            f'{skipped:,} keys with a time to live or a lease were skipped; to import them for good, remove "lease" '
+            "from their lines",
+            err=True,
+        )
     if _ROW.search(bytes(last)):
         raise ClientError(
             "keys may be missing: the file is an export without its end line, so it broke off. Export again; or, if "
@@ -119,7 +136,13 @@ def import_lines(
 def _parts(file: BufferedReader, size: int, last: _LastLine, say: Callable[[str], None]) -> Iterator[bytes]:
     """Read the file in parts and report progress. `size`: of the whole file, or 0 if unknown."""
     lines = sent = 0
-    while part := file.read1(_PART_BYTES):
+    while True:
+        try:
+            part = file.read1(_PART_BYTES)
+        except OSError as error:  # the transfer would take it for a broken connection
+            raise ClientError(f"the input cannot be read after line {lines:,}: {error.strerror}") from error
+        if not part:
+            return
         last.add(part)
         yield part
         lines += part.count(b"\n")

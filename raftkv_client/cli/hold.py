@@ -47,6 +47,9 @@ def lock(
             "--keep", help="Keep the lock after the command until --ttl is over, so that latecomers skip the job."
         ),
     ] = False,
+    shared: Annotated[
+        bool, typer.Option("--shared", help="Hold the lock as a reader, together with other readers.")
+    ] = False,
     as_json: State = False,
 ) -> None:
     """Run a command on one machine at a time. Without a command, print the lock's holder.
@@ -60,7 +63,7 @@ def lock(
         if not command:
             _tell(db, "locks", name, as_json=as_json)
         else:
-            _run_while(db.lock(name, ttl=ttl, wait=wait), name, ttl, command, keep=keep)
+            _run_while(db.lock(name, ttl=ttl, wait=wait, shared=shared), name, ttl, command, keep=keep)
 
 
 @asking

@@ -114,11 +114,11 @@ def add(
     """Add a node, started with an empty data directory and without bootstrap.
 
     The node first gets a copy of the data, and then becomes a voting member.
-    Nodes with JOIN_ADDR do this themselves.
+    The command waits for a node that is still starting. Nodes with JOIN_ADDR
+    add themselves.
     """
     connect = _example(connect, f"add {node_id} {address}")
-    with _progress(node_id, connect):
-        _change(connect, "POST", "/v1/members", timeout, node_id=node_id, address=address)
+    _admit(connect, timeout, node_id=node_id, address=address)
     tell({"added": node_id}, f"{node_id} is a member", as_json=as_json)
 
 
@@ -147,20 +147,26 @@ def replace_member(
     """
     connect = _example(connect, f"replace {old} {new} {address}".strip())
     _check_newcomer(old, new, address, _look(connect))
-    parameters = {"node_id": new, "replaces": old, **({"address": address} if address else {})}
-    end = time.monotonic() + timeout
-    with _progress(new, connect) as say:
+    _admit(connect, timeout, node_id=new, replaces=old, **({"address": address} if address else {}))
+    text = f"{new} has replaced {old}; never start a node on the data directory of {old} again"
+    tell({"added": new, "removed": old}, text, as_json=as_json)
+
+
+def _admit(connect: Connect, timeout_s: float, **parameters: str) -> None:
+    """Add a member. Retries until the timeout, as the new node may still be starting; every step can be repeated."""
+    with connect():  # fails at once if the address is wrong
+        pass
+    end = time.monotonic() + timeout_s
+    with _progress(parameters["node_id"], connect) as say:
         while True:
             try:
-                _change(connect, "POST", "/v1/members", max(end - time.monotonic(), 0.001), **parameters)
-                break
-            except (Unavailable, OutcomeUnknown) as error:  # every step can be repeated
-                if time.monotonic() + _AGAIN_S >= end:
+                return _change(connect, "POST", "/v1/members", timeout_s, **parameters)
+            except (Unavailable, OutcomeUnknown) as error:
+                if not error.retryable or time.monotonic() + _AGAIN_S >= end:
                     raise
                 say(f"{error}; retrying")
             time.sleep(_AGAIN_S)
-    text = f"{new} has replaced {old}; never start a node on the data directory of {old} again"
-    tell({"added": new, "removed": old}, text, as_json=as_json)
+            timeout_s = max(end - time.monotonic(), 0.001)
 
 
 def _check_newcomer(old: str, new: str, address: str, found: Members) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from plugins.transport_http_falcon.tests.conftest import CERTIFICATE
+from plugins.transport_http_falcon.tests.conftest import CERTIFICATE, CLIENT_CERTIFICATE, EXPIRED_CERTIFICATE
 from raftkv_client import AsyncClient, Client, RequestError
 
 FOR_EVER_S = 1e6
@@ -79,3 +79,23 @@ def test_a_port_that_waits_for_tls_is_named(serve: Any, ask: Callable[[str], Non
     """Such a port closes a plain connection without an answer, as a stopping node does."""
     secure = serve(tls_cert_file=CERTIFICATE, tls_key_file=CERTIFICATE)
     assert f"use https://localhost:{secure.port}" in said(ask, f"http://localhost:{secure.port}")
+
+
+@pytest.mark.parametrize("ask", [ask, ask_from_asyncio, ask_from_uvloop])
+@pytest.mark.parametrize(
+    ("trusted", "sent", "why"),
+    [
+        (CLIENT_CERTIFICATE, "", "client certificate, set RAFTKV_CERT_FILE"),
+        (EXPIRED_CERTIFICATE, EXPIRED_CERTIFICATE, "it has expired; renew it"),
+        (CERTIFICATE, CLIENT_CERTIFICATE, "it does not trust its CA"),
+    ],
+    ids=["missing", "expired", "untrusted"],
+)
+def test_a_refused_client_certificate_is_explained(
+    serve: Any, monkeypatch: pytest.MonkeyPatch, ask: Callable[[str], None], trusted: str, sent: str, why: str
+) -> None:
+    """The call ends at once, and the write was certainly not applied."""
+    served = serve(tls_cert_file=CERTIFICATE, tls_key_file=CERTIFICATE, tls_client_ca_file=trusted)
+    monkeypatch.setenv("RAFTKV_CA_FILE", CERTIFICATE)
+    monkeypatch.setenv("RAFTKV_CERT_FILE", sent)
+    assert why in said(ask, f"https://localhost:{served.port}")

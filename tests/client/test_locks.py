@@ -51,6 +51,38 @@ def test_one_at_a_time(db: Client) -> None:
     assert tokens == sorted(set(tokens))
 
 
+def test_readers_share_a_lock_and_do_not_overtake_a_writer(db: Client, served: Any) -> None:
+    """A writer waits for all readers before it, and later readers wait for the writer and then enter together."""
+    entered: list[str] = []
+    together = threading.Barrier(2, timeout=DEADLINE_S)
+
+    def hold(name: str) -> None:
+        with db.lock("a", ttl=TTL_S, holder=name, shared=name == "reader"):
+            entered.append(name)
+            if name == "reader":
+                together.wait()
+
+    threads = [threading.Thread(target=hold, args=(name,)) for name in ("writer", "reader", "reader")]
+    with db.lock("a", ttl=TTL_S, shared=True, holder="first") as first:
+        with db.lock("a", ttl=TTL_S, shared=True, wait=0, holder="second"):
+            assert db.txn([first.fence]).succeeded
+            for count, thread in enumerate(threads, 1):
+                thread.start()
+                wait_for(lambda count=count: claims(served) == (2, count), "it waits")
+            with pytest.raises(Held), db.lock("a", shared=True, wait=0):
+                pass
+        assert (db.line("a"), entered) == (Line(["first"], ["writer", "reader", "reader"]), [])
+    for thread in threads:
+        thread.join()
+    assert (entered, together.broken) == (["writer", "reader", "reader"], False)
+
+
+def test_only_locks_can_be_shared(served: Any) -> None:
+    """An election would have two leaders, and a semaphore too many holders."""
+    for target in ("/v1/elections/a?shared=true", "/v1/semaphores/a?holders=2&shared=true"):
+        assert served.request("POST", target).status == 400
+
+
 def test_a_semaphore_has_places(db: Client, served: Any) -> None:
     """All clients must give the same number of places; another number is refused at once."""
     with db.semaphore("a", 2, ttl=TTL_S) as first, db.semaphore("a", holders=2, ttl=TTL_S) as second:

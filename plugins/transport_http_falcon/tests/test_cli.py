@@ -7,8 +7,11 @@ import json
 import re
 import socket
 import ssl
+import subprocess
+import sys
 import threading
 import time
+from codecs import BOM_UTF8
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -18,10 +21,11 @@ import pytest
 from raftkv_transport_http_falcon.api import export
 
 from plugins.transport_http_falcon.tests.conftest import CERTIFICATE, Run, run_at
+from raftkv_client import Client
 from raftkv_client.cli import ls as cli_ls
 from raftkv_core.cli import main
 from raftkv_core.cli.errors import ExitCode
-from raftkv_core.errors import OutcomeUnknown, Overloaded, Unavailable
+from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Overloaded, Unavailable
 from raftkv_core.testing.deployment import wait_for
 from tests.commands import run_here
 
@@ -238,6 +242,7 @@ def test_settings(served: Any) -> None:
     url = f"http://127.0.0.1:{served.management.port}"
     result = run_at(url, "settings", "history_revisions=500", "tick_ms=200", "--url", url)
     assert re.search(rb"^history_revisions +500 +newest revisions kept", result.stdout, re.MULTILINE)
+    assert b"format" not in result.stdout, "it has no effect"
     for wrong in ("history_revisions", "history_revisions=-1", "color=1"):
         assert run_at(url, "settings", "tick_ms=300", wrong, "--url", url).returncode == ExitCode.CONFIGURATION
     assert json.loads(run_at(url, "settings", "--json", "--url", url).stdout)["tick_ms"] == 200
@@ -435,6 +440,63 @@ def test_export_and_import(run: Run, served: Any, tmp_path: Path) -> None:
     assert b"no key begins with 'backup.ndjson'" in run("export", "backup.ndjson").stderr  # who wants a file
 
 
+def test_an_import_counts_the_keys_that_it_skips(run: Run) -> None:
+    """Keys with a time to live are not dropped in silence. A byte order mark is accepted, in a transaction too."""
+    run("put", "a", "1", "--ttl", "600")
+    run("put", "b", "2")
+    result = run("import", stdin=BOM_UTF8 + run("export").stdout)
+    assert (result.returncode, result.stdout) == (0, b"1 keys written, revision 3\n")
+    assert result.stderr.startswith(b"1 keys with a time to live or a lease were skipped")
+    assert run("txn", stdin=BOM_UTF8 + b"{}").returncode == 0
+
+
+@pytest.mark.parametrize("words", [("export",), ("status",)])
+def test_a_full_disk_is_not_blamed_on_the_node(run: Run, served: Any, words: tuple[str, ...]) -> None:
+    """The error is the system's, in one line; raw output and printed text end alike."""
+    with Path("/dev/full").open("wb") as full:
+        command = [sys.executable, "-m", "raftkv_core.cli", *words, "--url", f"http://127.0.0.1:{served.port}"]
+        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, check=False)
+    assert done.returncode == ExitCode.ERROR
+    assert re.fullmatch(rb"raftkv: .*No space left on device\n", done.stderr)
+
+
+def test_other_clients_text_cannot_forge_lines_or_steer_a_terminal(run: Run, served: Any) -> None:
+    """This holds in pipes too, which often end on a terminal, and in errors."""
+    text = "a\nb\t\x1b[2J\x9b"
+    shown = rb"a\nb\t\x1b[2J\x9b"
+    run("put", text, text)
+    assert run("ls", "--values").stdout == shown + b"\t" + shown + b"\n"
+    assert run("ls", "--null").stdout == text.encode() + b"\0"
+    assert re.fullmatch(rb"[ -~]+\n", run("watch", "", "--after", "0", "--limit", "1").stdout)
+    with Client(f"http://127.0.0.1:{served.port}") as db, db.lock("x", holder=text), db.elect("x", text):
+        assert run("lock", "x").stdout == run("elect", "x").stdout == shown + b"\n"
+    served.store.error = InvalidRequest(text)
+    assert run("put", "a", "1").stderr == b"raftkv: " + shown + b"\n"
+
+
+@pytest.mark.parametrize("option", ["--content-type", "--idempotency-key"])
+@pytest.mark.parametrize("text", ["a\r\nif-match: *", "€"])
+def test_an_option_stays_in_its_header(run: Run, option: str, text: str) -> None:
+    """Text that a header cannot carry is refused before anything is sent."""
+    result = run("put", "a", "1", option, text)
+    assert (result.returncode, option.encode() in result.stderr) == (ExitCode.CONFIGURATION, True)
+
+
+def test_each_listener_has_a_variable_for_its_token(serve: Callable[..., Any], tmp_path: Path) -> None:
+    """One environment serves both groups of commands. Without the second variable, all send the first token."""
+    for name in ("clients", "members"):
+        (tmp_path / name).write_text(f"token-of-{name}")
+    served = serve(token_file=str(tmp_path / "clients"), join_token_file=str(tmp_path / "members"))
+    environ = {
+        "RAFTKV_URL": f"http://127.0.0.1:{served.port}",
+        "RAFTKV_MANAGEMENT_URL": f"http://127.0.0.1:{served.management.port}",
+        "RAFTKV_TOKEN_FILE": str(tmp_path / "clients"),
+    }
+    assert b"unknown token" in run_here("settings", environ=environ).stderr
+    environ["RAFTKV_MANAGEMENT_TOKEN_FILE"] = str(tmp_path / "members")
+    assert [run_here(name, environ=environ).returncode for name in ("ls", "settings", "members")] == [0, 0, 0]
+
+
 def test_an_export_without_its_last_line(run: Run, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Export and import both fail, because keys may be missing. Lines written by hand need no end line."""
     served.call(lambda: served.store.set_up(a=b"1", b=b"2"))
@@ -469,8 +531,9 @@ def test_an_import_names_the_line_to_go_on_from(run: Run) -> None:
     """The error comes at once, however much data follows."""
     lines = b'{"key":"a","value":"1"}\n{"key":"b"}\n' + b'{"key":"c","value":"%b"}\n' % (b"v" * 1_000) * 50_000
     result = run("import", stdin=lines)
-    assert result.returncode == ExitCode.CONFIGURATION
-    assert b"line 2: " in result.stderr
+    assert result.returncode == ExitCode.ERROR, "2 would say that nothing was changed"
+    assert re.search(rb"line 2: .*The 1 keys before that line were written", result.stderr)
+    assert run("import", stdin=b'{"key":"b"}').returncode == ExitCode.CONFIGURATION
     assert run("export").stdout.count(b"\n") == 2
     assert run("import", "nowhere").returncode == ExitCode.CONFIGURATION
 

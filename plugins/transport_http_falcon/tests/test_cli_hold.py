@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import re
 import signal
 import subprocess
 import sys
@@ -20,7 +21,7 @@ import pytest
 from plugins.transport_http_falcon.tests.conftest import Run
 from raftkv_client.cli import lease as cli_lease
 from raftkv_client.cli import running as cli_running
-from raftkv_client.client import Flag
+from raftkv_client.client import Client, Flag
 from raftkv_client.errors import Lost
 from raftkv_client.holding import Hold, clock
 from raftkv_core.cli.errors import ExitCode
@@ -53,6 +54,25 @@ def test_a_command_runs_under_a_lock(run: Run, tmp_path: Path) -> None:
     assert run("lock", "job", "--wait", "0", "--", "sh", "-c", "kill -9 $$").returncode == 128 + signal.SIGKILL
     assert run("lock", "job", "--", "no-such-command").returncode == ExitCode.CONFIGURATION
     assert run("lock", "job").returncode == ExitCode.ERROR, "nobody has it"
+
+
+def test_readers_share_a_lock(run: Run, served: Any) -> None:
+    """While a reader holds it, only commands with --shared run."""
+    with Client(f"http://127.0.0.1:{served.port}") as db, db.lock("job", shared=True):
+        assert run("lock", "job", "--wait", "0", "--shared", "--", "true").returncode == 0
+        assert run("lock", "job", "--wait", "0", "--", "true").returncode == ExitCode.HELD
+
+
+def test_the_manuals_cron_line_needs_nothing_of_a_shell_profile(served: Any, tmp_path: Path) -> None:
+    """It runs with cron's PATH and the crontab's variables, once its programs are at the paths that it names."""
+    page = (Path(__file__).parents[3] / "docs/command-line.md").read_text()
+    ((variable, line),) = re.findall(r"^(RAFTKV_URL)=.*\n0 2 \* \* \* +(.*)", page, re.MULTILINE)
+    assert "%" not in line, "cron would end the line there"
+    line = line.replace("/opt/raftkv/bin", str(Path(sys.executable).parent))
+    line = line.replace("/usr/local/bin/make-backup", f"touch {tmp_path}/ran")
+    environ = {"PATH": "/usr/bin:/bin", variable: f"http://127.0.0.1:{served.port}"}
+    done = subprocess.run(["/bin/sh", "-c", line], env=environ, capture_output=True, check=False)
+    assert (done.returncode, done.stdout + done.stderr, (tmp_path / "ran").exists()) == (0, b"", True)
 
 
 def test_one_line_of_cron_runs_once_on_all_machines(run: Run, tmp_path: Path) -> None:

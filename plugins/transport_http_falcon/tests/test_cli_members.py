@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from raftkv_client.cli import member_commands
 from raftkv_core.cli import main
 from raftkv_core.cli.errors import ExitCode
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Unavailable
@@ -109,6 +110,20 @@ def test_a_newcomer_is_seen_to_catch_up(served: Any, run: Run, cluster: list[Mem
         "node4: copying the store, then up to 1,234 log entries",
         "node4: 234 entries behind",
     ]
+
+
+def test_adding_waits_for_a_node_that_is_starting(served: Any, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The command says why it waits, and asks again."""
+    failures = [Unavailable("node4 does not answer")]
+
+    async def add(member: Member, *, timeout_s: float) -> None:
+        if failures:
+            raise failures.pop()
+
+    monkeypatch.setattr(member_commands, "_AGAIN_S", 0.01)
+    served.store.add_member = add
+    result = run("add", "node4", "d:8088")
+    assert (result.stdout, result.stderr) == ("node4 is a member\n", "node4 does not answer; retrying\n")
 
 
 def test_replacing_goes_on_until_it_is_done(served: Any, run: Run, cluster: list[MemberStatus]) -> None:
@@ -249,7 +264,7 @@ def test_exit_codes_tell_the_outcome(
         raise error
 
     served.store.add_member = served.store.remove_member = served.store.transfer_leadership = fail
-    result = run(*words)
+    result = run(*words, "--timeout", "1")
     assert (result.returncode, result.stderr) == (code, f"raftkv: {error}\n")
 
 

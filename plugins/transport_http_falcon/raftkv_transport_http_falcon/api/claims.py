@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from falcon.asgi import Response
 
-from raftkv_core.claims import Claim, Claims, Held, Who
+from raftkv_core.claims import Claim, Claims, Held, Who, holding
 from raftkv_core.errors import RequestError
 from raftkv_core.machine.drawing import Drawing
 from raftkv_transport_http_falcon.api import shapes
@@ -36,7 +36,7 @@ _HOLDER_BYTES_MAX: Final = 256
 
 
 class LockResource(Resource):
-    """A lock, with one holder at a time."""
+    """A lock, with one holder at a time, or several who all share it."""
 
     KIND = b"locks"
     HAS_PLACES = False
@@ -61,13 +61,12 @@ class LockResource(Resource):
         else:
             req.scope[GIVES_UP] = True
             claims = await self._claims.changed(text, after, wait_s)
-        places = claims[0].who.holders if claims else 1
-        holding = [self._row(claim) for claim in claims[:places]]
-        respond(req, resp, {"name": text, "holders": holding, "waiting": [self._row(c) for c in claims[places:]]})
+        rows, places = [self._row(claim) for claim in claims], len(holding(claims))
+        respond(req, resp, {"name": text, "holders": rows[:places], "waiting": rows[places:]})
 
     on_head = on_get
 
-    @writes("acquire it", document(shapes.Won), *_CLAIM, "Idempotency-Key")
+    @writes("acquire it", document(shapes.Won), *_CLAIM, "shared", "Idempotency-Key")
     async def on_post(self, req: Request, resp: Response, name: bytes) -> None:
         req.scope[GIVES_UP] = True
         query = req.query()
@@ -79,7 +78,12 @@ class LockResource(Resource):
         ttl_ms = read_ttl_ms(query) or _TTL_MS
         claim = await self._claims.claim(
             text,
-            Who(holder=_holder(query), address=client[0] if client else "", holders=holders),
+            Who(
+                holder=_holder(query),
+                address=client[0] if client else "",
+                holders=holders,
+                shared=query.flag("shared"),
+            ),
             ttl_ms=ttl_ms,
             wait_s=query.seconds("wait_s") or 0.0,
             lease=Drawing(req.fields.get(b"idempotency-key"))(),
@@ -118,7 +122,7 @@ class ElectionResource(LockResource):
     KIND = b"elections"
 
     on_get = on_head = like(LockResource.on_get, what="the leader, or wait for the next one")
-    on_post = like(LockResource.on_post, what="stand for election")
+    on_post = like(LockResource.on_post, what="stand for election", parameters=(*_CLAIM, "Idempotency-Key"))
     on_delete = like(LockResource.on_delete, what="resign")
 
 

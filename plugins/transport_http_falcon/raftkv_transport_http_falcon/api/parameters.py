@@ -65,6 +65,7 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
     "after.token": (Number, "wait for another holder than the one with this token"),
     "holder": (str, "the name of the claimant, shown to others"),
     "holders": (Annotated[int, Meta(ge=1, le=1_000)], "how many may hold it at a time"),
+    "shared": (bool, "hold the lock together with other shared claims, as a reader"),
     "name": (Annotated[str, Meta(min_length=1)], "text, percent-encoded; it may contain slashes"),
     "If-Match": (str, "only if the key is at the revision of this ETag; `*`: if it exists"),
     "If-None-Match": (str, "only if the key is not at the revision of this ETag; `*`: if it does not exist"),
