@@ -27,6 +27,7 @@ COMMANDS: Final = tuple(
         ("status", "status:status", "Show a node's status."),
         ("members", "member_commands:app", "Show the members of a cluster, and change them."),
         ("settings", "settings:settings", "Show the replicated settings, or change them."),
+        ("token", "tokens:app", "Give callers names, rights and tokens."),
     )
 )
 """Each command's name, the function to import, and a one-line summary."""

@@ -49,9 +49,9 @@ def write_headers(if_revision: int | None, idempotency_key: str) -> dict[str, st
 
 
 def _in_header(option: str, text: str) -> str:
-    """Return an option's value for a header. Raises InvalidRequest if it could end the header, or is not ASCII."""
-    if not (text.isascii() and text.isprintable()):
-        raise InvalidRequest(f"{option} must be printable ASCII, not {text!r}")
+    """Return an option's value for a header. Raises InvalidRequest if a header cannot carry it."""
+    if not (text.isprintable() and max(text) <= "\xff"):
+        raise InvalidRequest(f"{option} must be one line of ASCII or Latin-1 text, not {text!r}")
     return text
 
 

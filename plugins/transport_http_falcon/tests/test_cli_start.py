@@ -20,6 +20,7 @@ ARGUMENTS = {
     "lock": ["a"],
     "elect": ["a"],
     "lease": ["a", "1", "true"],
+    "token": ["list"],
     "settings": ["tick_ms=100"],
 }
 SLOW = {"asyncio", "concurrent", "email", "http", "logging", "ssl", "xml"}

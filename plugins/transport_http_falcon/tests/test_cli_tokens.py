@@ -1,0 +1,156 @@
+"""`raftkv token`, and what commands and the client say about rights."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv_client import Client, Forbidden
+from raftkv_core.cli.errors import ExitCode
+from raftkv_core.testing.deployment import Deployment
+from tests.commands import run_here, said_here
+
+
+class Cluster:
+    """A served store whose token file makes an admin, and commands as any of its callers."""
+
+    def __init__(self, served: Any, folder: Path) -> None:
+        self.served, self.folder = served, folder
+        self.url = f"http://127.0.0.1:{served.port}"
+
+    def run(self, *words: str, caller: str = "boss") -> tuple[int, str, str]:
+        environ = {
+            "RAFTKV_URL": self.url,
+            "RAFTKV_MANAGEMENT_URL": f"http://127.0.0.1:{self.served.management.port}",
+            "RAFTKV_TOKEN_FILE": str(self.folder / caller),
+        }
+        done = run_here(*words, environ=environ)
+        return done.returncode, done.stdout.decode(), done.stderr.decode()
+
+    def add(self, name: str, *rights: str, file: str = "") -> str:
+        """Save a new token as a shell's `>` would, and return its id."""
+        status, token, said = self.run("token", "add", name, *rights)
+        assert status == 0, said
+        (self.folder / (file or name)).write_text(token)
+        return re.findall(r"the id (\w+);", said)[0]
+
+
+@pytest.fixture
+def cluster(serve: Callable[..., Any], tmp_path: Path) -> Cluster:
+    (tmp_path / "boss").write_text("boss")
+    return Cluster(serve(token_file=str(tmp_path / "boss")), tmp_path)
+
+
+def test_a_token_is_added_rotated_and_removed(cluster: Cluster) -> None:
+    """Both tokens work until one is removed by its id. The list shows rights and ids, and never a token."""
+    first = cluster.add("deploy", "--write", "app/*", "--read", "a", "--read", "b c", file="old")
+    second = cluster.add("deploy")
+    assert [cluster.run("put", "app/a", "1", caller=each)[0] for each in ("old", "deploy")] == [0, 0]
+    listed = cluster.run("token", "list")[1]
+    assert re.search(
+        rf"^deploy +write 'app/\*', read a, read 'b c' +{first} \(.*\), {second} \(", listed, re.MULTILINE
+    )
+    assert (cluster.folder / "deploy").read_text().strip() not in listed + cluster.run("token", "list", "--json")[1]
+    assert cluster.run("token", "remove", "deploy", "--id", first, "--read", "b c") == (
+        0,
+        "removed from deploy\n",
+        "",
+    )
+    assert [cluster.run("get", "app/a", caller=each)[0] for each in ("old", "deploy")] == [2, 0]
+    assert json.loads(cluster.run("token", "list", "--json")[1])[0]["read"] == ["a"]
+    assert cluster.run("token", "remove", "deploy") == (0, "deploy is removed\n", "")
+    assert cluster.run("get", "app/a", caller="deploy")[0] == ExitCode.CONFIGURATION
+
+
+def test_can_answers_by_its_exit_code(cluster: Cluster) -> None:
+    """It also names the rule."""
+    cluster.add("deploy", "--write", "app/*", "--metrics")
+    assert cluster.run("token", "can", "deploy", "read", "app/a") == (0, "yes, by the rule 'app/*'\n", "")
+    assert cluster.run("token", "can", "deploy", "read", "other") == (1, "no\n", "")
+    assert cluster.run("token", "can", "deploy", "metrics")[:2] == (0, "yes\n")
+    assert cluster.run("token", "can", "deploy", "fly")[0] == ExitCode.CONFIGURATION
+
+
+@pytest.mark.parametrize("option", ["--id", "--read", "--write"])
+def test_an_empty_variable_does_not_remove_the_name(cluster: Cluster, option: str) -> None:
+    """Without the option, the command would remove all its tokens."""
+    cluster.add("deploy", "--admin")
+    assert cluster.run("token", "remove", "deploy", option, "")[0] == ExitCode.CONFIGURATION
+    assert cluster.run("token", "can", "deploy", "admin")[0] == 0
+
+
+def test_a_removal_that_a_member_has_not_confirmed(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The exit code is that of an unknown outcome, and the error names the member."""
+
+    async def late(*_arguments: object, **_options: object) -> list[str]:
+        return ["node3"]
+
+    cluster.add("deploy")
+    monkeypatch.setattr(cluster.served.store, "names_unconfirmed", late)
+    status, _out, said = cluster.run("token", "remove", "deploy")
+    assert (status, "not confirmed by node3" in said) == (ExitCode.OUTCOME_UNKNOWN, True)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("put", "it's $(a key)", "1"),
+        ("put", "--", "--admin", "1"),
+        ("ls", "other/"),
+        ("lock", "job", "--", "true"),
+        ("settings",),
+    ],
+)
+def test_a_refusal_has_the_line_that_allows_it(cluster: Cluster, words: tuple[str, ...]) -> None:
+    """An admin can run it as it stands, whatever the key is, and it makes no new token."""
+    cluster.add("deploy", "--write", "app/*")
+    status, _out, said = cluster.run(*words, caller="deploy")
+    assert status == ExitCode.CONFIGURATION
+    _raftkv, *line = shlex.split(said.partition("an admin can allow it: ")[2])
+    assert cluster.run(*line) == (0, "deploy is updated\n", "")
+    assert cluster.run(*words, caller="deploy")[0] == 0
+    assert (cluster.run("token", "can", "deploy", "admin")[0] == 0) == (words == ("settings",))
+
+
+def test_a_star_in_a_key_is_not_offered_as_a_prefix(cluster: Cluster) -> None:
+    """The line would give more than the caller asked for."""
+    cluster.add("deploy")
+    assert "token add" not in cluster.run("put", "a*", "1", caller="deploy")[2]
+
+
+def test_the_client_raises_forbidden_and_reads_the_writer(cluster: Cluster) -> None:
+    """The error has name, right and key. Every kind of read says which name wrote last."""
+    cluster.add("deploy", "--write", "app/*")
+    with Client(cluster.url, token_file=str(cluster.folder / "deploy")) as db:
+        with pytest.raises(Forbidden) as raised:
+            db.put("other", "1")
+        error = raised.value
+        assert (error.name, error.right, error.key, error.outcome) == ("deploy", "write", "other", "not_applied")
+        db.put("app/a", "1")
+        assert [entry.writer for entry in (db.get("app/a"), *db.range("app/"))] == ["deploy", "deploy"]
+        with pytest.raises(Forbidden):
+            db.watch("other/")
+    assert json.loads(cluster.run("get", "app/a", "--json")[1])["writer"] == "deploy"
+    cluster.run("put", "app/a", "2")
+    assert "writer" not in json.loads(cluster.run("get", "app/a", "--json")[1])
+
+
+@pytest.mark.long
+def test_the_first_token_is_made_on_the_nodes_machine(tmp_path: Path) -> None:
+    """With --config, every command works without a token."""
+    with Deployment(tmp_path, storage="memory").started() as node:
+        here = ("--config", node.config)
+        added = said_here("token", "add", "boss", "--admin", "--write", "a*", *here)
+        assert (added.returncode, len(added.stdout.split())) == (0, 1), added.stderr
+        assert "admin, write 'a*'" in said_here("token", "list", *here).stdout
+        assert said_here("token", "remove", "boss", "--admin", *here).returncode == 0
+        assert said_here("token", "remove", "boss", "--read", "", *here).returncode == ExitCode.CONFIGURATION
+        assert [said_here("token", "can", "boss", "write", key, *here).returncode for key in "ab"] == [0, 1]
+    stopped = said_here("token", "list", *here)
+    assert (stopped.returncode, "no node runs" in stopped.stderr) == (ExitCode.NOT_APPLIED, True)
