@@ -50,7 +50,7 @@ def test_many_keys_are_removed_too(raftkv: Store) -> None:
 
 def test_a_store_that_runs_is_not_begun_again(raftkv: Store) -> None:
     """Else leaving the block would end it for all tests after this one."""
-    with pytest.raises(RuntimeError, match="runs already"), raftkv:
+    with pytest.raises(RuntimeError, match="is already running"), raftkv:
         pass
 
 
