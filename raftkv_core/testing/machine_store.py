@@ -324,9 +324,12 @@ class MachineStore:
                 after = page.revision
                 yield page
                 continue
-            try:
-                await asyncio.wait_for(moved.wait(), heartbeat_s)
-            except asyncio.TimeoutError:
+            waiting = asyncio.ensure_future(moved.wait())
+            try:  # before Python 3.12, wait_for loses a cancellation that comes with the change
+                done, _pending = await asyncio.wait([waiting], timeout=heartbeat_s)
+            finally:
+                waiting.cancel()
+            if not done:
                 yield page
 
     def standing(self) -> Standing:

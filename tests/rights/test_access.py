@@ -122,6 +122,7 @@ async def test_watches_and_waits_end_with_their_right(teams):
         asyncio.ensure_future(anext(teams.red.watch(2, start=b"locks/red", end=b"locks/ree", heartbeat_s=600))),
     ]
     other = asyncio.ensure_future(anext(teams.red.watch(2, start=b"red/", end=b"red0", heartbeat_s=600)))
+    await teams.until(lambda: [what for what, _options in teams.store.asked].count("changes") >= 3)
     await teams.names.remove("red", write=["locks/red*"])
     assert {type(each) for each in await asyncio.gather(*ending, return_exceptions=True)} == {Forbidden}
     await teams.until(lambda: teams.store.revision == 3)
