@@ -88,11 +88,18 @@ class Leases:
         self._state.leases += 1
 
     def keep_alive(self, leases: Sequence[int], tick_ms: int) -> list[int]:
-        """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists."""
-        if self.by is not None:
-            for lease in leases:
-                self.check_rights(lease)
-        return [self._keep_alive(lease, tick_ms) for lease in leases]
+        """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists. Raises Refusal for
+        another name's lease.
+
+        Clients renew all their leases together. So among several, one whose keys the name may no longer write
+        counts as gone, and the others go on.
+        """
+        if self.by is None:
+            return [self._keep_alive(lease, tick_ms) for lease in leases]
+        lost = {lease for lease in dict.fromkeys(leases) if self._has_lost(lease)}
+        if lost and len(leases) == 1:
+            self.check_rights(*leases)
+        return [0 if lease in lost else self._keep_alive(lease, tick_ms) for lease in leases]
 
     def _keep_alive(self, lease: int, tick_ms: int) -> int:
         row = self._row(lease)
@@ -105,15 +112,22 @@ class Leases:
 
     def check_rights(self, lease: int) -> None:
         """Raise Refusal if the current name may not renew or end the lease."""
+        if self.by is not None and self._has_lost(lease):
+            raise Refusal(Status.FORBIDDEN, f"{self.by.name} may no longer write all keys of lease {lease:x}")
+
+    def _has_lost(self, lease: int) -> bool:
+        """Return whether the lease has a key that the current name may not write. Raises Refusal if it is another
+        name's."""
         by, row = self.by, self._row(lease)
         if by is None or by.is_admin or row is None or row.author == by.encoded:
-            return
+            return False
         self._check_owner(lease, row)
         at: bytes | None = b""
         while at is not None and (key := next(self.keys(lease, at), None)) is not None:
             if key not in by.writable:
-                raise Refusal(Status.FORBIDDEN, f"{by.name} may no longer write all keys of lease {lease:x}")
+                return True
             at = by.writable.first_refused(key)
+        return False
 
     def _check_owner(self, lease: int, row: LeaseRow) -> None:
         if self.by is not None and not self.by.is_admin and name_of(row.author) != self.by.name:

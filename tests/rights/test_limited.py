@@ -150,7 +150,7 @@ async def test_a_lease_needs_the_right_to_its_keys(teams):
     for command in (c.lease_keepalive([claim.lease]), c.lease_revoke(claim.lease)):
         with pytest.raises(Forbidden, match="no longer write"):
             await teams.red.propose(command)
-    assert (await teams.red.propose(c.lease_keepalive([7]))).payload == [9_000]
+    assert (await teams.red.propose(c.lease_keepalive([claim.lease, 7]))).payload == [0, 9_000]
     await teams.names.add("red", write=["locks/*"], token=False)
     assert (await teams.red.propose(c.lease_keepalive([claim.lease]))).payload == [9_000]
 
