@@ -54,6 +54,9 @@ class QuickStore:
     async def get(self, _key: bytes, **_options: Any) -> Any:
         return await self._soon((self._record, self._info))
 
+    def __getattr__(self, _name: str) -> None:
+        """The other methods of a store are never called."""
+
     async def propose(self, _command: bytes, **_options: Any) -> Any:
         return await self._soon(Outcome(0, 7))
 
@@ -83,12 +86,14 @@ async def run(operation: str, rounds: int, requests: int, profiler: cProfile.Pro
     counters = Counters(names(), 1)
     config = Config(storage=Selected(name="memory"), consensus=Selected(name="solo"), transports=[])
     service = Service(config, settings, counters)
-    store = service.store = cast(Store, QuickStore(loop))
+    store = cast(Store, QuickStore(loop))
 
     async def connect() -> Store:
         return store
 
-    hub = Hub(Site(service, connect).data, None, settings, counters.of(0), node_id="node1")
+    site = Site(service, connect)
+    await site.open()
+    hub = Hub(site.data, None, settings, counters.of(0), node_id="node1")
     state = ServerState()
     state.default_headers = [(b"date", b"Mon, 01 Jan 2024 00:00:00 GMT")]
     clients = [Client() for _ in range(CONNECTIONS)]

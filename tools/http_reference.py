@@ -21,11 +21,17 @@ def table(name: str) -> str | None:
 
     if name == "routes":
         routes = [
-            (route.listener, ", ".join(method for method, _ in same), f"`{route.path}`", operation.what)
+            (
+                route.listener,
+                ", ".join(method for method, _ in same),
+                f"`{route.path}`",
+                operation.right,
+                operation.what,
+            )
             for route in ROUTES
             for operation, same in groupby(route.methods.items(), key=itemgetter(1))
         ]
-        return _table(("listener", "method", "path", "what it does"), routes)
+        return _table(("listener", "method", "path", "right", "what it does"), routes)
     return _table(("status", "codes, and when"), ((", ".join(map(str, statuses)), text) for statuses, text in ERRORS))
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
 
 from raftkv_core.hookspecs import Register, hookspec
 
@@ -30,9 +30,14 @@ class HttpRoute:
     load: str
     """`package.module:Class`: a Falcon resource, created with the `Store` once that is connected. Its methods
     `on_get`, `on_post` and so on answer requests. `/openapi.json` shows the first line of their docstrings."""
+    right: Literal["admin", "metrics", "any"] = "admin"
+    """The right that a caller needs; `any` admits every name. The resource's own `Store` checks no rights, so a route
+    for other callers than admins should use `req.store`, which is limited to the caller's."""
 
     def __post_init__(self) -> None:
-        """Raises ValueError for an invalid path."""
+        """Raises ValueError for an invalid path or right."""
+        if self.right not in ("admin", "metrics", "any"):
+            raise ValueError(f"the right of a route is admin, metrics or any, not {self.right!r}")
         if not _PATH.fullmatch(self.path) or self.path.startswith("/v1/"):
             raise ValueError(
                 f"expected a route like /name/… or /name/{{parameter}}, not {self.path!r}; /v1/ is reserved"

@@ -109,11 +109,11 @@ class HttpSettings(ListenerSettings, kw_only=True):
 
 
 def _listeners(settings: HttpSettings) -> Sequence[Listener]:
-    tls = bool(settings.tls_cert_file)
+    both = bool(settings.tls_cert_file) or settings.access == "names"
     clients = Listener(
         "http",
         settings.bind,
-        protected=tls or bool(settings.token_file),
+        protected=both or bool(settings.token_file),
         insecure=settings.insecure,
         advertise=settings.advertise,
     )
@@ -122,7 +122,7 @@ def _listeners(settings: HttpSettings) -> Sequence[Listener]:
     management = Listener(
         "management",
         settings.management_bind,
-        protected=tls or bool(settings.management_token_file),
+        protected=both or bool(settings.management_token_file),
         insecure=settings.management_insecure,
     )
     return [clients, management]

@@ -18,6 +18,7 @@ import msgspec
 from raftkv_core import errors
 from raftkv_core.claims import Held
 from raftkv_core.errors import RequestError, RequestOutcome
+from raftkv_core.rights import Forbidden
 
 __all__ = ["CONTENT_TYPE", "Problem", "from_error", "title_of"]
 
@@ -38,7 +39,7 @@ class Problem(Exception):
         outcome: RequestOutcome = "not_applied",
         retryable: bool = False,
         headers: Mapping[str, str] | None = None,
-        members: Mapping[str, int] | None = None,
+        members: Mapping[str, int | str] | None = None,
     ) -> None:
         """`members`: additional members of the document."""
         super().__init__(detail)
@@ -49,7 +50,9 @@ class Problem(Exception):
         self.retryable = retryable
         self.headers = dict(headers or {})
         self.members = dict(members or {})
-        if status in (429, 503):
+        if status == 401:
+            self.headers["www-authenticate"] = "Bearer"
+        elif status in (429, 503):
             self.headers["retry-after"] = _RETRY_AFTER_S
 
     def body(self) -> bytes:
@@ -96,7 +99,10 @@ _STATUS_OF_CODE: Final = {
     "idempotency_mismatch": 422,
     "dedupe_full": 429,
     "no_genesis": 503,
+    "unauthorized": 401,
+    "forbidden": 403,
     "lease_not_found": 404,
+    "no_such_name": 404,
     "turn_passed": 409,
 }
 _STATUS_OF: Final[tuple[tuple[type[RequestError], int], ...]] = (
@@ -117,4 +123,7 @@ def from_error(error: RequestError) -> Problem:
     status = _STATUS_OF_CODE.get(error.code) or next(
         (number for kind, number in _STATUS_OF if isinstance(error, kind)), 500
     )
-    return Problem(status, error.code, str(error), outcome=error.outcome, retryable=error.retryable)
+    problem = Problem(status, error.code, str(error), outcome=error.outcome, retryable=error.retryable)
+    if isinstance(error, Forbidden):
+        problem.members = {"name": error.name, "right": error.right, "rule": error.rule}
+    return problem

@@ -29,7 +29,7 @@ from raftkv_transport_http_falcon.serving.routes import names
 from uvicorn.server import ServerState
 
 from raftkv_core.config import Config, LoggingSettings, Selected
-from raftkv_core.interfaces.transport import Store
+from raftkv_core.rights import Administration
 from raftkv_core.testing.deployment import DEADLINE_S, wait_for
 from raftkv_core.testing.machine_store import MachineStore
 from raftkv_core.testing.ports import free_ports
@@ -104,7 +104,10 @@ class Endpoint:
 
 
 def read_answer(response: http.client.HTTPResponse) -> Answer:
-    return Answer(response.status, {name.lower(): text for name, text in response.getheaders()}, response.read())
+    """Read an answer, or only the head of an endless stream of events."""
+    headers = {name.lower(): text for name, text in response.getheaders()}
+    is_endless = headers.get("content-type") == "text/event-stream" and "content-length" not in headers
+    return Answer(response.status, headers, b"" if is_endless else response.read())
 
 
 def read_all(connection: socket.socket) -> bytes:
@@ -115,8 +118,14 @@ def read_all(connection: socket.socket) -> bytes:
     return bytes(received)
 
 
-async def connect_nowhere() -> Store:
-    raise AssertionError("the store is here already")
+class Patchable:
+    """Looks each method of a store up when it is called, so that tests can replace one while the store is served."""
+
+    def __init__(self, store: MachineStore) -> None:
+        self._store = store
+
+    def __getattr__(self, name: str) -> Any:
+        return lambda *arguments, **options: getattr(self._store, name)(*arguments, **options)  # noqa: PLW0108
 
 
 class Served(Endpoint):
@@ -143,9 +152,12 @@ class Served(Endpoint):
         self.store = MachineStore()
         config = Config(storage=Selected(name="memory"), consensus=Selected(name="solo"), transports=[])
         counters = Counters(names(), 1)
-        service = Service(config, settings, counters)
-        service.store = self.store
-        site = self.site = Site(service, connect_nowhere)
+
+        async def connect() -> Any:
+            return Patchable(self.store)
+
+        site = self.site = Site(Service(config, settings, counters), connect)
+        await site.open()
         assert site.management is not None
         sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(2)]
         self.ports = [each.getsockname()[1] for each in sockets]
@@ -168,6 +180,7 @@ class Served(Endpoint):
             each.shutdown()
         while self.state.connections or self.state.tasks:  # noqa: ASYNC110 - uvicorn's sets have no event
             await asyncio.sleep(0.005)
+        await site.close()
 
     def call(self, function: Callable[[], Any]) -> Any:
         """Run it on the server's loop."""
@@ -176,6 +189,16 @@ class Served(Endpoint):
             return function()
 
         return asyncio.run_coroutine_threadsafe(run(), self.loop).result(DEADLINE_S)
+
+    def add_name(self, name: str, **rights: Any) -> dict[str, str]:
+        """Create a name as an admin on the node's machine does. Returns the header with its token."""
+        added = asyncio.run_coroutine_threadsafe(Administration(self.store).add(name, **rights), self.loop)
+        return {"Authorization": f"Bearer {added.result(DEADLINE_S)['token']}"}
+
+    def remove_name(self, name: str, **parts: Any) -> None:
+        asyncio.run_coroutine_threadsafe(Administration(self.store).remove(name, **parts), self.loop).result(
+            DEADLINE_S
+        )
 
     def connections(self) -> int:
         return int(self.call(lambda: len(self.state.connections)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sys
 from collections.abc import Callable, Iterator
@@ -14,6 +15,7 @@ from raftkv_transport_http_falcon.hookspecs import HttpRoute
 from raftkv_transport_http_falcon.serving import added
 from raftkv_transport_http_falcon.serving.routes import names
 
+from plugins.transport_http_falcon.tests.conftest import read_all
 from raftkv_core.hookspecs import hookimpl
 from raftkv_core.registry import PluginEntryPoint, Registry
 from tools.doc_examples import blocks, commands
@@ -29,7 +31,7 @@ class Plain:
     async def on_get(self, req: Any, resp: Any) -> None: ...
 
 
-def plugin(name: str, *routes: tuple[str, str]) -> PluginEntryPoint:
+def plugin(name: str, *routes: tuple[str, ...]) -> PluginEntryPoint:
     """Make a plugin that adds the given paths, each with what to load."""
 
     @hookimpl(optionalhook=True)
@@ -107,6 +109,65 @@ def test_added_routes_have_the_same_gate_and_errors(served: Any, install: Any, e
     served.request("POST", "/visits/a", b"", {"Origin": "http://evil"}).assert_problem(403, "cross_origin")
     served.request("PUT", "/visits/a", b"").assert_problem(405, "method_not_allowed")
     served.get("/visits/" + "a" * 500).assert_problem(400, "key_too_long")
+
+
+class Secrets:
+    """Reads through the caller's store, or streams from its own until the test lets it go on."""
+
+    go_on: asyncio.Event
+
+    def __init__(self, _store: Any) -> None:
+        Secrets.go_on = asyncio.Event()
+
+    async def on_post(self, req: Any, resp: Any, key: bytes) -> None:
+        record, _info = await req.store.get(key)
+        resp.data = record.value
+
+    async def on_get(self, _req: Any, resp: Any, key: bytes) -> None:
+        async def parts() -> Any:
+            yield b"early"
+            await Secrets.go_on.wait()
+            yield b"late"
+
+        resp.stream = parts()
+
+
+class TestRights:
+    """A route declares its right, or is for admins alone."""
+
+    @pytest.fixture
+    def served(self, serve: Callable[..., Any]) -> Any:
+        return serve(access="names")
+
+    def test_the_declared_right_is_required(self, served: Any, install: Any) -> None:
+        """`req.store` is limited to the caller."""
+        plain, secrets = f"{__name__}:Plain", f"{__name__}:Secrets"
+        install(plugin("p", ("/old", plain), ("/figures", plain, "metrics"), ("/secrets/{key}", secrets, "any")))
+        served.call(lambda: served.store.set_up(mine=b"1", yours=b"2"))
+        rights = ({"admin": True}, {"metrics": True}, {"write": ["*"]}, {"read": ["mine"]})
+        tokens = [served.add_name(f"name{number}", **each) for number, each in enumerate(rights)] + [{}]
+        for method, path, statuses in (
+            ("GET", "/old", [200, 403, 403, 403, 401]),
+            ("GET", "/figures", [200, 200, 403, 403, 401]),
+            ("POST", "/secrets/mine", [200, 403, 200, 200, 401]),
+            ("POST", "/secrets/yours", [200, 403, 200, 403, 401]),
+        ):
+            assert [served.request(method, path, None, token).status for token in tokens] == statuses, path
+        with pytest.raises(ValueError, match="admin, metrics or any"):
+            HttpRoute("/open", plain, "open")
+
+    def test_a_stream_ends_with_the_right(self, served: Any, install: Any) -> None:
+        """Also if the route reads from its own store."""
+        install(plugin("p", ("/secrets/{key}", f"{__name__}:Secrets")))
+        token = served.add_name("leaving", admin=True)["Authorization"]
+        with served.connect() as connection:
+            connection.sendall(f"GET /secrets/a HTTP/1.1\r\nHost: a\r\nAuthorization: {token}\r\n\r\n".encode())
+            received = b""
+            while b"early" not in received:
+                received += connection.recv(65_536) or pytest.fail("the stream ended early")
+            served.remove_name("leaving", admin=True)
+            served.call(Secrets.go_on.set)
+            assert read_all(connection) == b""
 
 
 def test_a_wrong_plugin_is_nobody_elses_trouble(served: Any, install: Any, caplog: pytest.LogCaptureFixture) -> None:

@@ -8,8 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftkv_transport_http_falcon.api.gate import Gate
-from raftkv_transport_http_falcon.problems import Problem
 from raftkv_transport_http_falcon.serving.routes import ROUTES
 
 from raftkv_core.serving.tokens import TokenFile
@@ -130,20 +128,14 @@ class TestBrowsers:
             ("notlocalhost", False),
         ],
     )
-    def test_names_on_loopback(self, host: str, is_known: bool) -> None:
+    def test_names_on_loopback(self, serve: Callable[..., Any], host: str, is_known: bool) -> None:
         """A foreign name that points to 127.0.0.1 is refused (DNS rebinding)."""
-        gate = Gate("127.0.0.1:8080", hosts=["listed.example"])
-        if is_known:
-            gate.check({b"host": host.encode()})
-            gate.check({b"host": host.encode()})
-        else:
-            with pytest.raises(Problem) as refused:
-                gate.check({b"host": host.encode()})
-            assert (refused.value.status, refused.value.code) == (421, "unknown_host")
+        answer = serve(hosts=["listed.example"]).raw(b"GET /version HTTP/1.1\r\nHost: %b\r\n\r\n" % host.encode())
+        assert answer.startswith(b"HTTP/1.1 200" if is_known else b"HTTP/1.1 421")
+        assert (b'"unknown_host"' in answer) != is_known
 
-    def test_names_beyond_loopback(self, tmp_path: Path) -> None:
+    def test_names_beyond_loopback(self, serve: Callable[..., Any], protected: Any) -> None:
         """Other listeners may have names that we cannot know, and a token protects them."""
-        Gate("0.0.0.0:8080").check({b"host": b"anything.example"})
-        (tmp_path / "token").write_text("t")
-        gate = Gate("127.0.0.1:8080", token_file=str(tmp_path / "token"))
-        gate.check({b"host": b"anything.example", b"authorization": b"Bearer t"})
+        request = b"GET /version HTTP/1.1\r\nHost: anything.example\r\nAuthorization: Bearer first\r\n\r\n"
+        for served in (serve(bind="0.0.0.0:8080"), protected):  # the fixture listens on loopback whatever `bind` says
+            assert served.raw(request).startswith(b"HTTP/1.1 200")

@@ -111,8 +111,11 @@ def row_of(key: bytes, record: Record, *, binary: bool, with_value: bool = True)
     row["version"] = record.version
     if record.lease:
         row["lease"] = f"{record.lease:x}"
-    if record.attributes and CONTENT_TYPE in record.attributes:
-        row["content_type"] = record.attributes[CONTENT_TYPE]
+    if record.attributes:
+        if CONTENT_TYPE in record.attributes:
+            row["content_type"] = record.attributes[CONTENT_TYPE]
+        if writer := record.writer:
+            row["writer"] = writer
     return row
 
 

@@ -11,21 +11,20 @@ after that.
 
 from __future__ import annotations
 
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Final
 
 from falcon.asgi import Response
 
-from raftkv_core.claims import Claim, Claims, Held, Who
+from raftkv_core.claims import Claim, Held, Who
 from raftkv_core.errors import RequestError
-from raftkv_core.machine.drawing import Drawing
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import respond
 from raftkv_transport_http_falcon.api.description import NOTHING, document, like, reads, writes
 from raftkv_transport_http_falcon.api.leases import lease_id, read_lease, read_ttl_ms
 from raftkv_transport_http_falcon.api.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
-from raftkv_transport_http_falcon.connections.exchange import GIVES_UP, STOPPING
+from raftkv_transport_http_falcon.connections.exchange import ADDRESS, GIVES_UP, STOPPING
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["ElectionResource", "LockResource", "SemaphoreResource"]
@@ -41,10 +40,6 @@ class LockResource(Resource):
     KIND = b"locks"
     HAS_PLACES = False
 
-    @cached_property
-    def _claims(self) -> Claims:
-        return Claims(self._service.store, self.KIND)  # the store is connected after the routes are made
-
     @reads(
         "[a lock's holder and waiters](#locks-elections-semaphores)",
         document(shapes.Claims),
@@ -57,10 +52,10 @@ class LockResource(Resource):
         wait_s = query.seconds("wait_s")
         after = query.number("after") or 0
         if wait_s is None:
-            claims = await self._claims.standing(text)
+            claims = await req.store.claims(self.KIND).standing(text)
         else:
             req.scope[GIVES_UP] = True
-            claims = await self._claims.changed(text, after, wait_s)
+            claims = await req.store.claims(self.KIND).changed(text, after, wait_s)
         places = claims[0].who.holders if claims else 1
         holding = [self._row(claim) for claim in claims[:places]]
         respond(req, resp, {"name": text, "holders": holding, "waiting": [self._row(c) for c in claims[places:]]})
@@ -75,24 +70,15 @@ class LockResource(Resource):
         holders = query.number("holders") or 1
         if self.HAS_PLACES and "holders" not in query:
             raise Problem(400, "bad_parameter", "give the number of holders allowed at a time: ?holders=3")
-        client = req.scope.get("client")
         ttl_ms = read_ttl_ms(query) or _TTL_MS
-        claim = await self._claims.claim(
+        claim = await req.store.claims(self.KIND).claim(
             text,
-            Who(holder=_holder(query), address=client[0] if client else "", holders=holders),
+            Who(holder=_holder(query), address=req.scope[ADDRESS], holders=holders),
             ttl_ms=ttl_ms,
             wait_s=query.seconds("wait_s") or 0.0,
-            lease=Drawing(req.fields.get(b"idempotency-key"))(),
+            lease=req.drawing()(),
             comes_back=partial(_comes_back, req),
         )
-        try:
-            self._service.gate.check(req.fields)
-        except Problem as refusal:  # the client's token was withdrawn while it waited
-            try:
-                await self._claims.release(text, claim.lease)
-            except RequestError:
-                refusal.outcome = "unknown"  # the claim may exist until it expires
-            raise
         respond(req, resp, {"name": text, **self._row(claim), "ttl_s": ttl_ms / 1_000})
 
     @writes("release it", NOTHING, "lease")
@@ -100,7 +86,7 @@ class LockResource(Resource):
         query = req.query()
         if "lease" not in query:
             raise Problem(400, "bad_parameter", "give the lease of the claim, from the answer to POST: ?lease=5d1c")
-        if not await self._claims.release(_name(name), read_lease(query.text("lease"))):
+        if not await req.store.claims(self.KIND).release(_name(name), read_lease(query.text("lease"))):
             raise Problem(404, "claim_not_found", "there is no such claim; it has expired, or was already released")
         resp.status = 204
 

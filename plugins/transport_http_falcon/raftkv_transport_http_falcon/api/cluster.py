@@ -13,12 +13,13 @@ from falcon.asgi import Response
 from raftkv_core.addresses import Address
 from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_core.interfaces.consensus import Member
+from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import NODE_ID_PATTERN
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import respond
 from raftkv_transport_http_falcon.api.description import document, manages, tells
 from raftkv_transport_http_falcon.api.requests import Query, Request
-from raftkv_transport_http_falcon.api.service import Resource, Service
+from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.membership import ADD_S, CHANGE_S, Members, voters
 
 __all__ = [
@@ -40,9 +41,9 @@ _HOST: Final = re.compile(r"[A-Za-z0-9._:%-]+")
 class MembersResource(Resource):
     """GET `/v1/members`: list the members as the leader sees them."""
 
-    @tells("[the members and their state](#members)", document(shapes.Members), right="metrics")
+    @tells("[the members and their state](#members)", document(shapes.Members), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
-        respond(req, resp, {"members": await _members(self._service)})
+        respond(req, resp, {"members": await _members(req.store)})
 
     on_head = on_get
 
@@ -57,19 +58,19 @@ class MembersAdminResource(MembersResource):
         node_id, address = query.text("node_id"), query.text("address")
         timeout_s = _patience(query, ADD_S)
         if old := query.text("replaces"):
-            await self._replace(old, node_id, address, timeout_s)
+            await self._replace(req.store, old, node_id, address, timeout_s)
         else:
             check_member("node_id", node_id, "address", address)
-            await _see_leader(self._service)
-            await add_member(self._service, Member(node_id, address), timeout_s=timeout_s)
+            await _see_leader(req.store)
+            await add_member(req.store, Member(node_id, address), timeout_s=timeout_s)
         resp.status = 204
 
-    async def _replace(self, old: str, node_id: str, address: str, timeout_s: float) -> None:
+    async def _replace(self, store: Store, old: str, node_id: str, address: str, timeout_s: float) -> None:
         """Add the new member, then remove `old`, so that the data is never on fewer members than before. The list of
         members shows which steps are left, so an interrupted request can be repeated."""
-        store, clock = self._service.store, asyncio.get_running_loop().time
+        clock = asyncio.get_running_loop().time
         end = clock() + timeout_s
-        known = voters(await _members(self._service))
+        known = voters(await _members(store))
         if old == node_id:
             raise InvalidRequest(
                 f"{old} cannot replace itself; a node that lost its disk needs a new id",
@@ -79,10 +80,10 @@ class MembersAdminResource(MembersResource):
             raise InvalidRequest(f"{old} is not a member; the members are {', '.join(known)}", code="no_such_member")
         address = address or known.get(node_id) or known[old]
         check_member("node_id", node_id, "address", address)
-        await _see_leader(self._service)
+        await _see_leader(store)
         await store.add_member(Member(node_id, address), timeout_s=timeout_s)
-        if old in voters(await _members(self._service)):  # a repeated request may have removed it already
-            if too_few := await _too_few_without(old, self._service):
+        if old in voters(await _members(store)):  # a repeated request may have removed it already
+            if too_few := await _too_few_without(old, store):
                 raise Unavailable(
                     f"{node_id} was added, but {old} was not removed: {too_few}. Restart them, then retry"
                 )
@@ -94,7 +95,7 @@ class MembersAdminResource(MembersResource):
         node_id, force, timeout_s = query.text("node_id"), query.flag("force"), _patience(query, CHANGE_S)
         if not node_id:
             raise InvalidRequest("give the member to remove: ?node_id=…", code="bad_parameter")
-        await remove_member(self._service, node_id, force=force, timeout_s=timeout_s)
+        await remove_member(req.store, node_id, force=force, timeout_s=timeout_s)
         resp.status = 204
 
 
@@ -104,44 +105,42 @@ class LeaderResource(Resource):
     @manages("transfer leadership", "node_id")
     async def on_post(self, req: Request, resp: Response) -> None:
         query = req.query()
-        await _see_leader(self._service)
-        await self._service.store.transfer_leadership(
-            query.text("node_id") or None, timeout_s=_patience(query, CHANGE_S)
-        )
+        await _see_leader(req.store)
+        await req.store.transfer_leadership(query.text("node_id") or None, timeout_s=_patience(query, CHANGE_S))
         resp.status = 204
 
 
-async def add_member(service: Service, member: Member, *, timeout_s: float) -> None:
+async def add_member(store: Store, member: Member, *, timeout_s: float) -> None:
     """Add a member. Raises InvalidRequest if another member has the same address, as only one of them could run."""
-    for each in await _members(service):
+    for each in await _members(store):
         if each["address"] == member.address and each["node_id"] != member.node_id:
             raise InvalidRequest(
                 f"{each['node_id']} is already the member at {member.address}; nothing was changed. To replace it by "
                 f"{member.node_id}, use `raftkv members replace {each['node_id']} {member.node_id}`",
                 code="address_taken",
             )
-    await service.store.add_member(member, timeout_s=timeout_s)
+    await store.add_member(member, timeout_s=timeout_s)
 
 
-async def remove_member(service: Service, node_id: str, *, force: bool, timeout_s: float) -> None:
+async def remove_member(store: Store, node_id: str, *, force: bool, timeout_s: float) -> None:
     """Remove a member. Unless `force` is set, raises InvalidRequest if the remaining ones cannot form a majority."""
-    await _see_leader(service)
-    if not force and (too_few := await _too_few_without(node_id, service)):
+    await _see_leader(store)
+    if not force and (too_few := await _too_few_without(node_id, store)):
         raise InvalidRequest(
             f"nothing was changed: {too_few}. Restart or remove them first, or force the removal: `raftkv members "
             f"remove {node_id} --force`, or force=true over HTTP",
             code="too_few_left",
         )
-    await service.store.remove_member(node_id, timeout_s=timeout_s)
+    await store.remove_member(node_id, timeout_s=timeout_s)
 
 
-async def _see_leader(service: Service) -> None:
+async def _see_leader(store: Store) -> None:
     """Raise Unavailable if there is no leader within an election: then no change can succeed."""
     clock = asyncio.get_running_loop().time
     end = clock() + _ELECTION_S
-    while not (await service.store.status()).get("leader"):
+    while not (await store.status()).get("leader"):
         if clock() >= end:
-            away = [each["node_id"] for each in await _members(service) if each["reachable"] is False]
+            away = [each["node_id"] for each in await _members(store) if each["reachable"] is False]
             raise Unavailable(
                 f"nothing was changed: no leader; {', '.join(away) or 'nobody'} away. A change needs a majority: "
                 "restart these nodes or, if they are lost for good, continue with one node by `raftkv recover`"
@@ -149,18 +148,18 @@ async def _see_leader(service: Service) -> None:
         await asyncio.sleep(_LOOK_S)
 
 
-async def _members(service: Service) -> Members:
-    return cast("Members", msgspec.to_builtins(list(await service.store.members())))
+async def _members(store: Store) -> Members:
+    return cast("Members", msgspec.to_builtins(list(await store.members())))
 
 
 def _patience(query: Query, default_s: float) -> float:
     return query.seconds("timeout_s") or default_s
 
 
-async def _too_few_without(node_id: str, service: Service) -> str:
+async def _too_few_without(node_id: str, store: Store) -> str:
     """Explain why the remaining members could not form a majority. Returns "" if they could, if none would remain, or
     if `node_id` is not a voting member."""
-    found = await _members(service)
+    found = await _members(store)
     left = [each for each in found if each["node_id"] != node_id and each["role"] != "learner"]
     away = [each["node_id"] for each in left if each["reachable"] is False]
     if not left or len(left) == len(found) or len(left) - len(away) > len(left) // 2:

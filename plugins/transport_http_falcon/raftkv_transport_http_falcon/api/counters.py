@@ -37,19 +37,19 @@ class CounterResource(Resource):
         if not _NUMBER.fullmatch(said):
             raise Problem(400, "bad_parameter", f"add must be an integer, not {query.text('add')[:40]!r}")
         command = commands.add(key, int(said), idempotency_key=req.fields.get(b"idempotency-key"))
-        outcome = await self._service.propose(command, timeout_s=query.seconds("timeout_s"))
+        outcome = await req.propose(command, timeout_s=query.seconds("timeout_s"))
         revision = str(outcome.revision)
         resp.set_headers((("etag", f'"{revision}"'), ("raftkv-revision", revision)))
         if outcome.replayed:
             resp.set_header("raftkv-replayed", "true")
         resp.content_type = TEXT
-        total = await self._sum_at(key, outcome.revision) if outcome.payload is None else b"%d" % outcome.payload
+        total = await self._sum_at(req, key, outcome.revision) if outcome.payload is None else b"%d" % outcome.payload
         resp.data = total + b"\n"
 
-    async def _sum_at(self, key: bytes, revision: int) -> bytes:
+    async def _sum_at(self, req: Request, key: bytes, revision: int) -> bytes:
         """Look up the sum of an earlier attempt, if the store did not keep its result (`dedupe_outcome_bytes`)."""
         try:
-            record, _info = await self._service.store.get(
+            record, _info = await req.store.get(
                 key, revision=revision, min_revision=revision, level="stale", timeout_s=_LOOK_S
             )
         except RequestError as error:

@@ -45,7 +45,8 @@ Responder = Callable[..., Awaitable[None]]
 ResponderT = TypeVar("ResponderT", bound=Responder)
 
 Right = Literal["open", "any", "metrics", "read", "write", "admin"]
-"""What a caller needs. `open`: not even a token; `any`: a valid token, whatever its rights."""
+"""What a caller needs. `open`: not even a token; `any`: a valid token, whatever its rights. For `read` and
+`write`, `req.store` checks each key; the router checks the others."""
 
 
 class Answer(NamedTuple):
@@ -89,10 +90,10 @@ NOTHING: Final = Answer(204, {})
 SEEN: Final = ("Raftkv-Revision", "Raftkv-Level")
 """The headers of the answer to a read."""
 CONDITIONS: Final = ("If-Match", "If-None-Match")
-ANY_REQUEST: Final = frozenset({400, 401, 408, 413, 417, 421, 429, 431, 500, 501, 503, 505})
+ANY_REQUEST: Final = frozenset({400, 401, 403, 408, 413, 417, 421, 429, 431, 500, 501, 503, 505})
 """Statuses that any request may get, from the connection or the node."""
 _READING: Final = frozenset({406, 410, 504})
-_WRITING: Final = frozenset({403, 404, 406, 409, 415, 422, 504, 507})
+_WRITING: Final = frozenset({404, 406, 409, 415, 422, 504, 507})
 
 
 def document(shape: Any, *headers: str, status: int = 200) -> Answer:
@@ -153,9 +154,13 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`future_revision`, …: the request itself is wrong; `malformed_request`, `bad_host`, "
         "`bad_target`: it is not valid HTTP",
     ),
-    ((401,), "`unauthorized`: the token is missing or unknown"),
-    ((403,), "`cross_origin`: a web page of another origin tried to change something"),
-    ((404,), "`key_not_found`, `not_found` (no such path), `lease_not_found`, `claim_not_found`"),
+    ((401,), "`unauthorized`: the token is missing or unknown, or no name has the certificate's subject"),
+    (
+        (403,),
+        "`forbidden`: the caller [lacks a right](#names-and-rights); `cross_origin`: a web page of another origin "
+        "tried to change something",
+    ),
+    ((404,), "`key_not_found`, `not_found` (no such path), `lease_not_found`, `claim_not_found`, `no_such_name`"),
     ((405,), "`method_not_allowed`: `Allow` lists the methods of this path"),
     ((406,), "`not_acceptable`: the answer is not available in a format that `Accept` allows"),
     ((415,), "`content_type`, `content_encoding`: the body's format is not supported"),
@@ -193,6 +198,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "not running; `stood_still`: the node was paused, and the write may be "
         "[an old one](consistency.md#writes-that-arrive-late); "
         "`faulty`: [its data is damaged](clustering.md#damaged-data), so use another node; "
+        "`names_unconfirmed`: the node has no leader to confirm [names](#names-and-rights); "
         "`read_too_long`: read less at once, or allow more time; `too_far_behind`: the node cannot confirm "
         "that it is within `max_lag_ms`; `too_many_connections`, `overloaded`: retry after `Retry-After`",
     ),

@@ -43,31 +43,25 @@ class ExportResource(Resource):
         query = req.query()
         options = read_options(query)
         start, end = read_range(query)
+        req.store.require_range("read", start, end)  # all of it, not only the part after `after`
         after = query.get("after")
         if after is not None:
             start, end = continued(start, end, after, reverse=False) or (after, after)
-        read = partial(read_page, self._service.store.range, bytes_max=self._service.settings.page_bytes_max)
+        read = partial(read_page, req.store.range, bytes_max=self._service.settings.page_bytes_max)
         first = await newest(read, start, end, limit=_PAGE_ROWS, **options)
         options.setdefault("revision", first.info.revision)
         options.update(level="stale", min_revision=options["revision"])  # the first page was fresh enough
         resp.set_headers(read_headers(first.info))
         resp.content_type = NDJSON
         req.scope[FINITE] = True
-        may_go_on = partial(self._service.gate.check, req.fields)
         following = partial(read, limit=_PAGE_ROWS, **options)
-        resp.stream = _lines(first, following, end, revision=options["revision"], may_go_on=may_go_on)
+        resp.stream = _lines(first, following, end, revision=options["revision"])
 
 
 async def _lines(
-    page: Range,
-    read: Callable[..., Awaitable[Range]],
-    end: bytes | None,
-    *,
-    revision: int,
-    may_go_on: Callable[[], None],
+    page: Range, read: Callable[..., Awaitable[Range]], end: bytes | None, *, revision: int
 ) -> AsyncIterator[bytes]:
-    """The body, page by page. The next page is read when the client has received the previous one. `may_go_on` raises
-    Problem once the client's token has been withdrawn."""
+    """The body, page by page. The next page is read when the client has received the previous one."""
     count = 0
     encode = msgspec.json.Encoder().encode_lines
     while page.rows:
@@ -78,16 +72,15 @@ async def _lines(
         start = above(page.rows[-1][0])
         assert start is not None, "more keys follow"
         try:
-            may_go_on()
             page = await read(start, end)
-        except (Problem, RequestError, StorageError) as error:
+        except (RequestError, StorageError) as error:
             problem = _problem(error)
             yield b'{"error":%b}\n' % problem.body()
             raise problem from error
     yield msgspec.json.encode({"end": True, "revision": revision, "rows": count}) + b"\n"
 
 
-def _problem(error: Problem | RequestError | StorageError) -> Problem:
+def _problem(error: RequestError | StorageError) -> Problem:
     if isinstance(error, StorageError):
         return Problem(500, "storage_failed", f"reading the storage failed: {error}")
-    return from_error(error) if isinstance(error, RequestError) else error
+    return from_error(error)

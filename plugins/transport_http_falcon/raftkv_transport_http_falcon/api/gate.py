@@ -1,8 +1,9 @@
-"""Access control of a listener: tokens, the Host header, and requests that browsers send for other sites.
+"""Access control of a listener: credentials, the Host header, and requests that browsers send for other sites.
 
-    gate.check(fields, changes=True)      # raises Problem 401, 403 or 421
+    store = gate.admit(fields, scope, "write", changes=True)      # limited to the caller's rights
 
-- If the listener has tokens, every request except health checks needs one (`Authorization: Bearer …`).
+- If the listener has a token file or `access = "names"`, every request except health checks needs a token
+  (`Authorization: Bearer …`) or a client certificate whose subject belongs to a name.
 - Changes that a browser sends for another site (Origin, Sec-Fetch-Site) are refused: a web page must not be able to
   write to a store on its visitor's machine.
 - On a loopback listener without tokens, Host must be an address or a known name. Otherwise, a web page could read
@@ -14,11 +15,12 @@ from __future__ import annotations
 import ipaddress
 import socket
 from collections.abc import Collection, Mapping
-from pathlib import Path
 from typing import Final
 
 from raftkv_core.addresses import Address
-from raftkv_core.serving.tokens import UNKNOWN_TOKEN, TokenFile
+from raftkv_core.rights import Door, LimitedStore, Unauthorized
+from raftkv_transport_http_falcon.api.description import Right
+from raftkv_transport_http_falcon.connections.exchange import ADDRESS, SUBJECT, Scope
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["Gate"]
@@ -29,23 +31,20 @@ _HOSTS_REMEMBERED: Final = 1_000
 class Gate:
     """The access rules of one listener."""
 
-    def __init__(self, bind: str, *, token_file: str = "", hosts: Collection[str] = ()) -> None:
+    def __init__(self, bind: str, door: Door, *, hosts: Collection[str] = ()) -> None:
         """`hosts`: names allowed in Host, in addition to addresses, `localhost` and this machine's name."""
-        self._tokens = TokenFile(Path(token_file)) if token_file else None
+        self._door = door
+        self._everybody = door.enter() if door.is_open else None
         address = Address.parse(bind)
-        self._checks_host = self._tokens is None and address.is_loopback
+        self._checks_host = door.is_open and address.is_loopback
         self._names = {name.lower() for name in (*hosts, address.host, socket.gethostname(), "localhost")}
         self._good_hosts: set[bytes] = set()
 
-    @property
-    def asks_for_token(self) -> bool:
-        return self._tokens is not None
+    def admit(self, fields: Mapping[bytes, bytes], scope: Scope, right: Right, changes: bool) -> LimitedStore | None:
+        """Return the caller's store, which checks its rights on keys; None if the route needs no credential.
+        `changes`: whether the request may change something.
 
-    def check(self, fields: Mapping[bytes, bytes], *, changes: bool = False, is_open: bool = False) -> None:
-        """Raise Problem 401, 403 or 421 if the request is not allowed.
-
-        changes: the request may change something.
-        is_open: the route needs no token.
+        Raises Problem 403 or 421, Unauthorized, Forbidden, or Unavailable if the node cannot confirm its names.
         """
         if self._checks_host:
             host = fields.get(b"host", b"")
@@ -53,8 +52,27 @@ class Gate:
                 self._check_host(host)
         if changes and (b"origin" in fields or b"sec-fetch-site" in fields):
             self._check_site(fields)
-        if self._tokens is not None and not is_open:
-            self._check_token(self._tokens, fields)
+        if self._everybody is not None:
+            return self._everybody
+        if right == "open":
+            return None
+        header = fields.get(b"authorization", b"")
+        token = header[7:].strip() if header[:7].lower() == b"bearer " else b""
+        if token:
+            store = self._door.enter(token, "", scope[ADDRESS])
+        else:  # a header that we cannot read must not fall back on the certificate
+            store = self._without_token("" if b"authorization" in fields else scope[SUBJECT], scope[ADDRESS])
+        if right in ("admin", "metrics"):
+            store.require(right)
+        return store
+
+    def _without_token(self, subject: str, address: str) -> LimitedStore:
+        try:
+            return self._door.enter(b"", subject, address)
+        except Unauthorized as error:
+            if subject:
+                raise
+            raise Unauthorized(f"{error}: Authorization: Bearer TOKEN") from None
 
     def _check_host(self, host: bytes) -> None:
         name = _host_name(host.decode("latin-1").strip(" \t"))
@@ -74,13 +92,6 @@ class Gate:
         host = fields.get(b"host", b"").strip(b" \t").lower()
         if site.strip(b" \t") not in (b"same-origin", b"none") or authority not in (None, host):
             raise Problem(403, "cross_origin", "requests from web pages of other origins cannot change anything")
-
-    def _check_token(self, tokens: TokenFile, fields: Mapping[bytes, bytes]) -> None:
-        scheme, _, token = fields.get(b"authorization", b"").partition(b" ")
-        is_bearer = scheme.lower() == b"bearer"
-        if not is_bearer or not tokens.allows(token.strip()):
-            why = UNKNOWN_TOKEN if is_bearer else "this listener requires a token: Authorization: Bearer TOKEN"
-            raise Problem(401, "unauthorized", why, headers={"www-authenticate": "Bearer"})
 
 
 def _host_name(host: str) -> str:

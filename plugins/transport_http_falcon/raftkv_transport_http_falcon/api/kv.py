@@ -10,7 +10,6 @@ from raftkv_core.errors import OutcomeUnknown, RequestError
 from raftkv_core.interfaces.transport import Record
 from raftkv_core.machine import commands
 from raftkv_core.machine.commands import Compare, Operation, Operator, Outcome, Target
-from raftkv_core.machine.drawing import Drawing
 from raftkv_transport_http_falcon.api.answers import (
     CONTENT_TYPE,
     CONTENT_TYPE_BYTES_MAX,
@@ -45,7 +44,7 @@ class KeyResource(Resource):
 
     @reads(
         "[read a key](#one-key)",
-        [Answer(200, {"*/*": None}, ("ETag", *SEEN)), Answer(304, {}, ("ETag", *SEEN))],
+        [Answer(200, {"*/*": None}, ("ETag", *SEEN, "Raftkv-Writer")), Answer(304, {}, ("ETag", *SEEN))],
         *READ,
         *CONDITIONS,
         errors={404, 412},
@@ -53,7 +52,7 @@ class KeyResource(Resource):
     async def on_get(self, req: Request, resp: Response, key: bytes) -> None:
         query = req.scope["query_string"]
         options = key_options(query) if query else _NO_OPTIONS
-        record, info = await self._service.store.get(key, **options)
+        record, info = await req.store.get(key, **options)
         revision = str(info.revision)
         if record is None:
             headers = {"raftkv-revision": revision, "raftkv-level": info.level}
@@ -68,6 +67,8 @@ class KeyResource(Resource):
             return
         resp.status = 200
         resp.fields["content-type"] = content_type_of(record.attributes) if record.attributes else OCTETS
+        if record.attributes and is_header_text(record.writer):
+            resp.fields["raftkv-writer"] = record.writer
         resp.data = record.value
 
     on_head = on_get
@@ -90,7 +91,7 @@ class KeyResource(Resource):
             outcome, _ = await self._propose_if(req, key, operation, timeout_s)
         else:
             command = commands.put(key, value, attributes=attributes, idempotency_key=idempotency_key, **lease)
-            outcome = await self._service.propose(command, timeout_s=timeout_s)
+            outcome = await req.propose(command, timeout_s=timeout_s)
         revision = str(outcome.revision)
         resp.status = 204
         resp.fields.update({"etag": f'"{revision}"', "raftkv-revision": revision})
@@ -112,7 +113,7 @@ class KeyResource(Resource):
             payload = results[0] if results else None
         else:
             command = commands.delete(key, idempotency_key=req.fields.get(b"idempotency-key"))
-            outcome = await self._service.propose(command, timeout_s=timeout_s)
+            outcome = await req.propose(command, timeout_s=timeout_s)
             payload = outcome.payload
         resp.status = 204
         resp.set_header("raftkv-revision", str(outcome.revision))
@@ -128,9 +129,10 @@ class KeyResource(Resource):
         412."""
         compares = _conditions(req, key)
         if compares is None:
-            raise _not_met(req, await self._present(key))
+            req.store.require("write", key)
+            raise _not_met(req, await _present(req, key))
         command = commands.txn(compares, [operation], idempotency_key=req.fields.get(b"idempotency-key"))
-        outcome = await self._service.propose(command, timeout_s=timeout_s)
+        outcome = await req.propose(command, timeout_s=timeout_s)
         if outcome.payload is None:
             raise OutcomeUnknown(
                 "this request was already carried out, but whether its condition held is no longer known; "
@@ -140,17 +142,18 @@ class KeyResource(Resource):
             )
         succeeded, results = outcome.payload
         if not succeeded:
-            raise _not_met(req, await self._present(key, level="stale", min_revision=outcome.revision))
+            raise _not_met(req, await _present(req, key, level="stale", min_revision=outcome.revision))
         return outcome, results
 
-    async def _present(self, key: bytes, **options: Any) -> Record | RequestError | None:
-        """Read the key after its condition failed, for the error message. Returns the error if that is not
-        possible."""
-        try:
-            record, _info = await self._service.store.get(key, timeout_s=_LOOK_S, **options)
-        except RequestError as error:
-            return error
-        return record
+
+async def _present(req: Request, key: bytes, **options: Any) -> Record | RequestError | None:
+    """Read the key after its condition failed, for the error message. Returns the error if that is not
+    possible."""
+    try:
+        record, _info = await req.store.get(key, timeout_s=_LOOK_S, **options)
+    except RequestError as error:
+        return error
+    return record
 
 
 def _put_options(req: Request) -> tuple[float | None, dict[str, Any]]:
@@ -161,7 +164,7 @@ def _put_options(req: Request) -> tuple[float | None, dict[str, Any]]:
     if ttl_ms and "lease" in read:
         raise Problem(400, "bad_parameter", "give either lease or ttl_s, not both")
     if ttl_ms:
-        return timeout_s, {"lease": Drawing(req.fields.get(b"idempotency-key"))(), "ttl_ms": ttl_ms}
+        return timeout_s, {"lease": req.drawing()(), "ttl_ms": ttl_ms}
     return timeout_s, ({"lease": read_lease(read.text("lease"))} if "lease" in read else {})
 
 

@@ -13,17 +13,16 @@ from typing import Any, Final
 
 from falcon.asgi import Response
 
-from raftkv_core.interfaces.transport import Lease
+from raftkv_core.interfaces.transport import Lease, Store
 from raftkv_core.limits import COMMAND_KEYS_MAX
 from raftkv_core.machine import commands
-from raftkv_core.machine.drawing import Drawing
 from raftkv_core.values import carried_out
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, key_row, read_headers, respond, wants_msgpack
 from raftkv_transport_http_falcon.api.description import SEEN, Answer, document, reads, writes
 from raftkv_transport_http_falcon.api.documents import read_document
 from raftkv_transport_http_falcon.api.requests import Query, Request
-from raftkv_transport_http_falcon.api.service import Resource, Service
+from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["KeepaliveResource", "LeaseResource", "LeasesResource", "lease_id", "read_lease", "read_ttl_ms"]
@@ -53,13 +52,20 @@ def read_ttl_ms(query: Query) -> int:
 class LeasesResource(Resource):
     """GET: list leases. POST: create one."""
 
-    @reads("[list leases](#leases)", document(shapes.Leases, *SEEN), "after.lease", "limit.some", "timeout_s")
+    @reads(
+        "[list leases](#leases)",
+        document(shapes.Leases, *SEEN),
+        "after.lease",
+        "limit.some",
+        "timeout_s",
+        right="any",
+    )
     async def on_get(self, req: Request, resp: Response) -> None:
         query = req.query()
         after = read_lease(query.text("after")) if "after" in query else 0
         limit = query.number("limit") or 100
         timeout_s = query.seconds("timeout_s")
-        found, info = await self._service.store.leases(after + 1, limit=limit + 1, timeout_s=timeout_s)
+        found, info = await req.store.leases(after + 1, limit=limit + 1, timeout_s=timeout_s)
         answer: dict[str, Any] = {"leases": [_row(lease) for lease in found[:limit]]}
         if len(found) > limit:
             answer["next"] = f"/v1/leases?limit={limit}&after={lease_id(found[limit - 1].lease)}"
@@ -74,9 +80,9 @@ class LeasesResource(Resource):
         ttl_ms = read_ttl_ms(query)
         if not ttl_ms:
             raise Problem(400, "bad_parameter", "give the time to live in seconds: ?ttl_s=30")
-        lease = Drawing(req.fields.get(b"idempotency-key"))()
+        lease = req.drawing()()
         command = commands.lease_grant(lease, ttl_ms, idempotency_key=req.fields.get(b"idempotency-key"))
-        await self._service.propose(command, timeout_s=query.seconds("timeout_s"))
+        await req.propose(command, timeout_s=query.seconds("timeout_s"))
         respond(req, resp, {"lease": lease_id(lease), "ttl_s": ttl_ms / 1_000})
 
 
@@ -87,7 +93,7 @@ class LeaseResource(Resource):
     async def on_get(self, req: Request, resp: Response, lease: bytes) -> None:
         timeout_s = req.timeout_s
         wanted = read_lease(lease.decode("latin-1"))
-        found, info = await self._service.store.lease(wanted, timeout_s=timeout_s)
+        found, info = await req.store.lease(wanted, timeout_s=timeout_s)
         if found is None:
             raise _gone(wanted)
         binary = wants_msgpack(req)
@@ -100,7 +106,7 @@ class LeaseResource(Resource):
     async def on_post(self, req: Request, resp: Response, lease: bytes) -> None:
         timeout_s = req.timeout_s
         wanted = read_lease(lease.decode("latin-1"))
-        (ttl_ms,) = await _keep_alive(self._service, [wanted], timeout_s)
+        (ttl_ms,) = await _keep_alive(req.store, [wanted], timeout_s)
         if not ttl_ms:
             raise _gone(wanted)
         respond(req, resp, {"lease": lease_id(wanted), "ttl_s": ttl_ms / 1_000})
@@ -109,7 +115,7 @@ class LeaseResource(Resource):
     async def on_delete(self, req: Request, resp: Response, lease: bytes) -> None:
         timeout_s = req.timeout_s
         command = commands.lease_revoke(read_lease(lease.decode("latin-1")))
-        outcome = await self._service.propose(command, timeout_s=timeout_s)
+        outcome = await req.propose(command, timeout_s=timeout_s)
         resp.status = 204
         resp.set_header("raftkv-revision", str(outcome.revision))
 
@@ -127,13 +133,13 @@ class KeepaliveResource(Resource):
         leases = [read_lease(name) for name in names]
         found: list[int] = []
         for at in range(0, len(leases), COMMAND_KEYS_MAX):
-            found += await _keep_alive(self._service, leases[at : at + COMMAND_KEYS_MAX], timeout_s)
+            found += await _keep_alive(req.store, leases[at : at + COMMAND_KEYS_MAX], timeout_s)
         rows = [{"lease": name, "ttl_s": ttl_ms / 1_000} for name, ttl_ms in zip(names, found, strict=True)]
         respond(req, resp, {"leases": rows})
 
 
-async def _keep_alive(service: Service, leases: list[int], timeout_s: float | None) -> list[int]:
-    outcome = await service.store.propose(commands.lease_keepalive(leases), timeout_s=timeout_s)
+async def _keep_alive(store: Store, leases: list[int], timeout_s: float | None) -> list[int]:
+    outcome = await store.propose(commands.lease_keepalive(leases), timeout_s=timeout_s)
     found: list[int] = carried_out(outcome).payload
     return found
 

@@ -39,6 +39,7 @@ class RangeResource(Resource):
         query = req.query()
         options = read_options(query)
         start, end = read_range(query)
+        req.store.require_range("read", start, end)  # all of it, not only the part after `after`
         limit = query.number("limit", most=settings.page_rows_max)
         keys_only, reverse = query.flag("keys_only"), query.flag("reverse")
         limit = _LIMIT if limit is None else limit
@@ -48,7 +49,7 @@ class RangeResource(Resource):
             beyond = continued if folders is None else folders.continued
             start, end = beyond(start, end, after, reverse=reverse) or (after, after)
         options.update(limit=limit, keys_only=keys_only, reverse=reverse)
-        read, bytes_max = self._service.store.range, settings.page_bytes_max
+        read, bytes_max = req.store.range, settings.page_bytes_max
         found: list[bytes] = []
         if folders is None:
             page = await newest(
@@ -89,6 +90,7 @@ class RangeResource(Resource):
         start, end = read_range(query)
         if not start and end is None and not query.flag("all"):
             raise Problem(400, "whole_store", "this would remove every key; add all=true if you mean that")
+        req.store.require_range("write", start, end)  # all of it, not only the part within `limit`
         timeout_s = query.seconds("timeout_s")
         limit = query.number("limit", most=min(self._service.settings.page_rows_max, COMMAND_KEYS_MAX))
         idempotency_key = req.fields.get(b"idempotency-key")
@@ -99,7 +101,7 @@ class RangeResource(Resource):
                 raise Problem(400, "bad_parameter", detail)
             page = await newest(
                 read_page,
-                self._service.store.range,
+                req.store.range,
                 start,
                 end,
                 limit=limit,
@@ -114,7 +116,7 @@ class RangeResource(Resource):
             end = above(page.rows[-1][0])
         command = commands.delete(start, end or b"", idempotency_key=idempotency_key)
         try:
-            outcome = await self._service.propose(command, timeout_s=timeout_s)
+            outcome = await req.propose(command, timeout_s=timeout_s)
         except Refused as error:
             if error.code != "too_large":
                 raise

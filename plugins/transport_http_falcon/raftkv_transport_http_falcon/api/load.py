@@ -19,10 +19,10 @@ import msgspec
 from falcon.asgi import Response
 
 from raftkv_core.errors import RequestError
-from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import TXN_OPERATIONS_MAX
 from raftkv_core.machine import commands
 from raftkv_core.machine.commands import Operation
+from raftkv_core.rights import LimitedStore
 from raftkv_core.values import carried_out
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import NDJSON, respond, wants_msgpack
@@ -72,12 +72,12 @@ class ImportResource(Resource):
             )
         self._under_way += 1
         try:
-            load = _Import(self._service.store, timeout_s)
+            load = _Import(req.store, timeout_s)
             await load.run(_puts(req.scope[INFLOW], self._service.settings.body_bytes_max))
         finally:
             self._under_way -= 1
         if not load.written:
-            load.revision = (await self._service.store.range(b"", None, limit=1, keys_only=True)).info.revision
+            load.revision = (await req.store.get_many([]))[1].revision
         resp.set_header("raftkv-revision", str(load.revision))
         skipped = {"skipped": load.skipped} if load.skipped else {}
         respond(req, resp, {"revision": load.revision, "written": load.written, **skipped})
@@ -86,7 +86,7 @@ class ImportResource(Resource):
 class _Import:
     """One import. After a failure, all lines before the one in the error are written."""
 
-    def __init__(self, store: Store, timeout_s: float | None) -> None:
+    def __init__(self, store: LimitedStore, timeout_s: float | None) -> None:
         self.written = 0
         self.skipped = 0
         self.revision = 0
@@ -104,6 +104,11 @@ class _Import:
             if isinstance(put, _Leased):
                 self.skipped += 1
                 continue
+            try:
+                self._store.require("write", put[1])  # so that the error names this line, not its transaction
+            except RequestError as error:
+                await self._finish()
+                raise self._stopped(from_error(error), line) from None
             self._waiting.append((line, put))
             size += line_bytes
             if len(self._waiting) >= _PUTS or size >= _BYTES:
@@ -142,7 +147,7 @@ class _Import:
 
     def _stopped(self, problem: Problem, line: int) -> Problem:
         problem.detail = f"line {line}: {problem.detail}"
-        problem.members = {"line": line, "written": self.written}
+        problem.members |= {"line": line, "written": self.written}
         return problem
 
 

@@ -99,6 +99,7 @@ def _described(path: str, method: str, operation: Operation) -> dict[str, Any]:
         parameters.append({**about, "name": named[1], "in": "path", "required": True})
     described: dict[str, Any] = {
         "summary": _plain(operation.what),
+        "x-right": operation.right,
         "parameters": parameters,
         "responses": responses,
     }

@@ -40,9 +40,9 @@ async def _reasons(store: Store) -> tuple[bool, list[str]]:
 class StatusResource(Resource):
     """GET `/v1/status`: the node's status."""
 
-    @tells("[the node's status](#status-health-metrics)", document(shapes.Status), right="metrics")
+    @tells("[the node's status](#status-health-metrics)", document(shapes.Status), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
-        respond(req, resp, await self._service.store.status())
+        respond(req, resp, await req.store.status())
 
     on_head = on_get
 
@@ -64,7 +64,7 @@ class ReadyResource(Resource):
     @Operation("whether the node is ready", "open", (text(), text(503)), ("verbose",))
     async def on_get(self, req: Request, resp: Response) -> None:
         verbose = req.query().flag("verbose")
-        ready, reasons = await _reasons(self._service.store)
+        ready, reasons = await _reasons(self._service.node)
         resp.content_type = TEXT
         if not ready:
             resp.status = HTTP_503
@@ -84,7 +84,7 @@ class HealthResource(Resource):
 
     @tells("the same in etcd's format", document(shapes.Health), document(shapes.Health, status=503), right="open")
     async def on_get(self, req: Request, resp: Response) -> None:
-        ready, reasons = await _reasons(self._service.store)
+        ready, reasons = await _reasons(self._service.node)
         answer: dict[str, Any] = {"health": "true" if ready else "false"}
         if not ready:
             resp.status = HTTP_503
@@ -108,7 +108,7 @@ class MetricsResource(Resource):
     @tells("metrics for Prometheus", Answer(200, {"*/*": None}), right="metrics")
     async def on_get(self, req: Request, resp: Response) -> None:
         try:
-            status = await self._service.store.status()
+            status = await req.store.status()
         except RequestError:
             status = None
         content_type, resp.data = exposition(self._service.counters, status, req.text_field(b"accept"))

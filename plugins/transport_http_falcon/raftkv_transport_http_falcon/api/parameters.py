@@ -6,7 +6,7 @@ Routes refer to them by name (`description`). `Query` enforces the limits, and `
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Annotated, Any, Final, get_args
+from typing import Annotated, Any, Final, Literal, get_args
 
 from msgspec import Meta
 
@@ -66,6 +66,15 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
     "holder": (str, "the name of the claimant, shown to others"),
     "holders": (Annotated[int, Meta(ge=1, le=1_000)], "how many may hold it at a time"),
     "name": (Annotated[str, Meta(min_length=1)], "text, percent-encoded; it may contain slashes"),
+    "caller": (Annotated[str, Meta(min_length=1)], "the name of a caller"),
+    "name.caller": (str, "the name of a caller"),
+    "right": (Literal["read", "write", "admin", "metrics"], "the right to ask about"),
+    "id": (str, "only the token with this id"),
+    "read": (list[str], "only these rules for reading"),
+    "write": (list[str], "only these rules for writing"),
+    "admin": (bool, "only the right `admin`"),
+    "metrics": (bool, "only the right `metrics`"),
+    "subject": (bool, "only the certificate's subject"),
     "If-Match": (str, "only if the key is at the revision of this ETag; `*`: if it exists"),
     "If-None-Match": (str, "only if the key is not at the revision of this ETag; `*`: if it does not exist"),
     "Idempotency-Key": (
@@ -81,6 +90,7 @@ HEADERS: Final[Mapping[str, tuple[Any, str]]] = {
     "Raftkv-Revision": (Number, "the store's revision: the one that a write made, or that a read saw"),
     "Raftkv-Level": (shapes.Level, "how fresh the read was"),
     "Raftkv-Lease": (shapes.LeaseId, "the key's lease"),
+    "Raftkv-Writer": (str, "the name that wrote the key last"),
     "Raftkv-Deleted": (Number, "how many keys were removed"),
     "Raftkv-Replayed": (bool, "true if this answers an earlier request with the same idempotency key"),
     "Raftkv-Cluster-Id": (str, "the cluster that the node joined"),

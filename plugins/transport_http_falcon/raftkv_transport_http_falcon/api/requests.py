@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
@@ -15,9 +16,13 @@ from urllib.parse import unquote_to_bytes
 import falcon.asgi
 from falcon.asgi import BoundedStream
 
+from raftkv_core.errors import OutcomeUnknown, RequestError
+from raftkv_core.machine.drawing import Drawing
+from raftkv_core.rights import LimitedStore
+from raftkv_core.values import Outcome, carried_out
 from raftkv_transport_http_falcon.api.parameters import READ, Limits, limits_of
 from raftkv_transport_http_falcon.connections.exchange import BODY
-from raftkv_transport_http_falcon.problems import Problem
+from raftkv_transport_http_falcon.problems import Problem, from_error
 
 __all__ = ["REVISION_MAX", "Query", "Request", "decode_key", "key_options", "read_options"]
 
@@ -28,10 +33,12 @@ REVISION_MAX: Final = (1 << 63) - 1
 class Request(falcon.asgi.Request):
     """Falcon's request, with additions for our handlers."""
 
-    __slots__ = ("limits",)
+    __slots__ = ("limits", "store")
 
     limits: Limits
     """The parameters in the route's description. Set by the router."""
+    store: LimitedStore
+    """The store as far as the caller may use it. Set by the router, unless the route is open to everybody."""
     fields: Mapping[bytes, bytes] = vars(falcon.asgi.Request)["_asgi_headers"]
     """Header fields by their lower-case names. This is Falcon's slot under another name, which is faster than a
     property."""
@@ -63,6 +70,29 @@ class Request(falcon.asgi.Request):
     def timeout_s(self) -> float | None:
         """The parameter `timeout_s`, for routes without other parameters. Raises Problem 400."""
         return self.query().seconds("timeout_s") if self.scope["query_string"] else None
+
+    def drawing(self) -> Drawing:
+        """Draws the ids of this request's new leases."""
+        return Drawing(self.fields.get(b"idempotency-key"), self.store.name)
+
+    async def propose(self, command: bytes, *, timeout_s: float | None) -> Outcome:
+        """Apply a command for the caller, and return its outcome. Raises RequestError, Problem."""
+        outcome = await self.store.propose(command, timeout_s=timeout_s)
+        if not outcome.status:
+            return outcome
+        try:
+            return carried_out(outcome)
+        except OutcomeUnknown as error:
+            raise await self._turn_passed(error) from None
+
+    async def _turn_passed(self, error: OutcomeUnknown) -> Problem:
+        """Add how long the store remembers the names of clients: it tells the client whether an earlier attempt can
+        have been applied."""
+        problem = from_error(error)
+        with suppress(RequestError):  # without it, the client treats the outcome as unknown
+            settings = (await self.store.status())["settings"]
+            problem.members["remembered_s"] = settings["dedupe_ttl_ms"] // 1_000
+        return problem
 
     def check_encoding(self) -> None:
         """Raise Problem 415 if the body is compressed."""

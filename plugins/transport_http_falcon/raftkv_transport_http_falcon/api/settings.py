@@ -20,12 +20,12 @@ class SettingsResource(Resource):
 
     @tells("[the replicated settings](#settings)", document(shapes.Settings), right="admin")
     async def on_get(self, req: Request, resp: Response) -> None:
-        respond(req, resp, {"settings": (await self._service.store.status())["settings"]})
+        respond(req, resp, {"settings": (await req.store.status())["settings"]})
 
     on_head = on_get
 
     @writes("change settings", NOTHING, "timeout_s", body={JSON: dict[str, int], MSGPACK: None}, right="admin")
     async def on_put(self, req: Request, resp: Response) -> None:
         timeout_s = req.timeout_s
-        await self._service.propose(commands.settings(await read_document(req)), timeout_s=timeout_s)
+        await req.propose(commands.settings(await read_document(req)), timeout_s=timeout_s)
         resp.status = 204

@@ -41,6 +41,7 @@ class Row(Entry, kw_only=True):
     create_revision: Number
     mod_revision: Number
     version: Number
+    writer: str | UnsetType = UNSET
 
 
 class Page(Struct, kw_only=True):
@@ -128,6 +129,7 @@ class Change(Entry, kw_only=True):
     create_revision: Number | UnsetType = UNSET
     mod_revision: Number | UnsetType = UNSET
     version: Number | UnsetType = UNSET
+    writer: str | UnsetType = UNSET
     previous: Row | UnsetType = UNSET
 
 
@@ -208,6 +210,59 @@ class Settings(Struct, kw_only=True):
     settings: dict[str, int]
 
 
+class Rights(Struct, kw_only=True, forbid_unknown_fields=True):
+    """The rights of a name. A rule is a key, or a prefix followed by `*`. `subject` is the common name of the client
+    certificate that leads to the name."""
+
+    read: list[str] = []
+    write: list[str] = []
+    admin: bool = False
+    metrics: bool = False
+    subject: str = ""
+
+
+class Grant(Rights, kw_only=True):
+    """Rights to add to a name, and whether it gets a new token."""
+
+    token: bool = True
+
+
+class Token(Struct, kw_only=True):
+    """A token of a name, without its secret. `created` is in seconds since 1970."""
+
+    id: str
+    created: Number
+
+
+class Name(Rights, kw_only=True):
+    """A name with its rights and tokens."""
+
+    name: str
+    tokens: list[Token]
+
+
+class Names(Struct, kw_only=True):
+    """All names."""
+
+    names: list[Name]
+
+
+class NameChanged(Struct, kw_only=True):
+    """A changed name, with its new token if it got one. Members in `unconfirmed` may not enforce it yet."""
+
+    name: str
+    token: str | UnsetType = UNSET
+    id: str | UnsetType = UNSET
+    unconfirmed: list[str]
+
+
+class Allowed(Struct, kw_only=True):
+    """Whether a name has a right, and by which rule."""
+
+    allowed: bool
+    rule: str
+
+
 class Health(Struct, kw_only=True):
     """The health of the node, in etcd's format."""
 
@@ -242,6 +297,9 @@ class Problem(Struct, kw_only=True):
     line: Number | UnsetType = UNSET
     written: Number | UnsetType = UNSET
     remembered_s: Number | UnsetType = UNSET
+    name: str | UnsetType = UNSET
+    right: str | UnsetType = UNSET
+    rule: str | UnsetType = UNSET
 
 
 Status = dict[str, Any]

@@ -69,7 +69,7 @@ class TransactionResource(Resource):
         timeout_s = req.timeout_s
         binary = wants_msgpack(req)
         table = _Table(await read_document(req), "the transaction")
-        draw = Drawing(req.fields.get(b"idempotency-key"))
+        draw = req.drawing()
         compares = [
             _compare(_Table(entry, f"compare[{number}]")) for number, entry in enumerate(table.entries("compare"))
         ]
@@ -77,7 +77,7 @@ class TransactionResource(Resource):
         otherwise = _operations(table, "else", draw)
         table.close()
         command = commands.txn(compares, then, otherwise, idempotency_key=req.fields.get(b"idempotency-key"))
-        outcome = await self._service.propose(command, timeout_s=timeout_s)
+        outcome = await req.propose(command, timeout_s=timeout_s)
         answer: dict[str, Any] = {"revision": outcome.revision}
         if outcome.replayed:
             answer["replayed"] = True
@@ -216,10 +216,11 @@ def _add(table: _Table, _draw: Drawing) -> Operation:
 
 
 def put_of_row(row: Any, what: str) -> Operation:
-    """Convert a row of a list or an export to a put. Its revisions are ignored. Raises Problem 400."""
+    """Convert a row of a list or an export to a put. Its revisions and writer are ignored. Raises Problem 400."""
     table = _Table(row, what)
     for name in _ROW_NUMBERS & row.keys():
         table.number(name, 0)
+    table.text("writer")
     operation = _put(table, Drawing())
     table.close()
     return operation

@@ -13,15 +13,14 @@ a transaction.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from functools import partial
+from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Final
 
 from falcon.asgi import Response
 
 from raftkv_core.errors import InvalidRequest, NotApplied, RequestError
 from raftkv_core.interfaces.consensus import Level
-from raftkv_core.interfaces.transport import ChangesPage
+from raftkv_core.interfaces.transport import ChangesPage, Store
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import EVENTS, change_row, respond, wants_msgpack
 from raftkv_transport_http_falcon.api.description import Answer, document, reads
@@ -70,19 +69,18 @@ class WatchResource(Resource):
         after = query.number("after")
         if last := req.text_field(b"last-event-id"):
             after = _resumed(last)  # an EventSource reconnects with the same URL and this header
-        store = self._service.store
+        store = req.store
         if after is None:
-            after = await _present(self._service)
+            after = await _present(req.store, start, end)
         # Read the first page now, while an error can still become a status.
         first = await store.changes(after, start=start, end=end, limit=_CHANGES_LIMIT)
-        await _check_reached(self._service, after, first)
+        await _check_reached(req.store, start, end, after, first)
         resp.content_type = EVENTS
         resp.set_header("x-accel-buffering", "no")  # otherwise nginx buffers events
         resp.stream = _events(
             first,
             self._events,
             store.watch(first.revision, start=start, end=end, heartbeat_s=self._service.settings.heartbeat_s),
-            may_go_on=partial(self._service.gate.check, req.fields),
             with_previous=query.flag("previous"),
         )
 
@@ -102,12 +100,12 @@ class ChangesResource(Resource):
         wait_s = query.seconds("wait_s")
         after = query.number("after")
         if after is None:
-            after = await _present(self._service)
-        store = self._service.store
+            after = await _present(req.store, start, end)
+        store = req.store
         page = await store.changes(after, start=start, end=end, limit=limit)
-        await _check_reached(self._service, after, page)
+        await _check_reached(req.store, start, end, after, page)
         if not page.changes and page.revision > after:  # there may be changes after this page
-            present = await _present(self._service, "stale")
+            present = await _present(req.store, start, end, "stale")
             clock = asyncio.get_running_loop().time
             until = clock() + _SEARCH_S
             while not page.changes and page.revision < present and clock() < until:
@@ -129,7 +127,7 @@ def _resumed(last: str) -> int:
     return int(last)
 
 
-async def _check_reached(service: Service, after: int, page: ChangesPage) -> None:
+async def _check_reached(store: Store, start: bytes, end: bytes | None, after: int, page: ChangesPage) -> None:
     """Raise InvalidRequest if the revision `after` does not exist yet. `page`: the changes after it on this node.
 
     If only this node is behind, the watch waits for it, and also if the cluster's revision cannot be determined.
@@ -138,7 +136,7 @@ async def _check_reached(service: Service, after: int, page: ChangesPage) -> Non
         return
     try:
         for level in _LEVELS:
-            present = await _present(service, level)
+            present = await _present(store, start, end, level)
             if present >= after:
                 return
     except NotApplied:
@@ -149,9 +147,9 @@ async def _check_reached(service: Service, after: int, page: ChangesPage) -> Non
     )
 
 
-async def _present(service: Service, level: Level = "linearizable") -> int:
-    """The present revision. A watch that starts after it gets all new changes."""
-    page = await service.store.range(b"", None, level=level, limit=1, keys_only=True)
+async def _present(store: Store, start: bytes, end: bytes | None, level: Level = "linearizable") -> int:
+    """The present revision, after which a watch gets all new changes. The caller may only read its own range."""
+    page = await store.range(start, end, level=level, limit=1, keys_only=True)
     return page.info.revision
 
 
@@ -177,11 +175,9 @@ async def _events(
     events: Events,
     pages: AsyncIterator[ChangesPage],
     *,
-    may_go_on: Callable[[], None],
     with_previous: bool,
 ) -> AsyncGenerator[bytes, None]:
-    """The body of a watch: `page`, then `pages`. `may_go_on` raises Problem once the client's token has been
-    withdrawn.
+    """The body of a watch: `page`, then `pages`. An error, such as a withdrawn right, is the last event.
 
     Pages are dropped before they are sent, because a slow client would keep them in memory for long."""
     try:
@@ -189,13 +185,10 @@ async def _events(
         del page
         yield part.pop()
         async for following in pages:
-            may_go_on()
             part.append(events.of(following, with_previous=with_previous) or resume_point(following))
             del following
             yield part.pop()
     except RequestError as error:
         yield event("error", from_error(error).body())
-    except Problem as refusal:
-        yield event("error", refusal.body())
     finally:
         await _close(pages)

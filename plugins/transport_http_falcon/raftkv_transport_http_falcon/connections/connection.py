@@ -18,13 +18,16 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 from raftkv_core.errors import RequestOutcome, node_stopping
+from raftkv_core.rights import subject_of
 from raftkv_transport_http_falcon.connections.common import Application, Common
 from raftkv_transport_http_falcon.connections.exchange import (
+    ADDRESS,
     BODY,
     GIVES_UP,
     ROUTE,
     SAFE,
     STOPPING,
+    SUBJECT,
     Exchange,
     Scope,
     begin,
@@ -102,15 +105,16 @@ class ServerConnection(asyncio.Protocol):
             self.transport.set_write_buffer_limits(_TLS_PIECE_BYTES)
         server = transport.get_extra_info("sockname")
         self._application: Application = self.common.application_at(server)
+        client = (transport.get_extra_info("peername") or ())[:2]  # missing if the connection was reset meanwhile
         base_scope = {
             "type": "http",
             "http_version": "1.1",
             "server": server[:2],
-            "client": (transport.get_extra_info("peername") or ())[
-                :2
-            ],  # missing if the connection was reset meanwhile
+            "client": client,
             "scheme": "https" if self._is_tls else "http",
             "root_path": "",
+            ADDRESS: client[0] if client else "",
+            SUBJECT: subject_of(transport.get_extra_info("peercert")),
             ROUTE: 0,
         }
         self._reader = Reader(self, self.common, self.loop, base_scope)

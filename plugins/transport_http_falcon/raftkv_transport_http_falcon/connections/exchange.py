@@ -19,7 +19,19 @@ from raftkv_transport_http_falcon.connections.common import Common
 from raftkv_transport_http_falcon.connections.inflow import INFLOW
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, title_of
 
-__all__ = ["BODY", "FINITE", "GIVES_UP", "ROUTE", "SAFE", "STOPPING", "Exchange", "begin", "closing_response"]
+__all__ = [
+    "ADDRESS",
+    "BODY",
+    "FINITE",
+    "GIVES_UP",
+    "ROUTE",
+    "SAFE",
+    "STOPPING",
+    "SUBJECT",
+    "Exchange",
+    "begin",
+    "closing_response",
+]
 
 Scope = dict[str, Any]
 """An ASGI scope, which Falcon reads, with the additional keys below."""
@@ -37,6 +49,12 @@ STOPPING: Final = "raftkv.stopping"
 
 BODY: Final = "raftkv.body"
 """The key in the scope for the whole body."""
+
+ADDRESS: Final = "raftkv.address"
+"""The key in the scope for the client's IP address; "" if the connection was reset at once."""
+
+SUBJECT: Final = "raftkv.subject"
+"""The key in the scope for the common name in the client's verified certificate; "" if it has none."""
 
 ROUTE: Final = "raftkv.route"
 """The key in the scope for the number of the route in the metrics, set by the router; 0 for none."""

@@ -13,6 +13,7 @@ from falcon.asgi import Response
 
 from raftkv_core.errors import InvalidRequest, RequestError
 from raftkv_core.machine import commands
+from raftkv_core.rights import Forbidden, Unauthorized
 from raftkv_transport_http_falcon.api.answers import MSGPACK, TEXT
 from raftkv_transport_http_falcon.api.description import Operation, text
 from raftkv_transport_http_falcon.api.documents import decode_msgpack
@@ -41,7 +42,6 @@ class InsertResource(Resource):
         "write",
         (text(), text(404)),
         body={MSGPACK: None},
-        errors=frozenset({403}),
         changes=True,
     )
     async def on_post(self, req: Request, resp: Response) -> None:
@@ -51,7 +51,9 @@ class InsertResource(Resource):
             return
         resp.content_type = TEXT
         try:
-            outcome = await self._service.store.propose(_command(req.body()))
+            outcome = await req.store.propose(_command(req.body()))
+        except (Unauthorized, Forbidden):
+            raise
         except (RequestError, Problem):
             resp.data = b"error"
         else:
@@ -98,6 +100,6 @@ class GetResource(Resource):
             commands.check_key(key)
         except InvalidRequest:
             return  # such a key cannot exist
-        record, _ = await self._service.store.get(key, level=level)  # type: ignore[arg-type]  # one of them
+        record, _ = await req.store.get(key, level=level)  # type: ignore[arg-type]  # one of them
         if record is not None:
             resp.data = record.value

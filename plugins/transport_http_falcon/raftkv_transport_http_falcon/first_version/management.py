@@ -10,6 +10,7 @@ from falcon.asgi import Response
 
 from raftkv_core.errors import InvalidRequest, RequestError
 from raftkv_core.interfaces.consensus import Member
+from raftkv_core.interfaces.transport import Store
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import JSON, TEXT
 from raftkv_transport_http_falcon.api.cluster import add_member, check_member, remove_member
@@ -33,7 +34,7 @@ async def method_not_allowed(_req: Request, resp: Response, **_parameters: Any) 
 class _ChangeResource(Resource):
     """GET or POST: change the members, with parameters in the query or a form. Answers are text."""
 
-    @Operation("", "admin", (), errors=frozenset({403}), changes=True)
+    @Operation("", "admin", (), changes=True)
     async def answer(self, req: Request, resp: Response) -> None:
         parameters = req.scope["query_string"]
         if req.method == "POST" and req.text_field(b"content-type").partition(";")[0].strip().lower() == _FORM:
@@ -41,7 +42,7 @@ class _ChangeResource(Resource):
         query = Query(parameters, None)
         resp.content_type = TEXT
         try:
-            await self._change(query, resp)
+            await self._change(req.store, query, resp)
         except InvalidRequest as error:
             resp.status = HTTP_400
             resp.text = str(error)
@@ -49,7 +50,7 @@ class _ChangeResource(Resource):
             resp.status = HTTP_500
             resp.text = str(error)
 
-    async def _change(self, query: Query, resp: Response) -> None:
+    async def _change(self, store: Store, query: Query, resp: Response) -> None:
         raise NotImplementedError
 
 
@@ -67,19 +68,19 @@ class JoinResource(_ChangeResource):
         parameters=("peerID", "peerAddress", "clusterID"),
     )
 
-    async def _change(self, query: Query, resp: Response) -> None:
+    async def _change(self, store: Store, query: Query, resp: Response) -> None:
         node_id, address = query.text("peerID"), query.text("peerAddress")
         if not node_id or not address:
             raise InvalidRequest("Missing peerAddress or peerID")
         check_member("peerID", node_id, "peerAddress", address)
-        cluster_id = await self._check_cluster(query.text("clusterID"))
-        await add_member(self._service, Member(node_id, address), timeout_s=ADD_S)
+        cluster_id = await self._check_cluster(store, query.text("clusterID"))
+        await add_member(store, Member(node_id, address), timeout_s=ADD_S)
         resp.data = b"Joined successfully"
         resp.set_header(CLUSTER_ID, cluster_id)
 
-    async def _check_cluster(self, theirs: str) -> str:
+    async def _check_cluster(self, store: Store, theirs: str) -> str:
         """Return this cluster's id. Raises InvalidRequest if the new node belongs to another cluster."""
-        mine = str((await self._service.store.status()).get("cluster_id", ""))
+        mine = str((await store.status()).get("cluster_id", ""))
         if theirs and mine and theirs != mine:
             raise InvalidRequest(
                 f"this is cluster {mine}, but the node belongs to {theirs}; set its cluster.id to this one, or "
@@ -98,20 +99,20 @@ class RemoveResource(_ChangeResource):
         parameters=("peerID", "force"),
     )
 
-    async def _change(self, query: Query, resp: Response) -> None:
+    async def _change(self, store: Store, query: Query, resp: Response) -> None:
         node_id = query.text("peerID")
         if not node_id:
             raise InvalidRequest("Missing peerID")
-        await remove_member(self._service, node_id, force=query.flag("force"), timeout_s=CHANGE_S)
+        await remove_member(store, node_id, force=query.flag("force"), timeout_s=CHANGE_S)
         resp.data = b"Removed successfully"
 
 
 class StatusResource(Resource):
     """GET: whether this node is the leader, and the leader's address."""
 
-    @tells("whether this node is the leader, and who is", Answer(200, {JSON: shapes.Leading}), right="metrics")
-    async def on_get(self, _req: Request, resp: Response) -> None:
-        status = await self._service.store.status()
+    @tells("whether this node is the leader, and who is", Answer(200, {JSON: shapes.Leading}), right="any")
+    async def on_get(self, req: Request, resp: Response) -> None:
+        status = await req.store.status()
         leader = status.get("leader")
         addresses = {member["node_id"]: member["address"] for member in status.get("members", ())}
         answer = {"is_leader": status.get("role") == "leader", "leader_addr": addresses.get(leader, "")}

@@ -48,11 +48,11 @@ def add_routes(router: Router, service: Service) -> None:
     """Add the plugins' routes to the router and the OpenAPI description, once the store is connected."""
     for entry, route in added_routes(service.config.disabled):
         try:
-            resource = resolve_name(route.load)(service.store)
+            resource = resolve_name(route.load)(service.node)
             operations = {
                 method: Operation(
                     (inspect.getdoc(responder) or f"a route of {entry.distribution}").partition("\n")[0],
-                    "admin",
+                    route.right,
                     (Answer(200, {"*/*": None}),),
                     changes=method not in SAFE,
                 )

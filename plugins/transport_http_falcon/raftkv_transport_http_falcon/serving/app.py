@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
 from typing import Any, cast
 
 import falcon
@@ -17,6 +18,7 @@ import falcon.asgi
 from raftkv_core.errors import RequestError, RequestOutcome, StorageError
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.pauses import limit_pauses
+from raftkv_core.rights import Access
 from raftkv_transport_http_falcon.api.answers import Response
 from raftkv_transport_http_falcon.api.gate import Gate
 from raftkv_transport_http_falcon.api.requests import Request
@@ -38,9 +40,11 @@ class App(falcon.asgi.App[Request, Response]):
     messages, would cost as much as the rest of a request. Requests, responses, responders and error handlers are
     Falcon's."""
 
-    def __init__(self, router: Router) -> None:
+    router: Router
+    """Set once the store is connected, before the first request."""
+
+    def __init__(self) -> None:
         super().__init__()
-        self.router = router
         self.add_error_handler(Exception, _on_error)
         self.add_error_handler(falcon.HTTPError, _on_error)  # otherwise Falcon's own handler would be used
 
@@ -82,6 +86,8 @@ async def _on_error(req: Request, resp: Response | None, error: Exception, _para
     assert resp is not None
     problem = _problem(req, error)
     resp.status = problem.status
+    if problem.status in (401, 403):
+        resp.fields.clear()  # they may describe data
     resp.stream = None
     resp.text = None
     resp.set_headers(problem.headers)
@@ -113,26 +119,39 @@ class Site:
     """The applications of both listeners, and their common connection to the node."""
 
     def __init__(self, service: Service, connect: Connect) -> None:
-        settings = service.settings
         self.service = service
         self._connect = connect
-        gate = Gate(settings.bind, token_file=settings.token_file, hosts=_hosts(settings.hosts, settings.advertise))
-        service.gate = gate
-        self.data = App(Router(service, "http", gate))
-        self.management: App | None = None
-        if settings.management_bind:
-            gate = Gate(settings.management_bind, token_file=settings.management_token_file, hosts=settings.hosts)
-            self.management = App(Router(service, "management", gate))
+        self.data = App()
+        self.management = App() if service.settings.management_bind else None
+
+    async def open(self) -> None:
+        """Connect to the node, and set up the routes behind their gates."""
+        service, settings = self.service, self.service.settings
+        service.node = await self._connect()
+        self._access = Access(service.node)
+        door = partial(self._access.door, names=settings.access == "names")
+        clients, managers = door(token_file=settings.token_file), door(token_file=settings.management_token_file)
+        if not (clients.is_open and managers.is_open):
+            await self._access.start()
+        gate = Gate(settings.bind, clients, hosts=_hosts(settings.hosts, settings.advertise))
+        self.data.router = Router(service, "http", gate)
+        if self.management is not None:
+            gate = Gate(settings.management_bind, managers, hosts=settings.hosts)
+            self.management.router = Router(service, "management", gate)
+
+    async def close(self) -> None:
+        await self._access.close()
+        await self.service.node.close()
 
     async def __call__(self, _scope: Any, receive: Callable[[], Awaitable[Any]], send: Callable[..., Any]) -> None:
         """Run ASGI's lifespan. uvicorn calls this for nothing else, because our connections call the applications."""
         await receive()
-        self.service.store = await self._connect()
+        await self.open()
         add_routes(self.data.router, self.service)
         limit_pauses()
         await send({"type": "lifespan.startup.complete"})
         await receive()
-        await self.service.store.close()
+        await self.close()
         await send({"type": "lifespan.shutdown.complete"})
 
 

@@ -5,16 +5,17 @@ Falcon's own router uses the decoded path, which does not preserve the bytes of 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
+from contextlib import aclosing
 from dataclasses import dataclass
-from time import monotonic
 from typing import Any, Final, Literal, NamedTuple, cast
 
 from falcon.asgi import Response
 from falcon.routing import map_http_methods, set_default_responders
 
-from raftkv_core.serving.tokens import TokenFile
+from raftkv_core.errors import RequestError
 from raftkv_transport_http_falcon.api import (
+    callers,
     claims,
     cluster,
     counters,
@@ -37,7 +38,7 @@ from raftkv_transport_http_falcon.api.service import Service
 from raftkv_transport_http_falcon.connections.exchange import ROUTE, SAFE
 from raftkv_transport_http_falcon.first_version import keys as first_keys
 from raftkv_transport_http_falcon.first_version import management
-from raftkv_transport_http_falcon.problems import Problem
+from raftkv_transport_http_falcon.problems import Problem, from_error
 
 __all__ = ["ROUTES", "Route", "Router", "names"]
 
@@ -98,6 +99,9 @@ ROUTES: Final = (
     Route("management", "/v1/members", cluster.MembersAdminResource),
     Route("management", "/v1/leader", cluster.LeaderResource),
     Route("management", "/v1/settings", settings.SettingsResource),
+    Route("management", "/v1/names", callers.NamesResource),
+    Route("management", "/v1/names/{caller}", callers.NameResource),
+    Route("management", "/v1/can", callers.CanResource),
     Route("management", "/openapi.json", openapi.ManagementOpenapiResource),
     Route("management", "/status", management.StatusResource, management.method_not_allowed),
     Route("management", "/health", management.HealthResource, management.method_not_allowed),
@@ -141,21 +145,28 @@ def _without_conditions(responder: Responder) -> Responder:
     return respond
 
 
-def _to_the_admitted(responder: Responder, gate: Gate) -> Responder:
-    """Wrap `responder` so that its answer is not sent if the client's token was withdrawn while it waited."""
+def _checked_again(responder: Responder, right: Right, gate: Gate) -> Responder:
+    """Wrap a plugin's `responder` for a read, so that a caller whose right was withdrawn meanwhile gets nothing more.
+    Our own handlers read through `req.store`, which does this itself."""
 
-    def check(req: Request, began: float) -> None:
-        if monotonic() - began > TokenFile.LOOK_AGAIN_S:  # the token file is not read more often
-            gate.check(req.fields)
+    async def parts(req: Request, stream: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+        async with aclosing(stream):
+            async for part in stream:
+                try:
+                    gate.admit(req.fields, req.scope, right, changes=False)
+                except RequestError as error:
+                    raise from_error(error) from None
+                yield part
 
     async def respond(req: Request, resp: Response, **parameters: Any) -> None:
-        began = monotonic()
         try:
             await responder(req, resp, **parameters)
         except Exception:  # errors may reveal data, too
-            check(req, began)
+            gate.admit(req.fields, req.scope, right, changes=False)
             raise
-        check(req, began)
+        gate.admit(req.fields, req.scope, right, changes=False)
+        if resp.stream is not None:
+            resp.stream = parts(req, cast("AsyncGenerator[bytes, None]", resp.stream))
 
     return respond
 
@@ -196,12 +207,13 @@ class Router:
         )
         methods.otherwise = methods["GET"]._replace(changes=True)
         methods["OPTIONS"] = methods["GET"]._replace(responder=options)
+        is_own = route in ROUTES
         for method, operation in operations.items():
             responder = responders[method]
-            if route in ROUTES and operation.changes and "If-Match" not in operation.parameters:  # plugins decide
+            if is_own and operation.changes and "If-Match" not in operation.parameters:
                 responder = _without_conditions(responder)
-            if not operation.changes and operation.right != "open" and self._gate.asks_for_token:
-                responder = _to_the_admitted(responder, self._gate)
+            if not is_own and not operation.changes:
+                responder = _checked_again(responder, operation.right, self._gate)
             methods[method] = _Handler(responder, operation.right, operation.changes, operation.limits, number)
         self._paths[route.path] = operations
         if brace:
@@ -210,8 +222,8 @@ class Router:
             self._exact[before.encode()] = methods
 
     def find(self, req: Request) -> tuple[Responder, dict[str, Any]]:
-        """Return the responder and its parameters. Raises Problem if access is denied or the path cannot be
-        decoded."""
+        """Return the responder and its parameters. Raises Problem or RequestError if access is denied or the path
+        cannot be decoded."""
         scope = req.scope
         raw_path: bytes = scope["raw_path"]
         parameters: dict[str, Any] = {}
@@ -224,15 +236,19 @@ class Router:
             else:
                 methods = self._unknown
         responder, right, changes, req.limits, scope[ROUTE] = methods[req.method]
-        self._gate.check(req.fields, changes=changes, is_open=right == "open")
+        if (store := self._gate.admit(req.fields, scope, right, changes)) is not None:
+            req.store = store
         if b"%" in raw_path:
             parameters = {name: decode_key(raw) for name, raw in parameters.items()}
         return responder, parameters
 
     def admit(self, req: Request) -> bool:
-        """Check a request before its body arrives. Returns whether the route reads the body. Raises Problem as `find`
-        does."""
-        self.find(req)
+        """Check a request before its body arrives. Returns whether the route reads the body. Raises Problem if
+        `find` refuses it."""
+        try:
+            self.find(req)
+        except RequestError as error:
+            raise from_error(error) from None
         return self._exact.get(req.scope["raw_path"], self._unknown)[req.method].right != "open"
 
     async def _missing(self, req: Request, resp: Response) -> None:

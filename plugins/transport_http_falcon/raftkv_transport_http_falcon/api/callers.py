@@ -1,0 +1,103 @@
+"""`/v1/names` and `/v1/can`: the names of callers with their rights and tokens, as `raftkv token` manages them."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from falcon.asgi import Response
+
+from raftkv_core.rights import Administration
+from raftkv_transport_http_falcon.api import shapes
+from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, respond, wants_msgpack
+from raftkv_transport_http_falcon.api.description import document, reads, writes
+from raftkv_transport_http_falcon.api.documents import read_document
+from raftkv_transport_http_falcon.api.requests import Query, Request
+from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.problems import Problem
+
+__all__ = ["CanResource", "NameResource", "NamesResource"]
+
+_FLAGS: Final = ("admin", "metrics", "subject")
+
+
+class NamesResource(Resource):
+    """GET: list the names."""
+
+    @reads("[list names](#names-and-rights) with their rights", document(shapes.Names), right="admin")
+    async def on_get(self, req: Request, resp: Response) -> None:
+        req.query()
+        respond(req, resp, await Administration(req.store).list())
+
+    on_head = on_get
+
+
+class NameResource(Resource):
+    """POST: create a name or add to it. DELETE: remove it, or parts of it."""
+
+    @writes(
+        "create a name, or add rights or a token to it",
+        document(shapes.NameChanged),
+        body={JSON: shapes.Grant, MSGPACK: None},
+        right="admin",
+    )
+    async def on_post(self, req: Request, resp: Response, caller: bytes) -> None:
+        req.query()
+        wants_msgpack(req)  # raises 406 before a token is made that nobody would see
+        try:
+            grant = msgspec.convert(await read_document(req) if req.body() else {}, shapes.Grant)
+        except msgspec.ValidationError as error:
+            fields = ", ".join(shapes.Grant.__struct_fields__)
+            raise Problem(400, "malformed_body", f"{error}; the fields are {fields}") from None
+        respond(req, resp, await Administration(req.store).add(_text(caller), **msgspec.structs.asdict(grant)))
+
+    @writes(
+        "remove a name, or parts of it", document(shapes.NameChanged), "id", "read", "write", *_FLAGS, right="admin"
+    )
+    async def on_delete(self, req: Request, resp: Response, caller: bytes) -> None:
+        wants_msgpack(req)  # raises 406 before anything is removed
+        respond(req, resp, await Administration(req.store).remove(_text(caller), **_parts(req)))
+
+
+class CanResource(Resource):
+    """GET: whether a name has a right."""
+
+    @reads(
+        "whether a name has a right",
+        document(shapes.Allowed),
+        "name.caller",
+        "right",
+        "key",
+        errors={404},
+        right="admin",
+    )
+    async def on_get(self, req: Request, resp: Response) -> None:
+        query = req.query()
+        name, right, key = (query.get(each) or b"" for each in ("name", "right", "key"))
+        respond(req, resp, await Administration(req.store).can(_text(name), _text(right), key))
+
+    on_head = on_get
+
+
+def _parts(req: Request) -> dict[str, Any]:
+    """Read which parts of a name to remove. Raises Problem 400 for a parameter that selects nothing, because no parts
+    mean the whole name."""
+    parts: dict[str, Any] = {"read": [], "write": []}
+    for pair in req.scope["query_string"].split(b"&"):  # one by one, because rules may be repeated
+        query = Query(pair, req.limits)
+        for name, value in query:
+            selected = query.flag(name) if name in _FLAGS else _text(value)
+            if not selected:
+                raise Problem(400, "bad_parameter", f"{name} selects nothing; give it a value, or leave it out")
+            if name in ("read", "write"):
+                parts[name].append(selected)
+            elif parts.setdefault("token_id" if name == "id" else name, selected) != selected:
+                raise Problem(400, "repeated_parameter", f"the parameter {name!r} is given twice")
+    return parts
+
+
+def _text(raw: bytes) -> str:
+    try:
+        return raw.decode()
+    except UnicodeDecodeError:
+        raise Problem(400, "bad_parameter", "names and rules must be UTF-8 text") from None
