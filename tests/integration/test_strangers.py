@@ -163,6 +163,10 @@ ROUTES = [
     ("management", "GET", "/v1/settings"),
     ("management", "PUT", "/v1/settings"),
     ("management", "POST", "/v1/leader"),
+    ("management", "GET", "/v1/names"),
+    ("management", "POST", "/v1/names/a"),
+    ("management", "DELETE", "/v1/names/a"),
+    ("management", "GET", "/v1/can"),
     ("management", "GET", "/status"),
 ]
 """All but the health checks; a test below holds this against the documentation."""

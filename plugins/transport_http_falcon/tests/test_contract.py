@@ -79,7 +79,7 @@ class HttpClient(Client):
             raise ConnectionError(str(error)) from error
         if response.status >= 400:
             problem = json.loads(response.read())
-            if problem["code"] != "key_not_found":
+            if (response.status, problem["code"]) != (404, "key_not_found"):
                 raise _error(problem)
         elif method in ("PUT", "DELETE"):
             response.read()

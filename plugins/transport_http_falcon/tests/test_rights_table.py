@@ -103,13 +103,14 @@ def test_expired(teams: Teams) -> None:
 
 
 def test_unconfirmed(fresh: Teams) -> None:
-    """A node without a leader cannot know whether a token was removed. Health checks still answer."""
+    """A node without a leader cannot know whether a token was removed. Health checks and monitors still get answers."""
     served, boss = fresh.served, fresh.tokens["boss"]
     served.call(lambda: setattr(served.store, "is_cut_off", True))
     wait_for(lambda: served.get("/v1/kv/red/a", **boss).status == 503, "the refusal")
     for name, row in rows(*GUARDED):
         assert_refused(fresh.ask(name, row, boss), 503, about=name)
     assert served.get("/livez", **boss).status == 200
+    assert served.get("/metrics", **fresh.tokens["monitor"]).status == 200
 
 
 @pytest.mark.parametrize(

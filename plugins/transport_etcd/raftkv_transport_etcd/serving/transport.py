@@ -1,0 +1,102 @@
+"""One worker of the transport: accepts connections, checks their deadlines, reports to the node, and stops."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from raftkv_core.errors import RequestError
+from raftkv_core.interfaces.transport import InProcessTransport, Store
+from raftkv_core.rights import Access
+from raftkv_core.serving.shared import Figures
+from raftkv_core.serving.sockets import listen
+from raftkv_core.worker import resolved_config
+from raftkv_transport_etcd.calls.router import Router
+from raftkv_transport_etcd.connections.connection import Connection, Worker
+from raftkv_transport_etcd.connections.http1 import Http1
+from raftkv_transport_etcd.connections.http2 import Http2
+from raftkv_transport_etcd.plugin import EtcdSettings
+from raftkv_transport_etcd.services.methods import methods_of
+from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.serving.accepting import NOTICE_S, Acceptor
+
+__all__ = ["EtcdTransport"]
+
+LOOK_S: Final = 1.0
+"""Maximum time between checks of the deadlines."""
+TELL_S: Final = 1.0
+FAREWELL_S: Final = 1.0
+"""Time that clients get at a stop to read the last answers, once no request is running."""
+
+
+class EtcdTransport(InProcessTransport):
+    listener: socket.socket | None = None
+    """The socket to listen on; a worker sets it, and `figures`, before `start`."""
+    node_id = ""
+    """Empty: that in the resolved configuration."""
+
+    def __init__(self, store: Store, settings: Any) -> None:
+        self._store = store
+        self._settings: EtcdSettings = settings
+        self.figures = Figures(settings.figures())
+        self._node = Node(store, self.node_id or resolved_config().node.id)
+        self._access = Access(store)
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start(self) -> None:
+        settings, node = self._settings, self._node
+        door = self._access.door(token_file=settings.token_file, names=settings.access == "names")
+        if self.listener is None:
+            (self.listener,) = listen("transport.etcd.bind", settings.bind)
+        router = Router(methods_of(node, door, settings, self.figures), node, door)
+        self._worker = Worker(settings, self.figures)
+        connect = partial(Connection, self._worker, partial(Http1, router.route), partial(Http2, router.route))
+        self.figures["connections"] = self.figures["watches"] = 0  # a killed worker left its own
+        await self._access.start()
+        chores = Acceptor(self._worker, connect).run(self.listener), self._look(), self._tell(), node.watch_leader()
+        self._tasks = [*map(asyncio.ensure_future, chores)]
+
+    async def stop(self, deadline_s: float) -> None:
+        worker, clock = self._worker, asyncio.get_running_loop().time
+        until = clock() + deadline_s
+        worker.is_stopping = True
+        await _cancel(self._tasks)
+        assert self.listener is not None
+        self.listener.close()
+        for connection in [*worker.connections]:
+            connection.shut_down()
+        if worker.running:
+            await asyncio.wait(worker.running.values(), timeout=deadline_s)
+        until = min(until, clock() + FAREWELL_S)
+        while worker.connections and clock() < until:  # noqa: ASYNC110 - once in a process's life
+            await asyncio.sleep(NOTICE_S)
+        for connection in [*worker.connections]:
+            connection.abort()
+        await _cancel([*worker.running.values()])
+        await self._access.close()
+
+    async def _look(self) -> None:
+        """Check all deadlines with one timer: one for each request would cost more than the request."""
+        settings, worker = self._settings, self._worker
+        shortest_s = min(settings.keepalive_s, settings.request_timeout_s, settings.write_timeout_s)
+        while True:
+            await asyncio.sleep(min(LOOK_S, shortest_s / 4))
+            now = worker.loop.time()
+            for connection in [*worker.connections]:
+                connection.expire(now)
+
+    async def _tell(self) -> None:
+        while True:
+            with suppress(RequestError):  # the node is down
+                await self._store.tell_figures(self._settings.transport, self.figures.totals())
+                await self._store.advertise(self._settings.transport, [self._settings.client_url])
+            await asyncio.sleep(TELL_S)
+
+
+async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
