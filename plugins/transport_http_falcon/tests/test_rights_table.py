@@ -103,7 +103,7 @@ def test_expired(teams: Teams) -> None:
 
 
 def test_unconfirmed(fresh: Teams) -> None:
-    """A node without a leader cannot know whether a token was removed. Health checks and monitors still get answers."""
+    """A node without a leader cannot know whether a token was removed. Monitors still get answers."""
     served, boss = fresh.served, fresh.tokens["boss"]
     served.call(lambda: setattr(served.store, "is_cut_off", True))
     wait_for(lambda: served.get("/v1/kv/red/a", **boss).status == 503, "the refusal")

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from falcon.asgi import Response
 
-from raftkv_core.claims import Claim, Claims, Held, Who, holding
+from raftkv_core.claims import Claim, Held, Who, holding
 from raftkv_core.errors import RequestError
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import respond

@@ -100,6 +100,6 @@ class GetResource(Resource):
             commands.check_key(key)
         except InvalidRequest:
             return  # such a key cannot exist
-        record, _ = await req.store.get(key, level=level)  # type: ignore[arg-type]  # one of them
+        record, _ = await req.store.get(key, level=level)
         if record is not None:
             resp.data = record.value
