@@ -69,6 +69,7 @@ MACHINE: Mapping[str, Need] = {
     "openssl": Need("needs openssl", lambda: shutil.which("openssl") is not None),
     "zsh": Need("needs zsh", lambda: shutil.which("zsh") is not None),
     "fish": Need("needs fish", lambda: shutil.which("fish") is not None),
+    "etcdctl": Need("needs etcdctl", lambda: shutil.which("etcdctl") is not None),
     "etcd": Need("needs etcd to compare with", lambda: shutil.which("etcd") is not None),
 }
 
@@ -80,6 +81,7 @@ PLUGINS: Mapping[str, PluginUnderTest] = {
         "plugins/transport_http_falcon",
         ("raftkv_transport_http_falcon", "falcon", "gunicorn", "uvicorn", "httptools"),
     ),
+    "etcd": PluginUnderTest("plugins/transport_etcd", ("raftkv_transport_etcd", "hpack")),
 }
 
 EXAMPLES: Mapping[str, PluginUnderTest] = {
