@@ -227,8 +227,15 @@ def _engine_listeners(config: Config, registry: Registry) -> Sequence[Listener]:
 
 
 def _way_around_names(config: Config, registry: Registry) -> str:
-    """Refuse an engine's own listener through which any local program could write what names and rights protect."""
+    """Refuse another transport, or an engine's own listener, through which anybody could write what names and rights
+    protect."""
     named = [selected.name for selected in config.transports if selected.settings.get("access") == "names"]
+    for other in config.transports if named else ():
+        if other.settings.get("access") == "auto" and not other.settings.get("token_file"):
+            return (
+                f'transport.{named[0]}.access = "names", but transport.{other.name} lets everybody in as an admin; '
+                f'set transport.{other.name}.access = "names" too'
+            )
     open_ones = [listener.bind for listener in _engine_listeners(config, registry) if not listener.protected]
     if not (named and open_ones):
         return ""

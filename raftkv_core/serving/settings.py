@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from msgspec import Meta
 
+from raftkv_core.errors import ConfigError
 from raftkv_core.hookspecs import Listener, TransportPlugin
 from raftkv_core.listening import END_S, ListenerSettings, Seconds
 
@@ -33,9 +34,14 @@ class ServingSettings(ListenerSettings, kw_only=True):
         return ("connections", "connections_refused_total", "requests_total", *self.counts)
 
     def tokens(self) -> TokenFile | None:
-        """Return the accepted tokens, or None if clients need none. Raises ConfigError for an unusable file."""
+        """Return the accepted tokens, or None if clients need none. Raises ConfigError for an unusable file.
+
+        For transports that check tokens themselves and know no names, which thus cannot honour `access` alone.
+        """
         from raftkv_core.serving.tokens import TokenFile  # noqa: PLC0415 - slow to import
 
+        if self.access == "names" and not self.token_file:
+            raise ConfigError(f"transport {self.transport} knows no names; set transport.{self.transport}.token_file")
         return TokenFile(Path(self.token_file)) if self.token_file else None
 
 

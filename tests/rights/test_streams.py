@@ -4,6 +4,9 @@ import asyncio
 
 import pytest
 
+from raftkv_core.config import load_config
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
 from raftkv_core.serving import ServingSettings, StreamTransport
 from raftkv_core.testing.ports import free_ports
 
@@ -49,3 +52,19 @@ async def test_only_admins_enter_unless_the_transport_limits_callers(teams, kind
     writer.close()
     await transport.stop(1.0)
     assert answers == [own, b"forbidden\n", b"2\n", b"unauthorized\n"]
+
+
+def test_a_transport_that_only_knows_token_files_cannot_be_left_open_by_names():
+    """It would take "no tokens" for "everybody"."""
+    with pytest.raises(ConfigError, match="lines knows no names"):
+        Settings(bind="127.0.0.1:1", access="names").tokens()
+
+
+@pytest.mark.http
+@pytest.mark.etcd
+def test_one_open_transport_would_undo_the_names_of_another():
+    """So the configuration is refused."""
+    options = {"transport.use": ["http", "etcd"], "transport.http.access": "names"}
+    with pytest.raises(ConfigError, match=r"transport\.etcd lets everybody in"):
+        load_config(None, environ={}, options=options, registry=Registry.discover())
+    load_config(None, environ={}, options={**options, "transport.etcd.access": "names"}, registry=Registry.discover())
