@@ -59,6 +59,11 @@ REFUSED = {
     Status.LEASE_EXISTS: 409,
     Status.NOT_A_NUMBER: 409,
     Status.TURN_PASSED: 409,
+    Status.KEY_NOT_FOUND: 409,
+    Status.NO_SUCH_NAME: 404,
+    Status.NOT_GRANTED: 409,
+    Status.FORBIDDEN: 403,
+    Status.RIGHTS_CHANGED: 503,
 }
 
 
