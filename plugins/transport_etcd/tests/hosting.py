@@ -51,6 +51,17 @@ class Server:
         assert not outcome.status, outcome
         return outcome
 
+    def let_pass(self, seconds):
+        """Check the deadlines now, and as if it were so much later."""
+
+        def check():
+            now = self.worker.loop.time()
+            for then in (now, now + seconds):
+                for connection in [*self.worker.connections]:
+                    connection.expire(then)
+
+        self.call(check)
+
     def in_use(self):
         """Return what clients hold in the worker; nothing once all have left."""
         worker = self.worker

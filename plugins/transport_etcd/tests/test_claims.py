@@ -1,0 +1,109 @@
+"""The Lock and Election services, and how they meet RaftKV's own locks."""
+
+import pytest
+
+from plugins.transport_etcd.tests.clients import Failed
+from raftkv_core.claims import Claims, Held, Who
+from raftkv_core.machine import commands
+from raftkv_core.testing.transport_kit import eventually
+
+
+@pytest.fixture(autouse=True)
+def _leases(server):
+    for lease in (1, 2, 3):
+        server.apply(commands.lease_grant(lease, 60_000))
+
+
+def wait(server, etcd, lease, method="Lock/Lock", name=b"locks/x", **more):
+    """Begin a call, and return it once it watches the claim before its own."""
+    server.call(server.store.calm)
+    stream = etcd.stream(method).send(name=name, lease=lease, **more, end=True)
+    eventually(
+        lambda: "changes" in dict(server.store.asked) and server.store.record(name + b"/%x" % lease), "a waiter"
+    )
+    return stream
+
+
+def test_a_lock_goes_to_its_waiters_in_order(server, etcd):
+    """By an unlock, or by the end of the holder's lease."""
+    first = etcd("Lock/Lock", name=b"locks/x", lease=1)
+    third, second = wait(server, etcd, 3), wait(server, etcd, 2)
+    assert etcd("Lock/Lock", name=b"locks/x", lease=1).key == first.key == b"locks/x/1"
+    released = etcd("Lock/Unlock", key=first.key).header.revision
+    assert next(third).header.revision == released
+    revoked = etcd("Lease/LeaseRevoke", ID=3).header.revision
+    assert next(second).header.revision == revoked
+
+
+def test_etcds_locks_and_ours_exclude_each_other(server, etcd):
+    """In both directions."""
+    ours, run = Claims(server.store, b"locks"), server.host.loop.run
+    claim = run(ours.claim("x", Who(), ttl_ms=60_000))
+    waiting = wait(server, etcd, 1)
+    run(ours.release("x", claim.lease))
+    assert next(waiting).header.revision == server.store.revision
+    with pytest.raises(Held):
+        run(ours.claim("x", Who(), ttl_ms=60_000))
+
+
+def test_a_waiter_that_leaves_gives_up_its_place(server, etcd):
+    """The next one then waits for the holder, and does not take the lock."""
+    etcd("Lock/Lock", name=b"locks/x", lease=1)
+    leaving, staying = wait(server, etcd, 2), wait(server, etcd, 3)
+    leaving.cancel()
+    eventually(lambda: server.store.record(b"locks/x/2") is None, "the removal of the claim")
+    released = etcd("Lock/Unlock", key=b"locks/x/1").header.revision
+    assert next(staying).header.revision == released
+
+
+def test_a_retry_keeps_the_claim_that_its_first_call_gives_up(server, etcd):
+    """Otherwise the first call could remove a claim that holds the lock by then."""
+    etcd("Lock/Lock", name=b"locks/x", lease=1)
+    first, again = wait(server, etcd, 2), wait(server, etcd, 2)
+    eventually(lambda: server.store.record(b"locks/x/2").version == 2, "the second put")
+    first.cancel()
+    eventually(lambda: len(server.worker.running) == 1, "the end of the first call")
+    etcd("Lock/Unlock", key=b"locks/x/1")
+    assert next(again).key == b"locks/x/2"
+
+
+def test_a_waiter_whose_lease_has_ended_does_not_get_the_lock(server, etcd):
+    """A lease that never existed is refused, and a client without one gets one."""
+    etcd("Lock/Lock", name=b"locks/x", lease=1)
+    waiting = wait(server, etcd, 2)
+    for lease in (2, 1):
+        etcd("Lease/LeaseRevoke", ID=lease)
+    with pytest.raises(Failed, match="session is expired"):
+        next(waiting)
+    with pytest.raises(Failed, match="requested lease not found"):
+        etcd("Lock/Lock", name=b"locks/x", lease=2)
+    lease = server.store.record(etcd("Lock/Lock", name=b"locks/x").key).lease
+    assert etcd("Lease/LeaseTimeToLive", ID=lease).grantedTTL == 60
+
+
+def test_a_stop_does_not_wait_for_a_lock(server, etcd):
+    """The waiter is told to retry, and leaves no claim."""
+    etcd("Lock/Lock", name=b"locks/x", lease=1)
+    waiting = wait(server, etcd, 2)
+    server.host.stop(3_600.0)
+    with pytest.raises(Failed, match="14: raftkv: the node is stopping"):
+        next(waiting)
+    assert server.store.record(b"locks/x/2") is None
+
+
+def test_an_election_from_campaign_to_resignation(server, etcd):
+    """Observers see each leader and each of its values, and nothing of those who wait."""
+    with pytest.raises(Failed, match="election: no leader"):
+        etcd("Election/Leader", name=b"e")
+    first = etcd("Election/Campaign", name=b"e", lease=2, value=b"one").leader
+    observed = etcd.responses("Election/Observe", name=b"e")
+    assert next(observed).kv.value == b"one"
+    second = wait(server, etcd, 1, "Election/Campaign", b"e", value=b"three")
+    etcd("Election/Proclaim", leader=first, value=b"two")
+    assert etcd("Election/Leader", name=b"e").kv.value == b"two"
+    etcd("Election/Resign", leader=first)
+    assert (next(second).leader.key, next(observed).kv.value, next(observed).kv.value) == (b"e/1", b"two", b"three")
+    with pytest.raises(Failed, match="election: not leader"):
+        etcd("Election/Proclaim", leader=first, value=b"late")
+    with pytest.raises(Failed, match='"leader" must be'):
+        etcd("Election/Proclaim", leader={"key": b"e/2"}, value=b"forged")

@@ -1,0 +1,87 @@
+"""Members, status, alarms and hashes."""
+
+import pytest
+from raftkv_transport_etcd.plugin import EtcdSettings
+from raftkv_transport_etcd.services.node import id_of
+
+from plugins.transport_etcd.tests.clients import Failed
+from raftkv_core.interfaces.consensus import MemberStatus
+from raftkv_core.interfaces.transport import Standing
+from raftkv_core.testing.transport_kit import eventually
+
+
+@pytest.fixture
+def three(server):
+    async def members():
+        roles = {"node1": "leader", "node2": "follower", "node3": "learner"}
+        return [MemberStatus(name, f"{name}:8088", role, True, 1, 0) for name, role in roles.items()]
+
+    server.store.members = members
+
+
+def test_members_have_the_urls_that_they_published(server, etcd, three):
+    """The status names the leader by its id in that list."""
+    own = f"http://{server.host.settings.bind}"
+    eventually(lambda: server.store.urls == {"etcd": {"node1": [own]}}, "this node's URL")
+    server.store.urls["etcd"]["node2"] = ["http://node2:2379"]
+    members = etcd("Cluster/MemberList").members
+    assert [(each.name, each.clientURLs, each.isLearner) for each in members] == [
+        ("node1", [own], False),
+        ("node2", ["http://node2:2379"], False),
+        ("node3", [], True),
+    ]
+    status = etcd("Maintenance/Status")
+    assert status.leader == status.header.member_id == members[0].ID
+    assert (status.version, status.raftTerm, status.raftIndex, status.raftAppliedIndex) == ("3.4.23", 3, 8, 7)
+
+
+@pytest.mark.parametrize(
+    ("settings", "url"),
+    [
+        ({"bind": "[::1]:1"}, "http://[::1]:1"),
+        ({"bind": "0.0.0.0:1"}, "http://machine:1"),
+        ({"bind": "0.0.0.0:1", "advertise": "other:2"}, "http://other:2"),
+    ],
+)
+def test_the_published_url_is_one_that_clients_can_use(monkeypatch, settings, url):
+    """Patroni connects to it."""
+    monkeypatch.setattr("socket.gethostname", lambda: "machine")
+    assert EtcdSettings(**settings).client_url == url
+
+
+def test_a_new_history_is_a_new_cluster(server, etcd):
+    """Its terms start again, and Patroni refuses a lower term from the same cluster."""
+    before = etcd("KV/Put", key=b"a").header
+    server.store.standing = lambda: Standing(1, b"n" * 16, 0)
+    after = etcd("KV/Put", key=b"a").header
+    assert (before.raft_term, after.raft_term) == (3, 1)
+    assert 0 != before.cluster_id != after.cluster_id
+
+
+def test_leadership_moves_to_the_member_with_that_id(server, etcd, three):
+    """Moving it to the leader does nothing."""
+    etcd("Maintenance/MoveLeader", targetID=id_of("node1"))
+    with pytest.raises(Failed, match="9: etcdserver: bad leader transferee"):
+        etcd("Maintenance/MoveLeader", targetID=5)
+    with pytest.raises(Failed, match="9: raftkv: no"):  # this store refuses every transfer
+        etcd("Maintenance/MoveLeader", targetID=id_of("node2"))
+    assert [options["node_id"] for name, options in server.store.asked if name == "transfer_leadership"] == ["node2"]
+
+
+def test_alarms_are_the_nodes_own(server, etcd):
+    """Clients can neither raise nor disarm one."""
+    assert not etcd("Maintenance/Alarm").alarms
+    server.store.facts["space"] = {"used_bytes": 1, "low": True}
+    assert not etcd("Maintenance/Alarm", action="DEACTIVATE", alarm="NOSPACE").alarms
+    assert [(each.memberID, each.alarm) for each in etcd("Maintenance/Alarm").alarms] == [(id_of("node1"), 1)]
+    with pytest.raises(Failed, match="12: raftkv: clients cannot raise alarms"):
+        etcd("Maintenance/Alarm", action="ACTIVATE", alarm="NOSPACE")
+
+
+def test_the_hash_of_a_revision_stays_while_clients_write(server, etcd):
+    """So nodes can be compared at any time."""
+    server.put(b"a", b"b")
+    then = etcd("Maintenance/HashKV")
+    server.put(b"a")
+    assert etcd("Maintenance/HashKV", revision=2).hash == then.hash != etcd("Maintenance/HashKV").hash
+    assert (then.header.revision, then.compact_revision, etcd("Maintenance/Hash").hash) == (2, -1, 0xFF)

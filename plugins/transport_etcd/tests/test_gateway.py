@@ -1,0 +1,212 @@
+"""The JSON gateway: its documents, and HTTP/1.1 with its limits."""
+
+import json
+from contextlib import suppress
+from http.client import HTTPConnection, HTTPResponse
+
+import pytest
+from google.protobuf import json_format
+from raftkv_transport_etcd.calls.documents import document_of, message_of
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+
+from raftkv_core.errors import InvalidRequest, Unavailable
+from raftkv_core.testing.transport import open_socket
+from raftkv_core.testing.transport_kit import eventually
+
+PUT = b'POST /v3/kv/put HTTP/1.1\r\nContent-Length: 14\r\n\r\n{"key":"YQ=="}'
+
+
+def ask(server, verb, path, body=None, **headers):
+    connection = server.keep(HTTPConnection(*server.address, timeout=20))
+    connection.request(verb, path, body, headers)
+    return connection.getresponse()
+
+
+def until_closed(server, sent):
+    with open_socket(server.address) as connection, connection.makefile("rb") as file:
+        with suppress(ConnectionError):
+            connection.sendall(sent)
+        return file.read1() + b"".join(_rest(file))
+
+
+def _rest(file):
+    with suppress(ConnectionError):
+        yield from iter(file.read1, b"")
+
+
+def filled(descriptor, depth=0):
+    """Return arguments that set every field."""
+    samples = {3: -(1 << 62), 4: (1 << 64) - 1, 8: True, 9: "ü\n", 12: b"\xff\xfe\0", 13: 7, 14: 1}
+    arguments = {}
+    for field in descriptor.fields:
+        if field.message_type is None or depth < 3:
+            value = filled(field.message_type, depth + 1) if field.message_type else samples[field.type]
+            arguments[field.name] = [value, value] if field.is_repeated else value
+    return arguments
+
+
+def test_every_message_is_converted_as_protobuf_does_it():
+    """Both ways, and with either spelling of names."""
+    for name, descriptor in pb.DESCRIPTOR.message_types_by_name.items():
+        message = getattr(pb, name)(**filled(descriptor))
+        document = json_format.MessageToDict(message, preserving_proto_field_name=True)
+        assert document_of(message) == document
+        assert message_of(type(message), document) == message
+        assert message_of(type(message), json_format.MessageToDict(message, use_integers_for_enums=True)) == message
+
+
+@pytest.mark.parametrize(
+    ("document", "said"),
+    [
+        ([], "must be a JSON object"),
+        ({"compare": {}}, '"compare" must be a list'),
+        ({"compare": [{"key": "foo"}]}, '"key" must be in base64'),
+        ({"compare": [{"key": "a b!"}]}, '"key" must be in base64'),
+        ({"compare": [{"key": 5}]}, '"key" must be in base64'),
+        ({"compare": [{"target": "mod"}]}, '"target" must be one of VERSION, CREATE, MOD'),
+        ({"compare": [{"target": 1 << 40}]}, "not a TxnRequest"),
+        ({"compare": [{"version": 1.5}]}, '"version" must be a whole number'),
+        ({"compare": [{"version": True}]}, '"version" must be a whole number'),
+        ({"compare": [{"version": str(1 << 63)}]}, "not a TxnRequest"),
+        ({"success": [{"request_put": {"prev_kv": "false"}}]}, '"prev_kv" must be true or false'),
+        (json.loads('{"success":[{"request_txn":' * 60 + "{}" + "}]}" * 60), "more than 100 levels"),
+    ],
+)
+def test_nothing_is_guessed(document, said):
+    """A value of the wrong kind is refused by its name."""
+    with pytest.raises(InvalidRequest, match=said):
+        message_of(pb.TxnRequest, document)
+
+
+def test_what_clients_really_send_is_understood():
+    """Numbers as numbers, null, unknown members, and base64 that is URL-safe or has line breaks."""
+    document = {"key": "-_8=", "value": "YW\nJj\n", "lease": 5, "prev_kv": None, "newer": 1}
+    assert message_of(pb.PutRequest, document) == pb.PutRequest(key=b"\xfb\xff", value=b"abc", lease=5)
+
+
+@pytest.mark.parametrize("path", ["/v3/kv/put", "/v3/watch"])
+@pytest.mark.parametrize(
+    "body", [b"{", b"[" * 100_000, b'{"key": "\xff"}x', b"1"], ids=["cut", "deep", "bytes", "number"]
+)
+def test_a_body_that_is_no_request_is_refused(server, path, body):
+    """With etcd's form of an error."""
+    response = ask(server, "POST", path, body)
+    text = response.read().splitlines()[-1]
+    assert b"raftkv: " in text
+    assert (response.status, json.loads(text)["code"]) == (400, 3)
+
+
+def test_an_error_has_etcds_document_and_our_headers(server):
+    """Patroni compares the text."""
+    response = ask(server, "POST", "/v3beta/kv/lease/revoke?x=1", b'{"ID": 5}')
+    text = "etcdserver: requested lease not found"
+    assert (response.status, json.load(response)) == (404, {"error": text, "message": text, "code": 5})
+    assert (response.headers["raftkv-code"], response.headers["raftkv-outcome"]) == ("lease_not_found", "not_applied")
+
+
+def test_version_and_health_need_no_token(serve):
+    """Health follows whether the node can read."""
+    server = serve(access="names")
+    assert json.load(ask(server, "GET", "/version")) == {"etcdserver": "3.4.23", "etcdcluster": "3.4.0"}
+    assert json.load(ask(server, "GET", "/health")) == {"health": "true"}
+    server.store.error = Unavailable("no quorum")
+    response = ask(server, "GET", "/health")
+    assert (response.status, json.load(response)) == (503, {"health": "false"})
+
+
+@pytest.mark.parametrize("headers", [{}, {"Authorization": "anything"}])
+def test_a_web_page_cannot_write_to_an_open_listener(server, headers):
+    """A browser sends such a POST for any page, also to loopback."""
+    assert ask(server, "POST", "/v3/kv/put", b'{"key":"YQ=="}', Origin="http://page.example", **headers).status == 403
+    assert not server.store.commands
+
+
+def test_a_stream_takes_documents_as_they_arrive(server):
+    """Each response is one chunk, which etcd3gw parses by itself."""
+    connection = server.keep(open_socket(server.address))
+    connection.sendall(b"POST /v3/lease/keepalive HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n")
+    for part in (b' {"ID"', b':1}\n{"ID":2} {"I'):
+        connection.sendall(b"%x\r\n%b\r\n" % (len(part), part))
+    response = server.keep(HTTPResponse(connection))
+    response.begin()
+    assert [json.loads(response.read1())["result"]["ID"] for _ in range(2)] == ["1", "2"]
+    connection.sendall(b'5\r\nD":3}\r\n0\r\n\r\n')
+    assert json.loads(response.read())["result"]["ID"] == "3"
+
+
+def test_json_is_also_served_over_http2(server, etcd):
+    """Calls and streams, on the connection that also carries gRPC."""
+    put, watch = (etcd.begin(path, kind="application/json") for path in ("/v3/kv/put", "/v3/watch"))
+    etcd.send(put, b'{"key":"YQ=="}', end=True)
+    assert json.loads(etcd.whole(put).body)["header"]["revision"] == "1"
+    etcd.send(watch, b'{"create_request":{"key":"YQ==","start_revision":1}}', end=True)
+    while etcd.answers[watch].body.count(b"\n") < 2:
+        etcd.read()
+    assert json.loads(etcd.answers[watch].body.splitlines()[1])["result"]["events"][0]["kv"]["key"] == "YQ=="
+    assert etcd("KV/Range", key=b"a").count == 1
+
+
+def test_pipelined_requests_are_answered_in_order(server):
+    """Also when some are refused before their body is read."""
+    unknown = b"POST /nothing HTTP/1.1\r\nContent-Length: 2\r\n\r\n{}"
+    last = b"HEAD /version HTTP/1.1\r\nConnection: close\r\n\r\n"
+    answers = until_closed(server, PUT + unknown + PUT + last).split(b"HTTP/1.1 ")[1:]
+    assert [answer[:3] for answer in answers] == [b"200", b"404", b"200", b"200"]
+    assert b'"revision":"2"' in answers[2]
+    assert answers[3].endswith(b"\r\n\r\n")
+
+
+def test_old_and_careful_clients_are_served(server):
+    """HTTP/1.0 knows no chunks, and curl asks before it sends a large body."""
+    answer = until_closed(server, b'POST /v3/lease/keepalive HTTP/1.0\r\nContent-Length: 8\r\n\r\n{"ID":1}')
+    assert json.loads(answer.partition(b"\r\n\r\n")[2])["result"]["ID"] == "1"
+    connection = server.keep(open_socket(server.address))
+    connection.sendall(b"POST /v3/kv/put HTTP/1.1\r\nContent-Length: 14\r\nExpect: 100-continue\r\n\r\n")
+    assert connection.recv(100) == b"HTTP/1.1 100 Continue\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    ("sent", "status"),
+    [
+        (b"GET /version HTTP/1.1\r\nA: " + b"a" * 25_000, 431),
+        (b"GET /" + b"a" * 25_000, 431),
+        (b"POST /v3/kv/put HTTP/1.1\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n", 400),
+        (PUT.replace(b"\r\n\r\n", b"\r\nConnection: upgrade\r\nUpgrade: h2c\r\n\r\n"), 400),
+    ],
+    ids=["long header", "long path", "two lengths", "upgrade"],
+)
+def test_a_bad_request_ends_its_connection_with_the_reason(server, sent, status):
+    """Nothing of it is carried out."""
+    assert until_closed(server, sent).startswith(b"HTTP/1.1 %d " % status)
+    assert not server.store.commands
+
+
+def test_unfinished_headers_time_out(server):
+    """Sooner than an idle connection does."""
+    connection = server.keep(open_socket(server.address))
+    connection.sendall(PUT + b"GET /version HTTP/1.1\r\n")
+    response = server.keep(HTTPResponse(connection))
+    response.begin()
+    response.read()
+    server.let_pass(31)
+    assert connection.recv(100).startswith(b"HTTP/1.1 408 ")
+
+
+def test_a_client_cannot_pile_up_requests(server):
+    """It loses its connection, and the requests that waited are not carried out."""
+    server.call(server.store.hold)
+    assert until_closed(server, PUT * 2_000) == b""
+    assert len(server.store.commands) == 1
+
+
+def test_a_slow_reader_of_a_watch_loses_nothing_and_holds_little(server):
+    """What the socket does not take stays in the history."""
+    watch = server.json().responses("Watch/Watch", create_request={"key": b"a"})
+    next(watch)
+    server.put(*[b"a"] * 40, value=bytes(500_000))
+    eventually(lambda: server.worker.unread_bytes, "a full socket")
+    assert server.worker.unread_bytes < 8 << 20
+    versions = []
+    while len(versions) < 40:
+        versions += [event.kv.version for event in next(watch).events]
+    assert versions == [*range(1, 41)]

@@ -1,0 +1,8 @@
+"""The messages match their description."""
+
+from tools.protocol import ETCD
+
+
+def test_the_messages_are_current():
+    """After changing proto/etcd.proto, run `python -m tools.protocol`."""
+    assert ETCD.made() == ETCD.committed()

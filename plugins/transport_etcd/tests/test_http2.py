@@ -1,0 +1,159 @@
+"""HTTP/2 as correct clients use it, with h2 checking every frame of the server."""
+
+import random
+
+import h2.settings
+import pytest
+from raftkv_transport_etcd.connections import header_blocks
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+
+from plugins.transport_etcd.tests.clients import Failed, framed, path_of
+from raftkv_core.testing.transport_kit import eventually
+
+Setting = h2.settings.SettingCodes
+
+
+@pytest.mark.parametrize("window", [1, 1_000, 1 << 30])
+def test_answers_keep_to_the_clients_windows(server, etcd, window):
+    """Several large answers share the connection, and each arrives whole."""
+    value = random.Random(window).randbytes(200 * min(window, 1_000))
+    server.put(b"a", value=value)
+    etcd.h2.update_settings({Setting.INITIAL_WINDOW_SIZE: window})
+    etcd("KV/Range", key=b"none")
+    streams = [etcd.stream("KV/Range").send(key=b"a", end=True) for _ in range(3)]
+    assert [next(stream).kvs[0].value for stream in streams] == [value] * 3
+
+
+def test_a_window_may_be_opened_by_a_setting(server, etcd):
+    """A change of the initial window applies to streams that are open."""
+    server.put(b"a")
+    etcd.h2.update_settings({Setting.INITIAL_WINDOW_SIZE: 0})
+    stream = etcd.stream("KV/Range").send(key=b"a", end=True)
+    while not stream.answer.headers:
+        etcd.read()
+    assert not stream.answer.body
+    etcd.h2.update_settings({Setting.INITIAL_WINDOW_SIZE: 1_000})
+    etcd.flush()
+    assert next(stream).count == 1
+
+
+def test_a_request_may_arrive_in_any_pieces(server, etcd):
+    """With padding, priority, continued headers and trailers, cut at each byte near the frames' borders."""
+    pseudo = [(":method", "POST"), (":scheme", "http"), (":path", path_of("KV/Put")), (":authority", "x")]
+    etcd.h2.max_outbound_frame_size = 20
+    etcd.h2.send_headers(1, [*pseudo, ("content-type", "application/grpc"), ("other", "x" * 50)])
+    etcd.h2.prioritize(1, weight=3)
+    for byte in framed(pb.PutRequest(key=b"a", value=b"1")):
+        etcd.h2.send_data(1, bytes([byte]), pad_length=7)
+    etcd.h2.send_headers(1, [("last", "word")], end_stream=True)
+    for byte in etcd.h2.data_to_send():
+        etcd.socket.sendall(bytes([byte]))
+    assert etcd.whole(1).headers["grpc-status"] == "0"
+    assert server.store.value(b"a") == b"1"
+
+
+def test_a_stream_may_send_more_than_its_window(etcd):
+    """The server opens the windows of stream and connection again as it reads."""
+    stream = etcd.stream("Watch/Watch")
+    for number in range(20):
+        stream.send(create_request={"key": b"a", "range_end": b"b" * (1 << 20)})
+        assert next(stream).watch_id == number
+
+
+@pytest.mark.parametrize("huffman", [True, False])
+def test_repeated_headers_are_decoded_once(serve, tmp_path, monkeypatch, huffman):
+    """Whatever their timeout is; and a known block is not mistaken for one with another token."""
+    (tmp_path / "tokens").write_text("secret")
+    etcd = serve(token_file=str(tmp_path / "tokens")).grpc(token="secret")
+    encode, decode, decoded = etcd.h2.encoder.encode, header_blocks.HeaderBlocks._headers, []
+    etcd.h2.encoder.encode = lambda headers: encode(headers, huffman=huffman)
+    monkeypatch.setattr(header_blocks.HeaderBlocks, "_headers", lambda *both: decoded.append(1) or decode(*both))
+
+    def put(timeout):
+        return next(etcd.stream("KV/Put", ("grpc-timeout", timeout), ("after", "it")).send(key=b"a", end=True))
+
+    for timeout in ("1S", "2S", "3S"):  # the client learns that there is no table, says so, and repeats itself
+        put(timeout)
+    decoded.clear()
+    assert [put(timeout).header.revision for timeout in ("4999876u", "5S", "10m")] == [4, 5, 6]
+    assert not decoded
+    etcd.token = "secreT"
+    with pytest.raises(Failed, match="invalid auth token"):
+        put("5S")
+
+
+def test_a_client_may_go_without_a_header_table(etcd):
+    """The server's blocks never need one."""
+    etcd.h2.update_settings({Setting.HEADER_TABLE_SIZE: 0})
+    assert [etcd("KV/Put", key=b"a").header.revision for _ in range(2)] == [1, 2]
+
+
+def test_a_cancelled_read_stops_and_a_cancelled_write_runs_on(server, etcd):
+    """Whether a write that was sent is applied must not depend on when its client left."""
+    server.put(b"a")
+    server.call(server.store.hold)
+    streams = [etcd.stream(method).send(key=b"b", end=True) for method in ("KV/Range", "KV/Put")]
+    eventually(lambda: len(server.store.held) == 2, "both calls")
+    for stream in streams:
+        stream.cancel()
+    eventually(lambda: server.in_use() == {"connections": 1, "running": 1}, "the end of the read")
+    server.call(server.store.release)
+    eventually(lambda: server.store.value(b"b") == b"", "the write")
+
+
+@pytest.mark.parametrize(
+    ("body", "status", "code"),
+    [
+        (b"", 3, "malformed"),
+        (b"\0\0\0\0\x05abc", 3, "malformed"),
+        (framed(pb.PutRequest(key=b"a")) * 2, 3, "malformed"),
+        (b"\0\0\0\0\x01\xff", 3, "malformed"),
+        (b"\1\0\0\0\x01\0", 12, "unimplemented"),
+    ],
+    ids=["no message", "half a message", "two messages", "not protobuf", "compressed"],
+)
+def test_a_bad_message_ends_only_its_call(server, etcd, body, status, code):
+    """It is told why, and nothing is proposed."""
+    stream = etcd.begin(path_of("KV/Put"))
+    etcd.send(stream, body, end=True)
+    said = etcd.whole(stream).headers
+    assert (int(said["grpc-status"]), said["raftkv-code"], server.store.commands) == (status, code, [])
+    assert etcd("KV/Put", key=b"a").header.revision == 1
+
+
+@pytest.mark.parametrize(
+    ("body", "code"),
+    [(b"\0\0\0\0\x05abc", "malformed"), (b"\0\xff\0\0\0", "command_too_large")],
+    ids=["half", "huge"],
+)
+def test_a_bad_message_ends_a_stream(etcd, body, code):
+    """The stream does not just end, as if all was well."""
+    stream = etcd.begin(path_of("Watch/Watch"))
+    etcd.send(stream, body, end=True)
+    assert etcd.whole(stream).headers["raftkv-code"] == code
+
+
+@pytest.mark.parametrize(
+    ("method", "remedy"),
+    [
+        ("Cluster/MemberAdd", "raftkv members"),
+        ("Auth/UserAdd", "raftkv token"),
+        ("Maintenance/Snapshot", "raftkv backup"),
+        ("KV/Nothing", "unknown service or method"),
+    ],
+)
+def test_what_is_left_out_names_the_remedy(etcd, method, remedy):
+    """At once, without waiting for a request."""
+    said = etcd.whole(etcd.begin(path_of(method))).headers
+    assert said["grpc-status"] == "12"
+    assert remedy in said["grpc-message"]
+
+
+def test_a_stop_tells_streams_to_go_elsewhere(server, etcd):
+    """With Unavailable, but not with the text after which Go's client gives a watch up."""
+    watch = etcd.responses("Watch/Watch", create_request={"key": b"a"})
+    next(watch)
+    server.host.stop(10.0)
+    with pytest.raises(Failed, match="14: raftkv: the node is stopping"):
+        next(watch)
+    assert (etcd.farewell.error_code, etcd.farewell.last_stream_id) == (0, watch.id)

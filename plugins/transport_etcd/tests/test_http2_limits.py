@@ -1,0 +1,268 @@
+"""Clients that break HTTP/2 or ask for too much lose their stream or connection, and others are still served."""
+
+import random
+import socket
+import struct
+from contextlib import suppress
+
+import pytest
+from hpack import Encoder
+from raftkv_transport_etcd.connections import http2
+from raftkv_transport_etcd.connections.frames import (
+    CONTINUATION,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    GOAWAY,
+    HEADERS,
+    PADDED,
+    PING,
+    PREFACE,
+    PRIORITY,
+    PUSH_PROMISE,
+    RST_STREAM,
+    SETTINGS,
+    WINDOW_UPDATE,
+    Code,
+    frame,
+)
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+
+from plugins.transport_etcd.tests.clients import Failed, framed, path_of
+from raftkv_core.testing.transport import open_socket
+from raftkv_core.testing.transport_kit import eventually
+
+MANY = http2.CREDIT_MAX + 10
+CALM, PROTOCOL = Code.ENHANCE_YOUR_CALM, Code.PROTOCOL_ERROR
+
+
+def number(value):
+    return struct.pack(">L", value)
+
+
+def block(method="Watch/Watch", *more):
+    return Encoder().encode(
+        [(":method", "POST"), (":path", path_of(method)), ("content-type", "application/grpc"), *more]
+    )
+
+
+BLOCK = block()
+OPEN = frame(HEADERS, END_HEADERS, 1, BLOCK)
+
+
+def each_stream(count, frames_of):
+    return b"".join(frames_of(2 * each + 1) for each in range(count))
+
+
+FAULTS = {
+    "flood of resets": (
+        each_stream(MANY, lambda at: frame(HEADERS, END_HEADERS, at, BLOCK) + frame(RST_STREAM, 0, at, number(8))),
+        CALM,
+    ),
+    "flood of streams beyond the limit": (
+        each_stream(MANY + http2.STREAMS_MAX, lambda at: frame(HEADERS, END_HEADERS, at, BLOCK)),
+        CALM,
+    ),
+    "flood of streams that the server must reset": (
+        each_stream(MANY, lambda at: frame(HEADERS, END_HEADERS, at)),
+        CALM,
+    ),
+    "flood of settings": (frame(SETTINGS, 0, 0) * 100, CALM),
+    "flood of pings": (frame(PING, 0, 0, bytes(8)) * MANY, CALM),
+    "flood of priorities": (frame(PRIORITY, 0, 1, bytes(5)) * MANY, CALM),
+    "flood of window updates": (frame(WINDOW_UPDATE, 0, 0, number(1)) * MANY, CALM),
+    "flood of empty data": (OPEN + frame(DATA, 0, 1) * MANY, CALM),
+    "flood of empty continuations": (frame(HEADERS, 0, 1) + frame(CONTINUATION, 0, 1) * MANY, CALM),
+    "flood of unknown frames": (frame(99, 0, 0) * MANY, CALM),
+    "endless headers": (frame(HEADERS, 0, 1) + frame(CONTINUATION, 0, 1, bytes(6_000)) * 3, CALM),
+    "headers that expand": (
+        frame(HEADERS, END_HEADERS, 1, block("KV/Put", ("a", "b" * 3_000)) + b"\xbe" * 9_000),
+        CALM,
+    ),
+    "an index beyond the table": (frame(HEADERS, END_HEADERS, 1, b"\xff\x7f"), Code.COMPRESSION_ERROR),
+    "a huge table": (frame(HEADERS, END_HEADERS, 1, b"\x3f\xff\xff\x7f"), Code.COMPRESSION_ERROR),
+    "a large frame": (frame(DATA, 0, 1, bytes(16_385))[:100], Code.FRAME_SIZE_ERROR),
+    "a short ping": (frame(PING, 0, 0, b"1"), Code.FRAME_SIZE_ERROR),
+    "a short window update": (frame(WINDOW_UPDATE, 0, 0), Code.FRAME_SIZE_ERROR),
+    "half a setting": (frame(SETTINGS, 0, 0, b"123"), Code.FRAME_SIZE_ERROR),
+    "a tiny frame size": (frame(SETTINGS, 0, 0, b"\0\5" + number(0)), PROTOCOL),
+    "a huge first window": (frame(SETTINGS, 0, 0, b"\0\4" + number(1 << 31)), Code.FLOW_CONTROL_ERROR),
+    "a huge window": (frame(WINDOW_UPDATE, 0, 0, number((1 << 31) - 1)), Code.FLOW_CONTROL_ERROR),
+    "a window update of 0": (frame(WINDOW_UPDATE, 0, 0, number(0)), PROTOCOL),
+    "an even stream": (frame(HEADERS, END_HEADERS, 2, BLOCK), PROTOCOL),
+    "data without a stream": (frame(DATA, 0, 1, b"x"), PROTOCOL),
+    "a reset without a stream": (frame(RST_STREAM, 0, 0, number(8)), PROTOCOL),
+    "too much padding": (OPEN + frame(DATA, PADDED, 1, b"\5x"), PROTOCOL),
+    "interrupted headers": (frame(HEADERS, 0, 1, BLOCK) + frame(PING, 0, 0, bytes(8)), PROTOCOL),
+    "a lone continuation": (frame(CONTINUATION, END_HEADERS, 1), PROTOCOL),
+    "a push": (OPEN + frame(PUSH_PROMISE, END_HEADERS, 1, number(2)), PROTOCOL),
+}
+
+
+def frames_until_closed(connection):
+    """Return type and payload of each frame."""
+    data, found = b"", []
+    with suppress(ConnectionError):
+        while more := connection.recv(1 << 20):
+            data += more
+    at = 0
+    while at < len(data):
+        end = at + 9 + int.from_bytes(data[at : at + 3], "big")
+        found.append((data[at + 3], data[at + 9 : end]))
+        at = end
+    return found
+
+
+@pytest.mark.parametrize("name", FAULTS)
+def test_a_fault_ends_its_connection_with_the_reason(server, etcd, monkeypatch, name):
+    """Another client notices nothing."""
+    monkeypatch.setattr(http2, "CREDIT_PER_S", 0)
+    sent, code = FAULTS[name]
+    with open_socket(server.address) as connection:
+        with suppress(ConnectionError):
+            connection.sendall(PREFACE + sent)
+        kind, payload = frames_until_closed(connection)[-1]
+    assert (kind, payload[4:8]) == (GOAWAY, number(code))
+    assert payload[8:]
+    assert server.worker.figures["connections_dropped_total"] == 1
+    assert etcd("KV/Put", key=b"a").header.revision == 1
+
+
+def test_answers_earn_the_credit_for_pings(server, monkeypatch):
+    """Go's client sends a ping and a window update for each answer, for ever."""
+    monkeypatch.setattr(http2, "CREDIT_PER_S", 0)
+    monkeypatch.setattr(http2, "CREDIT_MAX", 200)
+    etcd = server.grpc()
+    for _ in range(150):
+        etcd.h2.ping(b"12345678")
+        etcd.h2.increment_flow_control_window(30)
+        etcd("KV/Range", key=b"a")
+    assert etcd.farewell is None
+
+
+def test_random_frames_find_no_defect(server, caplog):
+    """Whatever follows a real request, the server raises nothing and frees everything."""
+    chance = random.Random(1)
+    payloads = [b"", number(1), number(0), bytes(5), bytes(8), BLOCK, block("KV/Put"), b"\0\4" + number(3), b"\1ab"]
+    payloads += [framed(pb.PutRequest(key=b"a")), framed(pb.WatchRequest(create_request={"key": b"a"}))]
+    for _ in range(300):
+        kinds = chance.choices(
+            [DATA, HEADERS, RST_STREAM, SETTINGS, WINDOW_UPDATE, CONTINUATION], [5, 5, 1, 1, 1, 1], k=5
+        )
+        frames = [
+            frame(
+                kind, chance.choice([0, 1, 4, 4, 5, 12, 36]), chance.choice([0, 1, 1, 1, 3]), chance.choice(payloads)
+            )
+            for kind in kinds
+        ]
+        with open_socket(server.address) as connection, suppress(ConnectionError):
+            connection.sendall(
+                PREFACE + frame(HEADERS, END_HEADERS, 1, chance.choice(payloads[5:7])) + b"".join(frames)
+            )
+            connection.shutdown(socket.SHUT_WR)
+            frames_until_closed(connection)
+    assert [record.message for record in caplog.records if record.levelname != "DEBUG"] == []
+
+
+def test_thousands_of_idle_streams_meet_the_workers_limit(serve):
+    """Each connection has its own limit. What is beyond the worker's is told to retry, and can once others leave."""
+    server = serve(streams_max=2 * http2.STREAMS_MAX)
+    idle = [server.keep(open_socket(server.address)) for _ in range(2)]
+    for connection in idle:
+        connection.sendall(
+            PREFACE + each_stream(http2.STREAMS_MAX + 5, lambda at: frame(HEADERS, END_HEADERS, at, BLOCK))
+        )
+    eventually(lambda: server.worker.open_count == 2 * http2.STREAMS_MAX, "the streams")
+    etcd = server.grpc()
+    with pytest.raises(Failed, match="8: etcdserver: too many requests"):
+        etcd("KV/Put", key=b"a")
+    idle[0].close()
+    eventually(lambda: len(server.worker.running) == http2.STREAMS_MAX, "the end of its streams")
+    assert etcd("KV/Put", key=b"a").header.revision == 1
+
+
+def test_writes_that_were_reset_still_count(serve):
+    """Otherwise a client could pile up any number of them."""
+    server = serve(streams_max=3)
+    etcd = server.grpc()
+    server.call(server.store.hold)
+    for _ in range(3):
+        etcd.stream("KV/Put").send(key=b"a", end=True).cancel()
+    with pytest.raises(Failed, match="too many requests"):
+        etcd("KV/Put", key=b"a")
+
+
+def test_an_unfinished_request_times_out_and_a_quiet_watch_does_not(server, etcd):
+    """Both share a connection."""
+    watch = etcd.responses("Watch/Watch", create_request={"key": b"a"})
+    next(watch)
+    unfinished = etcd.stream("KV/Put").send(key=b"a")
+    eventually(lambda: server.worker.open_count == 2, "both streams")
+    server.let_pass(3_600)
+    with pytest.raises(Failed, match="not complete after 30 s"):
+        next(unfinished)
+    server.put(b"a")
+    assert next(watch).events[0].kv.version == 1
+
+
+def test_a_window_that_never_opens_ends_the_stream_with_a_reason(server):
+    """Trailers need no window."""
+    etcd = server.grpc(reads=False)
+    watch = etcd.responses("Watch/Watch", create_request={"key": b"a"})
+    next(watch)
+    server.put(b"a", value=bytes(100_000))
+    answer = etcd.stream("KV/Range").send(key=b"a", end=True)
+    eventually(lambda: server.worker.unread_bytes > 130_000, "both answers")
+    server.let_pass(31)
+    with pytest.raises(Failed, match="14: raftkv: the client read nothing for 30 s"):
+        next(watch)
+    assert etcd.whole(answer.id).reset == CALM
+    eventually(lambda: server.in_use() == {"connections": 1}, "the release of the answers")
+
+
+def test_a_socket_that_is_never_read_is_closed(server):
+    """Also if its windows are wide open."""
+    server.put(b"a", value=bytes(1 << 20))
+    wide = frame(SETTINGS, 0, 0, b"\0\4" + number(1 << 30)) + frame(WINDOW_UPDATE, 0, 0, number(1 << 30))
+    ask, get = block("KV/Range"), framed(pb.RangeRequest(key=b"a"))
+    asks = each_stream(30, lambda at: frame(HEADERS, END_HEADERS, at, ask) + frame(DATA, END_STREAM, at, get))
+    server.keep(open_socket(server.address)).sendall(PREFACE + wide + asks)
+    eventually(lambda: server.let_pass(31) or server.worker.figures["connections_dropped_total"], "its end")
+    eventually(lambda: not server.in_use(), "the release of the answers")
+
+
+def test_the_client_with_the_most_unread_answers_is_dropped(serve):
+    """One that is only a little behind keeps its answer."""
+    server = serve(answers_bytes_max=4 << 20)
+    server.put(b"a", value=bytes(1 << 20))
+    modest, greedy = server.grpc(), server.grpc()
+    answer = modest.stream("KV/Range").send(key=b"a", end=True)
+    eventually(lambda: server.worker.unread_bytes, "the first answer")
+    streams = [greedy.stream("KV/Range").send(key=b"a", end=True) for _ in range(4)]
+    eventually(lambda: server.worker.figures["connections_dropped_total"], "the end of a connection")
+    assert len(next(answer).kvs[0].value) == 1 << 20
+    with pytest.raises(ConnectionError):
+        next(streams[-1])
+
+
+def test_large_requests_share_a_limit_that_spares_small_ones(serve):
+    """A client that never completes its requests keeps nobody from taking a lock."""
+    server = serve(bodies_bytes_max=4 << 20)
+    hoarder, etcd = server.grpc(), server.grpc()
+    for _ in range(2):
+        hoarder.send(hoarder.begin(path_of("KV/Put")), bytes(2 << 20))
+    eventually(lambda: server.worker.bodies_bytes == 4 << 20, "the bodies")
+    with pytest.raises(Failed, match="too many requests"):
+        etcd("KV/Put", key=b"a", value=bytes(10_000))
+    assert etcd("KV/Put", key=b"a").header.revision == 1
+    hoarder.close()
+    eventually(lambda: not server.worker.bodies_bytes, "the release of the bodies")
+    assert etcd("KV/Put", key=b"a", value=bytes(10_000)).header.revision == 2
+
+
+def test_a_stranger_cannot_use_up_that_limit(serve):
+    """Its token is checked before a large body is kept."""
+    etcd = serve(access="names").grpc()
+    stream = etcd.begin(path_of("KV/Put"))
+    etcd.send(stream, bytes(10_000))
+    assert etcd.whole(stream).headers["raftkv-code"] == "no_token"

@@ -1,0 +1,227 @@
+"""Every method, for every kind of caller, over gRPC and as JSON: nobody does more than their rights allow."""
+
+from functools import partial
+from typing import NamedTuple
+
+import pytest
+from raftkv_transport_etcd.services.kinds import Streaming
+from raftkv_transport_etcd.services.node import id_of
+
+from plugins.transport_etcd.tests.clients import Failed
+from plugins.transport_etcd.tests.hosting import METHODS, ROUTES
+from raftkv_core.rights import Administration
+from raftkv_core.testing.transport_kit import eventually
+
+EVERYBODY, ANY_NAME, READER, WRITER, OWNER, ADMIN = range(6)
+"""Whoever may do one of these may do those before it."""
+
+CALLERS = {
+    "no token": (EVERYBODY, (3, "etcdserver: user name is empty")),
+    "unknown token": (EVERYBODY, (16, "etcdserver: invalid auth token")),
+    "removed token": (EVERYBODY, (16, "etcdserver: invalid auth token")),
+    "other prefix": (ANY_NAME, None),
+    "reader": (READER, None),
+    "colleague": (WRITER, None),
+    "owner": (OWNER, None),
+    "admin": (ADMIN, None),
+    "token file": (ADMIN, None),
+}
+DENIED = 7, "etcdserver: permission denied"
+LEASE = 5
+MINE, BEYOND = {"key": b"app/", "range_end": b"app0"}, {"key": b"app/", "range_end": b"app1"}
+CLAIM = {"name": b"app/e", "key": b"app/e/5", "rev": 1, "lease": LEASE}
+
+
+class Row(NamedTuple):
+    method: str
+    needs: int
+    fields: dict
+
+
+def txn(**parts):
+    return {"failure": [{"request_txn": parts}]}
+
+
+ROWS = [
+    Row("KV/Range", READER, {"key": b"app/a"}),
+    Row("KV/Range", READER, {**MINE, "count_only": True}),
+    Row("KV/Range", ADMIN, {"key": b"app"}),
+    Row("KV/Range", ADMIN, {**BEYOND, "limit": 1}),
+    Row("KV/Put", WRITER, {"key": b"app/a"}),
+    Row("KV/Put", WRITER, {"key": b"app/e/5", "ignore_value": True, "ignore_lease": True}),
+    Row("KV/Put", OWNER, {"key": b"app/a", "lease": LEASE}),
+    Row("KV/DeleteRange", WRITER, {"key": b"app/a"}),
+    Row("KV/DeleteRange", WRITER, MINE),
+    Row("KV/DeleteRange", ADMIN, BEYOND),
+    Row("KV/Txn", READER, txn(compare=[MINE], success=[{"request_range": MINE}])),
+    Row("KV/Txn", WRITER, txn(failure=[{"request_put": {"key": b"app/a"}}])),
+    Row("KV/Txn", ADMIN, txn(compare=[BEYOND])),
+    Row("KV/Txn", ADMIN, txn(success=[{"request_range": BEYOND}])),
+    Row("KV/Txn", ADMIN, txn(success=[{"request_delete_range": BEYOND}])),
+    Row("KV/Compact", ADMIN, {"revision": 1}),
+    Row("Watch/Watch", READER, {"create_request": MINE}),
+    Row("Watch/Watch", ADMIN, {"create_request": {**BEYOND, "start_revision": 1}}),
+    Row("Lease/LeaseGrant", WRITER, {"TTL": 60}),
+    Row("Lease/LeaseRevoke", OWNER, {"ID": LEASE}),
+    Row("Lease/LeaseKeepAlive", OWNER, {"ID": LEASE}),
+    Row("Lease/LeaseTimeToLive", OWNER, {"ID": LEASE, "keys": True}),
+    Row("Lease/LeaseLeases", ANY_NAME, {}),
+    Row("Cluster/MemberList", EVERYBODY, {}),
+    Row("Maintenance/Status", ANY_NAME, {}),
+    Row("Maintenance/Alarm", ANY_NAME, {}),
+    Row("Maintenance/Alarm", ADMIN, {"action": "DEACTIVATE"}),
+    Row("Maintenance/Hash", ADMIN, {}),
+    Row("Maintenance/HashKV", ADMIN, {}),
+    Row("Maintenance/Defragment", ADMIN, {}),
+    Row("Maintenance/MoveLeader", ADMIN, {"targetID": id_of("node1")}),
+    Row("Auth/Authenticate", EVERYBODY, {"name": "anybody", "password": "secret"}),
+    Row("Auth/AuthStatus", EVERYBODY, {}),
+    Row("Lock/Lock", OWNER, {"name": b"app/l", "lease": LEASE}),
+    Row("Lock/Unlock", WRITER, {"key": b"app/e/5"}),
+    Row("Election/Campaign", OWNER, {"name": b"app/l", "lease": LEASE}),
+    Row("Election/Proclaim", OWNER, {"leader": CLAIM}),
+    Row("Election/Leader", READER, {"name": b"app/e"}),
+    Row("Election/Observe", READER, {"name": b"app/e"}),
+    Row("Election/Resign", WRITER, {"leader": CLAIM}),
+]
+
+
+class Teams:
+    """`owner` and `colleague` write `app/*`, and `owner` leads the election `app/e` with its lease."""
+
+    def __init__(self, server):
+        self.server = server
+        names, run = Administration(server.store), server.host.loop.run
+        self.add = lambda name, **rights: run(names.add(name, **rights))["token"]
+        self.remove = lambda name, **rights: run(names.remove(name, **rights))
+        self.tokens = {
+            "no token": "",
+            "unknown token": "guess",
+            "removed token": self.add("gone", admin=True),
+            "other prefix": self.add("other", read=["apple/*"]),
+            "reader": self.add("reader", read=["app/*"]),
+            "colleague": self.add("colleague", write=["app/*"]),
+            "owner": self.add("owner", write=["app/*"]),
+            "admin": self.add("boss", admin=True),
+            "token file": "secret",
+        }
+        self.remove("gone")
+        owner = self.client("owner")
+        owner("Lease/LeaseGrant", ID=LEASE, TTL=60)
+        self.claim = owner("Election/Campaign", name=b"app/e", lease=LEASE).leader
+
+    def client(self, caller, way="grpc"):
+        return getattr(self.server, way)(token=self.tokens[caller])
+
+
+@pytest.fixture
+def teams(serve, tmp_path):
+    (tmp_path / "tokens").write_text("secret")
+    return Teams(serve(token_file=str(tmp_path / "tokens")))
+
+
+def refusal(client, row):
+    """Return status and text, or None if the call is served."""
+    try:
+        if not isinstance(METHODS[row.method], Streaming):
+            client(row.method, **row.fields)
+        elif getattr(next(client.responses(row.method, **row.fields)), "cancel_reason", "").endswith(DENIED[1]):
+            return DENIED
+    except Failed as failed:
+        return failed.said
+    return None
+
+
+def test_every_method_has_a_row():
+    """A new method needs a decision about who may call it."""
+    assert {row.method for row in ROWS} == METHODS.keys()
+
+
+@pytest.mark.parametrize("way", ["grpc", pytest.param("json", marks=pytest.mark.long)])
+@pytest.mark.parametrize("row", ROWS, ids=lambda row: row.method)
+def test_each_caller_is_served_or_refused(teams, row, way):
+    """Those who are refused change nothing. The first who is served may use up what the row needs."""
+    store = teams.server.store
+    before = store.revision, store.record(b"app/e/5")
+    for caller, (may, unknown) in CALLERS.items():
+        said = refusal(teams.client(caller, way), row)
+        if may < row.needs:
+            assert said == (unknown or DENIED), caller
+            assert (store.revision, store.record(b"app/e/5")) == before, caller
+        elif store.revision == before[0]:
+            assert said is None, caller
+        else:
+            assert said not in (DENIED, *(each for _may, each in CALLERS.values() if each)), caller
+
+
+def test_other_spellings_of_a_route_are_not_served(teams):
+    """So none of them can pass a check by."""
+    client = teams.client("no token")
+    for path in ROUTES.values():
+        spellings = [
+            ("GET", path),
+            ("HEAD", path),
+            ("POST", f"{path}/"),
+            ("POST", f"/{path}"),
+            ("POST", f".%2F{path}"),
+        ]
+        streams = [client.begin(f"/v3/{spelt}", kind="application/json", verb=verb) for verb, spelt in spellings]
+        assert {client.whole(each).headers["raftkv-code"] for each in streams} <= {"no_such_route", "unimplemented"}
+
+
+def test_a_login_needs_a_token_of_that_user(teams, server):
+    """The token that it returns works, also as a bearer token. An open listener says that it needs none."""
+    login = partial(teams.client("unknown token"), "Auth/Authenticate")
+    for name, password in [("owner", "guess"), ("owner", ""), ("boss", teams.tokens["owner"])]:
+        with pytest.raises(Failed, match="3: etcdserver: authentication failed, invalid user ID or password"):
+            login(name=name, password=password)
+    token = login(name="owner", password=teams.tokens["owner"]).token
+    teams.server.json(token=f"Bearer {token}")("KV/Put", key=b"app/a")
+    with pytest.raises(Failed, match="9: etcdserver: authentication is not enabled"):
+        server.grpc()("Auth/Authenticate", name="owner", password=token)
+    assert [each("Auth/AuthStatus").enabled for each in (teams.client("no token"), server.grpc())] == [True, False]
+
+
+def test_callers_see_only_their_own(teams):
+    """Strangers get no addresses of peers, and names no leases of others. A refusal says what is lacking."""
+    peers = [teams.client(each)("Cluster/MemberList").members[0].peerURLs for each in ("no token", "reader")]
+    assert peers == [[], ["http://127.0.0.1:8088"]]
+    assert [len(teams.client(each)("Lease/LeaseLeases").leases) for each in ("colleague", "owner", "admin")] == [
+        0,
+        1,
+        1,
+    ]
+    with pytest.raises(Failed) as failed:
+        teams.client("reader")("KV/Put", key=b"app/a")
+    assert failed.value.detail == "reader may not write 'app/a'"
+
+
+def test_a_withdrawn_right_ends_what_depends_on_it(teams):
+    """Watches, observers and waiters end with an error, and another name's watch of the same range goes on."""
+    teams.add("colleague", read=["news"])
+    colleague, reader = teams.client("colleague"), teams.client("reader")
+    watch, kept = (each.responses("Watch/Watch", create_request=MINE) for each in (colleague, reader))
+    observed = colleague.responses("Election/Observe", name=b"app/e")
+    for each in (watch, kept, observed):
+        next(each)
+    waiting = colleague.stream("Election/Campaign").send(name=b"app/e", end=True)
+    (event,) = next(watch).events
+    teams.remove("colleague", write=["app/*"])
+    assert next(watch).cancel_reason.endswith(DENIED[1])
+    for each in (observed, waiting):
+        with pytest.raises(Failed, match=DENIED[1]):
+            next(each)
+    eventually(lambda: teams.server.store.record(event.kv.key) is None, "the removal of the claim")
+    assert next(kept).events[0].kv.key == event.kv.key
+    teams.remove("reader")
+    with pytest.raises(Failed, match="invalid auth token"):
+        [*kept]
+
+
+def test_a_node_that_is_cut_off_refuses_names(teams):
+    """It cannot know whether they were removed. The token file goes on working."""
+    row = Row("KV/Range", READER, {"key": b"app/a", "serializable": True})
+    teams.server.store.is_cut_off = True
+    owner = teams.client("owner")
+    assert eventually(lambda: refusal(owner, row), "a refusal")[0] == 14
+    assert refusal(teams.client("token file"), row) is None

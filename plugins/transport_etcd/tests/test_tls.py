@@ -1,0 +1,86 @@
+"""With TLS, one port serves gRPC, and JSON over both versions of HTTP."""
+
+import json
+import ssl
+import subprocess
+import sys
+from http.client import HTTPSConnection
+from pathlib import Path
+
+import pytest
+
+from plugins.transport_etcd.tests.clients import Failed
+from raftkv_core.rights import Administration
+from raftkv_core.testing.transport import open_socket
+from raftkv_core.testing.transport_kit import eventually
+
+FOLDER = Path(__file__).parents[2] / "transport_http_falcon" / "tests"
+CERTIFICATE, CLIENTS = str(FOLDER / "certificate.pem"), str(FOLDER / "client_certificate.pem")
+TLS = {"tls_cert_file": CERTIFICATE, "tls_key_file": CERTIFICATE}
+
+
+def context(*protocols):
+    made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    made.load_verify_locations(CERTIFICATE)
+    made.set_alpn_protocols(protocols)
+    return made
+
+
+def test_all_three_ways_are_served(serve):
+    """curl chooses HTTP/2 and still sends JSON. Large answers pass through the TLS layer's own buffers."""
+    server = serve(**TLS)
+    etcd = server.grpc(tls=context("http/1.1", "h2"))
+    assert etcd.socket.selected_alpn_protocol() == "h2"
+    etcd("KV/Put", key=b"a", value=bytes(1 << 20))
+    stream = etcd.begin("/v3/kv/range", kind="application/x-www-form-urlencoded")
+    etcd.send(stream, b'{"key":"YQ=="}', end=True)
+    old = server.keep(HTTPSConnection("localhost", server.address.port, context=context("http/1.1")))
+    old.request("POST", "/v3/kv/range", b'{"key":"YQ=="}')
+    assert json.loads(etcd.whole(stream).body) == json.load(old.getresponse())
+    assert etcd("Cluster/MemberList").members[0].clientURLs == [f"https://{server.host.settings.bind}"]
+
+
+def test_a_certificate_leads_to_its_name(serve):
+    """A client without one is not served at all."""
+    server = serve(**TLS, tls_client_ca_file=CLIENTS, access="names")
+    server.host.loop.run(Administration(server.store).add("app", write=["app/*"], subject="app.example", token=False))
+    with pytest.raises(OSError):  # noqa: PT011 - an alert or a reset
+        server.grpc(tls=context("h2"))("KV/Put", key=b"app/a")
+    known = context("h2")
+    known.load_cert_chain(CLIENTS)
+    etcd = server.grpc(tls=known)
+    etcd("KV/Put", key=b"app/a")
+    with pytest.raises(Failed, match="permission denied"):
+        etcd("KV/Put", key=b"other")
+
+
+def test_a_handshake_counts_as_a_connection_and_times_out(serve):
+    """Otherwise silent clients could hold any number of sockets."""
+    server = serve(**TLS, connections_max=1, request_timeout_s=1.0)
+    silent = server.keep(open_socket(server.address))
+    eventually(
+        lambda: server.keep(open_socket(server.address)) and server.worker.figures["connections_refused_total"],
+        "a refusal",
+    )
+    assert silent.recv(1) == b""
+
+
+GRPCIO = """
+import sys, grpc
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+trust = grpc.ssl_channel_credentials(open(sys.argv[2], "rb").read())
+with grpc.secure_channel(sys.argv[1], trust, [("grpc.enable_http_proxy", 0)]) as channel:
+    put = channel.unary_unary("/etcdserverpb.KV/Put", pb.PutRequest.SerializeToString, pb.PutResponse.FromString)
+    calls = [put.future(pb.PutRequest(key=b"a", value=bytes(size), prev_kv=True), 60) for size in range(0, 60_000, 40)]
+    print(len({call.result().header.revision for call in calls}))
+    print(put.future(pb.PutRequest(key=b"a", lease=1)).details())
+"""
+
+
+@pytest.mark.long
+def test_grpcs_own_library_is_served(serve):
+    """With more calls at once than a connection has streams."""
+    server = serve(**TLS)
+    command = [sys.executable, "-c", GRPCIO, f"127.0.0.1:{server.address.port}", CERTIFICATE]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.stdout.splitlines() == ["1500", "etcdserver: requested lease not found"], done.stderr

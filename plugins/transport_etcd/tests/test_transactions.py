@@ -1,0 +1,99 @@
+"""Transactions are one command each, and answer as etcd's do."""
+
+import pytest
+from raftkv_transport_etcd.generated.etcd_pb2 import Compare
+
+from plugins.transport_etcd.tests.clients import Failed
+
+
+def put(key, **more):
+    return {"request_put": {"key": key, **more}}
+
+
+def get(key, **more):
+    return {"request_range": {"key": key, **more}}
+
+
+def delete(key, **more):
+    return {"request_delete_range": {"key": key, **more}}
+
+
+def nested(**parts):
+    return {"request_txn": parts}
+
+
+def test_compares_follow_etcds_rules(server, etcd):
+    """For keys, missing keys, ranges, empty ranges and negative numbers."""
+    server.put(b"a", b"b", b"b")
+    for compare, holds in [
+        ({"key": b"a", "target": "VALUE", "value": b"v"}, True),
+        ({"key": b"a", "target": "VALUE", "result": "NOT_EQUAL", "value": b"w"}, True),
+        ({"key": b"x", "target": "VALUE", "result": "NOT_EQUAL", "value": b"w"}, False),
+        ({"key": b"x", "target": "CREATE"}, True),
+        ({"key": b"b", "target": "CREATE", "create_revision": 2}, True),
+        ({"key": b"b", "target": "MOD", "result": "LESS", "mod_revision": 3}, False),
+        ({"key": b"b", "target": "LEASE"}, True),
+        ({"key": b"a", "range_end": b"c", "version": 1}, False),
+        ({"key": b"a", "range_end": b"\0", "result": "GREATER"}, True),
+        ({"key": b"x", "range_end": b"y", "target": "VALUE", "result": "NOT_EQUAL"}, False),
+        ({"key": b"b", "range_end": b"a"}, True),
+        *(({"key": b"x", "result": result, "version": -1}, result in (1, 3)) for result in range(4)),
+    ]:
+        assert etcd("KV/Txn", compare=[Compare(**compare)]).succeeded == holds, compare
+
+
+def test_nested_branches_are_one_command_and_one_revision(server, etcd):
+    """Compares see the state before it, and reads see earlier operations."""
+    server.put(b"a")
+    inner = nested(compare=[Compare(key=b"b", version=1)], success=[put(b"no")], failure=[put(b"c"), get(b"b")])
+    done = etcd("KV/Txn", success=[put(b"b", value=b"new"), inner, delete(b"a", prev_kv=True)])
+    said = done.responses[1].response_txn
+    assert (said.succeeded, said.HasField("header")) == (False, True)
+    assert said.responses[1].response_range.kvs[0].value == b"new"
+    assert done.responses[2].response_delete_range.prev_kvs[0].value == b"v"
+    assert [change.key for change in server.store.all_changes(1)] == [b"b", b"c", b"a"]
+    assert (len(server.store.commands), server.store.revision) == (1, 2)
+
+
+def test_each_operation_reports_the_revision_that_it_saw(server, etcd):
+    """Before the first change it is the old one. python-etcd3's locks read that of their put."""
+    server.put(b"a")
+    done = etcd("KV/Txn", success=[get(b"a"), delete(b"x"), put(b"a", prev_kv=True), get(b"a"), delete(b"y")])
+    assert [getattr(each, each.WhichOneof("response")).header.revision for each in done.responses] == [1, 1, 2, 2, 2]
+    assert done.responses[2].response_put.prev_kv.mod_revision == 1
+    assert etcd("KV/Txn", success=[get(b"a")]).responses[0].response_range.header.revision == 2
+
+
+@pytest.mark.parametrize("more", [{}, {"range_end": b"z"}])
+def test_a_range_inside_reads_at_its_revision(server, etcd, more):
+    """A revision that cannot be read refuses the whole transaction."""
+    server.put(b"a", value=b"old")
+    server.put(b"a", value=b"new")
+    assert etcd("KV/Txn", success=[get(b"a", revision=1, **more)]).responses[0].response_range.kvs[0].value == b"old"
+    with pytest.raises(Failed, match="future revision"):
+        etcd("KV/Txn", success=[put(b"b"), get(b"a", revision=9, **more)])
+    assert server.store.revision == 2
+
+
+def test_what_etcd_refuses_is_not_proposed(server, etcd):
+    """Also in a branch that would not run."""
+    many = [get(b"a")] * 64
+    for parts, said in [
+        ({"failure": [put(b"a"), put(b"a")]}, "duplicate key"),
+        ({"success": [put(b"b"), delete(b"a", range_end=b"c")]}, "duplicate key"),
+        ({"success": [put(b"a"), nested(failure=[put(b"a")])]}, "duplicate key"),
+        ({"success": [nested(success=[delete(b"a")]), put(b"a")]}, "duplicate key"),
+        ({"success": [get(b"a")] * 129}, "too many operations"),
+        ({"success": [*many, nested(success=many)]}, "too many operations"),
+        ({"success": [nested(success=many, failure=many)] * 64}, "too many operations"),
+        ({"compare": [Compare()]}, "key is not provided"),
+        ({"compare": [Compare(key=b"a", target=9)]}, "unknown target"),
+        ({"failure": [get(b"")]}, "key is not provided"),
+        ({"success": [{}]}, "key not found"),
+    ]:
+        with pytest.raises(Failed, match=f"3: .*{said}"):
+            etcd("KV/Txn", **parts)
+    assert not server.store.commands
+    assert etcd(
+        "KV/Txn", success=[nested(success=[put(b"a")], failure=[put(b"a")]), delete(b"b"), delete(b"b")]
+    ).succeeded

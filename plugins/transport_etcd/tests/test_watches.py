@@ -1,0 +1,189 @@
+"""Many watches on a stream each get every change once and in order, whatever the others and their client do."""
+
+import random
+from collections import defaultdict
+
+import pytest
+from raftkv_transport_etcd.services import events, node
+
+from plugins.transport_etcd.tests.clients import Failed
+from raftkv_core.errors import Unavailable
+from raftkv_core.machine import commands
+from raftkv_core.testing.transport_kit import eventually
+
+ALL = {"key": b"\0", "range_end": b"\0"}
+
+
+@pytest.fixture
+def stream(server, etcd):
+    server.put(b"first")
+    return etcd.stream("Watch/Watch")
+
+
+def create(stream, **fields):
+    created = next(stream.send(create_request=fields))
+    assert (created.created, len(created.events)) == (True, 0)
+    return created
+
+
+def gather(stream, count):
+    """Return the next `count` events by watch id."""
+    found = defaultdict(list)
+    while sum(map(len, found.values())) < count:
+        response = next(stream)
+        found[response.watch_id] += response.events
+    return found
+
+
+def revisions(found):
+    return [event.kv.mod_revision for event in found]
+
+
+def test_each_watch_gets_what_it_asked_for(server, stream):
+    """Filters and previous values differ between watches of the same key."""
+    options = [{}, {"prev_kv": True}, {"filters": ["NOPUT"]}, {"filters": ["NODELETE"]}]
+    assert [create(stream, key=b"a", **each).watch_id for each in options] == [0, 1, 2, 3]
+    server.put(b"a", b"aa", b"a")
+    server.apply(commands.delete(b"a"))
+    found = gather(stream, 9)
+    assert [revisions(found[number]) for number in range(4)] == [[2, 4, 5], [2, 4, 5], [5], [2, 4]]
+    assert [event.prev_kv.version for event in found[0] + found[1]] == [0, 0, 0, 0, 1, 2]
+    assert (found[2][0].type, found[2][0].kv.key) == (1, b"a")
+
+
+def test_watches_that_begin_anywhere_miss_and_repeat_nothing(server, etcd, stream):
+    """In the past, now or in the future, while others write."""
+    chance, starts = random.Random(1), []
+    for _ in range(30):
+        starts.append(chance.randrange(2, 90))
+        stream.send(create_request={"key": b"a", "start_revision": starts[-1]})
+        for _ in range(3):
+            etcd.stream("KV/Put").send(key=b"a", end=True)
+    wanted = [[*range(start, 92)] for start in starts]
+    found = gather(stream, sum(map(len, wanted)))
+    assert [revisions(found[number]) for number in range(30)] == wanted
+
+
+def test_an_event_is_read_once_for_a_range_and_encoded_once(server, stream, monkeypatch):
+    """However many watches there are."""
+    for number in range(20):
+        create(stream, **(ALL if number % 2 else {"key": b"a"}))
+    server.put(b"a")
+    gather(stream, 20)
+    assert next(stream.send(progress_request={})).watch_id == -1
+    encode, encoded = events.key_value, []
+    monkeypatch.setattr(events, "key_value", lambda *row: encoded.append(row) or encode(*row))
+    server.call(server.store.calm)
+    server.put(b"a")
+    gather(stream, 20)
+    assert len(encoded) == 1
+    assert len(server.store.asked) <= 6  # this store's watch reads again until it finds nothing
+
+
+def test_ids_are_chosen_refused_and_freed_as_in_etcd(server, stream):
+    """A refused or cancelled watch leaves the stream and the others as they are."""
+    assert [create(stream, key=b"a", watch_id=wish).watch_id for wish in (1, 0, 0)] == [1, 0, 2]
+    for fields, reason in [({"watch_id": 1}, "duplicate watch ID"), ({"range_end": b"a"}, "range is empty")]:
+        refused = create(stream, key=b"b", **fields)
+        assert (refused.watch_id, refused.canceled) == (-1, True)
+        assert reason in refused.cancel_reason
+    for watch_id in (7, 0, 1):
+        stream.send(cancel_request={"watch_id": watch_id})
+    assert [(each.watch_id, each.canceled) for each in (next(stream), next(stream))] == [(0, True), (1, True)]
+    stream.client.send(stream.id, b"", end=True)
+    server.put(b"a", b"a")
+    assert [*gather(stream, 2)] == [2]
+
+
+def test_the_number_of_watches_is_limited(serve):
+    """A place is free again when a watch ends."""
+    stream = serve(watches_max=1).grpc().stream("Watch/Watch")
+    create(stream, key=b"a")
+    assert "watches_max" in create(stream, key=b"a").cancel_reason
+    next(stream.send(cancel_request={"watch_id": 0}))
+    assert not create(stream, key=b"a").canceled
+
+
+def test_the_longest_key_can_be_watched(server, stream):
+    """The end of its range would be longer than a key."""
+    server.put(b"k" * 480, b"k" * 479 + b"l", b"k" * 480)
+    create(stream, key=b"k" * 480, start_revision=1)
+    assert revisions(gather(stream, 2)[0]) == [2, 4]
+
+
+def test_a_watch_may_begin_at_the_compacted_revision_but_not_before(server, stream):
+    """Patroni begins at the revision that it listed. The refusal says where to go on."""
+    server.put(b"a", b"a", b"a")
+    server.apply(commands.compact(3))
+    create(stream, key=b"a", start_revision=2)
+    ended = next(stream)
+    assert (ended.canceled, ended.compact_revision) == (True, 3)
+    create(stream, key=b"a", start_revision=3)
+    assert revisions(gather(stream, 2)[1]) == [3, 4]
+
+
+def test_progress_comes_after_all_events_up_to_its_revision(server, stream):
+    """Clients resume all watches of the stream from it."""
+    server.put(*[b"a"] * 250, b"other")
+    server.call(lambda: stream.send(create_request={"key": b"a", "start_revision": 1}).send(progress_request={}))
+    seen = []
+    while (response := next(stream)).watch_id != -1:
+        seen += revisions(response.events)
+    assert (seen, response.header.revision) == ([*range(2, 252)], 252)
+
+
+def test_only_a_watch_that_asks_is_told_its_progress(serve):
+    """It learns of revisions that did not concern it."""
+    server = serve(progress_s=0.02)
+    server.put(b"first")
+    stream = server.grpc().stream("Watch/Watch")
+    create(stream, key=b"a")
+    create(stream, key=b"a", progress_notify=True)
+    server.put(b"other")
+    for response in stream:
+        assert (response.watch_id, len(response.events)) == (1, 0)
+        if response.header.revision == 2:
+            break
+
+
+@pytest.mark.parametrize("fragment", [False, True])
+def test_a_revision_is_split_only_into_fragments(server, stream, monkeypatch, fragment):
+    """Between revisions, a long run of events is split for every client."""
+    monkeypatch.setattr(events, "RUN_BYTES", 250)
+    for _ in range(2):
+        server.apply(commands.txn([], commands.op_puts([b"a", b"b", b"c"], [bytes(200)] * 3)))
+    create(stream, **ALL, start_revision=2, fragment=fragment)
+    wanted = [(1, True), (1, True), (1, False)] * 2 if fragment else [(3, False)] * 2
+    assert [(len(each.events), each.fragment) for _, each in zip(wanted, stream, strict=False)] == wanted
+
+
+def test_a_slow_client_holds_little_and_loses_nothing(server, stream):
+    """Its watches leave their group, which goes on for another client, and later read the history."""
+    other = server.grpc().stream("Watch/Watch")
+    for each in (*[stream] * 8, other):
+        create(each, key=b"a")
+    for _ in range(8):
+        server.put(b"a", value=bytes(200_000))
+        gather(other, 1)
+    assert 1 << 20 < server.worker.unread_bytes < 3 << 20
+    assert [revisions(found) for found in gather(stream, 64).values()] == [[*range(2, 10)]] * 8
+
+
+def test_only_a_stream_that_needs_a_leader_ends_without_one(serve, monkeypatch):
+    """Go's client gives a watch up after this text."""
+    monkeypatch.setattr(node, "LOOK_S", 0.01)
+    server = serve()
+    etcd = server.grpc()
+    needing, patient = etcd.stream("Watch/Watch", ("hasleader", "true")), etcd.stream("Watch/Watch")
+    for each in (needing, patient):
+        create(each, key=b"a")
+    server.store.facts["leader"] = None
+    with pytest.raises(Failed, match="14: etcdserver: no leader"):
+        next(needing)
+    server.put(b"a")
+    gather(patient, 1)
+    server.store.error = Unavailable("no quorum")
+    server.put(b"a")
+    with pytest.raises(Failed, match="14: raftkv: no quorum"):
+        next(patient)
+    eventually(lambda: server.in_use() == {"connections": 1}, "the end of the watches")
