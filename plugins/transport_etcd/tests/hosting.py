@@ -36,6 +36,10 @@ class Server:
         self.clients.append(client)
         return client
 
+    def hang_up(self):
+        while self.clients:
+            self.clients.pop().close()
+
     def grpc(self, **options):
         return self.keep(Grpc(self.address, **options))
 
@@ -87,8 +91,7 @@ def serving(**options):
         try:
             yield server
         finally:
-            for client in server.clients:
-                client.close()
+            server.hang_up()
         server.call(host.store.calm)
         eventually(lambda: not server.in_use(), "the release of all that clients held")
         host.stop(1.0)

@@ -8,7 +8,8 @@ from raftkv_transport_etcd.services.kinds import Streaming
 from raftkv_transport_etcd.services.node import id_of
 
 from plugins.transport_etcd.tests.clients import Failed
-from plugins.transport_etcd.tests.hosting import METHODS, ROUTES
+from plugins.transport_etcd.tests.hosting import METHODS, ROUTES, serving
+from raftkv_core.machine import commands
 from raftkv_core.rights import Administration
 from raftkv_core.testing.transport_kit import eventually
 
@@ -29,7 +30,8 @@ CALLERS = {
 DENIED = 7, "etcdserver: permission denied"
 LEASE = 5
 MINE, BEYOND = {"key": b"app/", "range_end": b"app0"}, {"key": b"app/", "range_end": b"app1"}
-CLAIM = {"name": b"app/e", "key": b"app/e/5", "rev": 1, "lease": LEASE}
+CLAIM = {}
+"""Filled for each row."""
 
 
 class Row(NamedTuple):
@@ -106,9 +108,16 @@ class Teams:
             "token file": "secret",
         }
         self.remove("gone")
+        self.start_over()
+
+    def start_over(self):
+        self.server.hang_up()
+        self.server.call(lambda: self.server.store.apply(commands.lease_revoke(LEASE)))
+        self.server.apply(commands.delete(b"app/", b"app0"))
         owner = self.client("owner")
         owner("Lease/LeaseGrant", ID=LEASE, TTL=60)
-        self.claim = owner("Election/Campaign", name=b"app/e", lease=LEASE).leader
+        claim = owner("Election/Campaign", name=b"app/e", lease=LEASE).leader
+        CLAIM.update(key=claim.key, rev=claim.rev, lease=claim.lease)
 
     def client(self, caller, way="grpc"):
         return getattr(self.server, way)(token=self.tokens[caller])
@@ -118,6 +127,14 @@ class Teams:
 def teams(serve, tmp_path):
     (tmp_path / "tokens").write_text("secret")
     return Teams(serve(token_file=str(tmp_path / "tokens")))
+
+
+@pytest.fixture(scope="module")
+def shared_teams(tmp_path_factory):
+    tokens = tmp_path_factory.mktemp("rights") / "tokens"
+    tokens.write_text("secret")
+    with serving(token_file=str(tokens)) as server:
+        yield Teams(server)
 
 
 def refusal(client, row):
@@ -139,9 +156,10 @@ def test_every_method_has_a_row():
 
 @pytest.mark.parametrize("way", ["grpc", pytest.param("json", marks=pytest.mark.long)])
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.method)
-def test_each_caller_is_served_or_refused(teams, row, way):
+def test_each_caller_is_served_or_refused(shared_teams, row, way):
     """Those who are refused change nothing. The first who is served may use up what the row needs."""
-    store = teams.server.store
+    teams, store = shared_teams, shared_teams.server.store
+    teams.start_over()
     before = store.revision, store.record(b"app/e/5")
     for caller, (may, unknown) in CALLERS.items():
         said = refusal(teams.client(caller, way), row)
@@ -182,6 +200,17 @@ def test_a_login_needs_a_token_of_that_user(teams, server):
     assert [each("Auth/AuthStatus").enabled for each in (teams.client("no token"), server.grpc())] == [True, False]
 
 
+def test_only_a_failed_login_is_a_refusal_in_the_audit_log(teams):
+    """Clients list the members and log in before they have a token."""
+    client, audited = teams.client("no token"), teams.server.store.audited
+    client("Cluster/MemberList")
+    client("Auth/Authenticate", name="owner", password=teams.tokens["owner"])
+    with pytest.raises(Failed):
+        client("Auth/Authenticate", name="owner", password="guess")
+    (refused,) = eventually(lambda: [each for each in audited if each["event"] == "refused"], "the refusal")
+    assert (refused["reason"], refused["address"]) == ("unknown token", "127.0.0.1")
+
+
 def test_callers_see_only_their_own(teams):
     """Strangers get no addresses of peers, and names no leases of others. A refusal says what is lacking."""
     peers = [teams.client(each)("Cluster/MemberList").members[0].peerURLs for each in ("no token", "reader")]
@@ -207,6 +236,7 @@ def test_a_withdrawn_right_ends_what_depends_on_it(teams):
     waiting = colleague.stream("Election/Campaign").send(name=b"app/e", end=True)
     (event,) = next(watch).events
     teams.remove("colleague", write=["app/*"])
+    teams.server.put(b"app/secret")
     assert next(watch).cancel_reason.endswith(DENIED[1])
     for each in (observed, waiting):
         with pytest.raises(Failed, match=DENIED[1]):
@@ -214,8 +244,9 @@ def test_a_withdrawn_right_ends_what_depends_on_it(teams):
     eventually(lambda: teams.server.store.record(event.kv.key) is None, "the removal of the claim")
     assert next(kept).events[0].kv.key == event.kv.key
     teams.remove("reader")
+    teams.server.put(b"other")
     with pytest.raises(Failed, match="invalid auth token"):
-        [*kept]
+        list(kept)
 
 
 def test_a_node_that_is_cut_off_refuses_names(teams):

@@ -71,7 +71,7 @@ from raftkv_transport_etcd.generated import etcd_pb2 as pb
 trust = grpc.ssl_channel_credentials(open(sys.argv[2], "rb").read())
 with grpc.secure_channel(sys.argv[1], trust, [("grpc.enable_http_proxy", 0)]) as channel:
     put = channel.unary_unary("/etcdserverpb.KV/Put", pb.PutRequest.SerializeToString, pb.PutResponse.FromString)
-    calls = [put.future(pb.PutRequest(key=b"a", value=bytes(size), prev_kv=True), 60) for size in range(0, 60_000, 40)]
+    calls = [put.future(pb.PutRequest(key=b"a", value=bytes(size), prev_kv=True), 60) for size in range(0, 60000, 40)]
     print(len({call.result().header.revision for call in calls}))
     print(put.future(pb.PutRequest(key=b"a", lease=1)).details())
 """

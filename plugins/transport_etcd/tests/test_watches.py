@@ -2,6 +2,7 @@
 
 import random
 from collections import defaultdict
+from itertools import islice
 
 import pytest
 from raftkv_transport_etcd.services import events, node
@@ -62,6 +63,19 @@ def test_watches_that_begin_anywhere_miss_and_repeat_nothing(server, etcd, strea
     wanted = [[*range(start, 92)] for start in starts]
     found = gather(stream, sum(map(len, wanted)))
     assert [revisions(found[number]) for number in range(30)] == wanted
+
+
+def test_a_watch_far_in_the_future_disturbs_nobody(serve):
+    """Neither the other watches of its range, nor reads that wait for the newest revision that was told."""
+    server = serve(progress_s=0.01)
+    server.put(b"first")
+    etcd = server.grpc()
+    stream = etcd.stream("Watch/Watch")
+    create(stream, key=b"a", start_revision=10**12, progress_notify=True)
+    create(stream, key=b"a", progress_notify=True)
+    assert {(each.watch_id, each.header.revision) for each in islice(stream, 3)} == {(1, 1)}
+    etcd("KV/Range", key=b"a", serializable=True)
+    assert [options["min_revision"] for name, options in server.store.asked if name == "get"][-1] == 1
 
 
 def test_an_event_is_read_once_for_a_range_and_encoded_once(server, stream, monkeypatch):
@@ -154,7 +168,7 @@ def test_a_revision_is_split_only_into_fragments(server, stream, monkeypatch, fr
         server.apply(commands.txn([], commands.op_puts([b"a", b"b", b"c"], [bytes(200)] * 3)))
     create(stream, **ALL, start_revision=2, fragment=fragment)
     wanted = [(1, True), (1, True), (1, False)] * 2 if fragment else [(3, False)] * 2
-    assert [(len(each.events), each.fragment) for _, each in zip(wanted, stream, strict=False)] == wanted
+    assert [(len(each.events), each.fragment) for each in islice(stream, len(wanted))] == wanted
 
 
 def test_a_slow_client_holds_little_and_loses_nothing(server, stream):

@@ -10,6 +10,7 @@ from raftkv_core.errors import InvalidRequest
 from raftkv_core.rights import Door, LimitedStore, Unauthorized
 from raftkv_transport_etcd.calls.coding import Coding
 from raftkv_transport_etcd.connections.exchange import Exchange
+from raftkv_transport_etcd.connections.heads import Head
 from raftkv_transport_etcd.failures import failure_of
 from raftkv_transport_etcd.services.kinds import RequestT, Streaming, Unary
 from raftkv_transport_etcd.services.node import Node
@@ -32,14 +33,19 @@ class CodedRoute:
     def admit(self, exchange: Exchange) -> LimitedStore:
         """Return the store with the client's rights."""
         head, connection = exchange.head, exchange.connection
-        if head.is_from_browser and (self._door.is_open or not head.token):  # any page can POST, also to loopback
-            raise InvalidRequest("web pages need a token, and a listener that requires one", code="foreign_origin")
+        if head.is_from_browser:
+            self._check_origin(head)
         try:
             return self._door.enter(head.token, connection.subject, connection.address)
         except Unauthorized as error:
             if head.token:
                 raise
             raise Unauthorized(str(error), code="no_token") from None
+
+    def _check_origin(self, head: Head) -> None:
+        """Any web page can make a browser send a POST, also to loopback, and also with a certificate."""
+        if head.is_from_browser and (self._door.is_open or not head.token):
+            raise InvalidRequest("web pages need a token, and a listener that requires one", code="foreign_origin")
 
     def refuse(self, exchange: Exchange, error: Exception) -> None:
         exchange.worker.figures["failures_total"] += 1
@@ -55,17 +61,26 @@ class UnaryRoute(CodedRoute):
     async def run(self, exchange: Exchange) -> None:
         method, coding = self._method, self.coding
         try:
-            try:
-                store = self.admit(exchange)
-            except Unauthorized:
-                if method.answer_stranger is None:
-                    raise
-                response = await method.answer_stranger(coding.request(exchange, method.request))
+            if method.answer is not None and (method.answer_stranger is None or self._is_known(exchange)):
+                response = await method.answer(self.admit(exchange), coding.request(exchange, method.request))
             else:
-                response = await method.answer(store, coding.request(exchange, method.request))
+                assert method.answer_stranger is not None
+                self._check_origin(exchange.head)
+                request = coding.request(exchange, method.request)
+                response = await method.answer_stranger(request, exchange.connection.address)
             coding.answer(exchange, response)
         except Exception as error:  # noqa: BLE001 - the client is told, and a defect is logged
             self.refuse(exchange, error)
+
+    def _is_known(self, exchange: Exchange) -> bool:
+        """Return whether the client has valid credentials. Having none is no refusal for the audit log."""
+        if not (self._door.is_open or exchange.head.token or exchange.connection.subject):
+            return False
+        try:
+            self.admit(exchange)
+        except Unauthorized:
+            return False
+        return True
 
 
 class StreamRoute(CodedRoute):

@@ -15,18 +15,18 @@ class Auth:
         self._node = node
         self._door = door
 
-    async def authenticate(self, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
+    async def authenticate(self, request: pb.AuthenticateRequest, address: str) -> pb.AuthenticateResponse:
         """Return the password as the token, which thus works on every node and does not expire. A token from the
         token file has no name, so it goes with any user."""
         if self._door.is_open:
             raise InvalidRequest("this listener needs no user and password", code="auth_off")
         try:
-            is_right = self._door.enter(request.password.encode(), "").name in ("", request.name)
+            is_right = self._door.enter(request.password.encode(), "", address).name in ("", request.name)
         except Unauthorized:
             is_right = False
         if not is_right:
             raise InvalidRequest("the password is not a token of this user", code="bad_password")
         return pb.AuthenticateResponse(header=self._node.header(self._node.newest_told), token=request.password)
 
-    async def status(self, _request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
+    async def status(self, _request: pb.AuthStatusRequest, _address: str) -> pb.AuthStatusResponse:
         return pb.AuthStatusResponse(header=self._node.header(0), enabled=not self._door.is_open)

@@ -41,7 +41,7 @@ class Cluster:
         response.header.CopyFrom(self._node.header(0))  # etcd leaves the revision out here
         return response
 
-    async def members_for_strangers(self, request: pb.MemberListRequest) -> pb.MemberListResponse:
+    async def members_for_strangers(self, request: pb.MemberListRequest, _address: str) -> pb.MemberListResponse:
         """List only where clients are served. etcd needs no token here, and clients ask before they log in."""
         response = await self.members(self._node.store, request)
         for member in response.members:

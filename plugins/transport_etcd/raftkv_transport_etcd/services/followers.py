@@ -25,18 +25,20 @@ __all__ = ["Followers", "Watch"]
 class Watch:
     """One watch of a client."""
 
-    __slots__ = ("after", "call", "left", "name", "quiet_since", "sent", "span", "taste", "wants_progress")
+    __slots__ = ("after", "call", "left", "name", "quiet_since", "sent", "skips", "span", "taste", "wants_progress")
 
     def __init__(
-        self, call: Call[WatchRequest], watch_id: int, request: WatchCreateRequest, span: Range, after: int
+        self, call: Call[WatchRequest], watch_id: int, request: WatchCreateRequest, span: Range, revision: int
     ) -> None:
         self.call = call
         self.span = span
         self.taste = Taste.of(request)
         self.wants_progress = request.progress_notify
         self.name = WatchResponse(watch_id=watch_id).SerializeToString()
-        self.after = after
-        """The client has every event up to this revision."""
+        self.skips = request.start_revision - 1
+        """The client wants no event up to this revision, which may lie in the future."""
+        self.after = min(self.skips, revision) if request.start_revision > 0 else revision
+        """The client has every event that it wants up to this revision of the store."""
         self.sent = 0
         """The revision of the last event."""
         self.quiet_since = monotonic()
@@ -89,8 +91,9 @@ class Followers:
         shared: dict[Taste, list[bytes]] = {}
         runs: Sequence[bytes] | None
         for watch in watches:
-            if watch.after >= first:
-                runs = self._events.runs([each for each in changes if each.revision > watch.after], watch.taste)
+            if watch.after >= first or watch.skips >= first:
+                known = max(watch.after, watch.skips)
+                runs = self._events.runs([each for each in changes if each.revision > known], watch.taste)
             elif (runs := shared.get(watch.taste)) is None:
                 runs = shared[watch.taste] = self._events.runs(changes, watch.taste)
             if runs:
@@ -99,7 +102,7 @@ class Followers:
                     watch.call.send(header + watch.name + run)
             elif (
                 watch.wants_progress
-                and watch.after <= page.revision
+                and max(watch.after, watch.skips) <= page.revision
                 and now - watch.quiet_since >= self._progress_s / 2
             ):
                 watch.quiet_since = now

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import Final
-
-from google.protobuf.message import Message
 
 from raftkv_core.rights import Door
 from raftkv_core.serving.shared import Figures
@@ -15,7 +12,7 @@ from raftkv_transport_etcd.services.auth import Auth
 from raftkv_transport_etcd.services.claims import Claims
 from raftkv_transport_etcd.services.cluster import Cluster
 from raftkv_transport_etcd.services.keys import Keys
-from raftkv_transport_etcd.services.kinds import Method, RequestT, Streaming, Unary
+from raftkv_transport_etcd.services.kinds import Method, Streaming, Unary
 from raftkv_transport_etcd.services.leases import Leases
 from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.watches import Watches
@@ -79,8 +76,14 @@ def methods_of(node: Node, door: Door, settings: EtcdSettings, figures: Figures)
             cluster.move_leader,
             "write",
         ),
-        _for_all(f"{AUTH}/Authenticate", "auth/authenticate", pb.AuthenticateRequest, auth.authenticate),
-        _for_all(f"{AUTH}/AuthStatus", "auth/status", pb.AuthStatusRequest, auth.status),
+        Unary(
+            f"{AUTH}/Authenticate",
+            "auth/authenticate",
+            pb.AuthenticateRequest,
+            None,
+            answer_stranger=auth.authenticate,
+        ),
+        Unary(f"{AUTH}/AuthStatus", "auth/status", pb.AuthStatusRequest, None, answer_stranger=auth.status),
         Unary(f"{LOCK}/Lock", "lock/lock", pb.LockRequest, claims.lock, "wait"),
         Unary(f"{LOCK}/Unlock", "lock/unlock", pb.UnlockRequest, claims.unlock, "write"),
         Unary(f"{ELECTION}/Campaign", "election/campaign", pb.CampaignRequest, claims.campaign, "wait"),
@@ -89,12 +92,6 @@ def methods_of(node: Node, door: Door, settings: EtcdSettings, figures: Figures)
         Streaming(f"{ELECTION}/Observe", "election/observe", pb.LeaderRequest, pb.LeaderResponse, claims.observe),
         Unary(f"{ELECTION}/Resign", "election/resign", pb.ResignRequest, claims.resign, "write"),
     ]
-
-
-def _for_all(
-    path: str, routes: str, request: type[RequestT], answer: Callable[[RequestT], Awaitable[Message]]
-) -> Method:
-    return Unary(path, routes, request, lambda _store, asked: answer(asked), answer_stranger=answer)
 
 
 def remedy_for(path: str) -> str:

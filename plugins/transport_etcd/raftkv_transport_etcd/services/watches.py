@@ -81,7 +81,7 @@ class _Stream:
             )
             return
         watch_id = request.watch_id or self._free_id()
-        watch = Watch(self._call, watch_id, request, span, first - 1 if first > 0 else revision)
+        watch = Watch(self._call, watch_id, request, span, revision)
         self._send(revision, pb.WatchResponse(watch_id=watch_id, created=True))
         self._watches[watch_id] = watch, asyncio.ensure_future(self._run(watch_id, watch, revision))
         self._shared.figures["watches"] += 1
@@ -121,7 +121,7 @@ class _Stream:
                         pass
             watches = [watch for watch, _task in self._watches.values()]
             revision = max([revision, *(watch.sent for watch in watches)])
-            if all(watch.after >= revision for watch in watches):
+            if all(watch.after >= revision >= watch.skips for watch in watches):
                 self._send(revision, pb.WatchResponse(watch_id=NO_WATCH))
                 return
 
