@@ -36,6 +36,10 @@ class Server:
         self.clients.append(client)
         return client
 
+    def hang_up(self):
+        while self.clients:
+            self.clients.pop().close()
+
     def grpc(self, **options):
         return self.keep(Grpc(self.address, **options))
 
@@ -50,6 +54,17 @@ class Server:
         outcome = self.call(lambda: self.store.apply(command))
         assert not outcome.status, outcome
         return outcome
+
+    def let_pass(self, seconds):
+        """Check the deadlines now, and as if it were so much later."""
+
+        def check():
+            now = self.worker.loop.time()
+            for then in (now, now + seconds):
+                for connection in [*self.worker.connections]:
+                    connection.expire(then)
+
+        self.call(check)
 
     def in_use(self):
         """Return what clients hold in the worker; nothing once all have left."""
@@ -76,8 +91,7 @@ def serving(**options):
         try:
             yield server
         finally:
-            for client in server.clients:
-                client.close()
+            server.hang_up()
         server.call(host.store.calm)
         eventually(lambda: not server.in_use(), "the release of all that clients held")
         host.stop(1.0)
