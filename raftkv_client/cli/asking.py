@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial, wraps
 from inspect import Parameter
 from pathlib import Path
@@ -194,7 +194,8 @@ class Cluster(Client):
     ) -> T:
         """Send or receive a body of any length. The command's timeout applies to each silence of the node."""
         call = Call(transfer.request(target, headers), read, timeout=None, waits=self._operations.timeout)
-        return transfer.run(attempts(self._operations.nodes, call, self._operations.timeout))
+        with closing(transfer):
+            return transfer.run(attempts(self._operations.nodes, call, self._operations.timeout))
 
     def ask_once(self, method: str, target: str, body: bytes = b"") -> Incoming:
         """Send a request to the current node, without retries. `body`: JSON. Raises the error that it answers."""
