@@ -46,7 +46,7 @@ def runs_alone(engine: str) -> bool:
 def test_everything_together(
     tmp_path: Path, engine: str, report: Callable[[Outcome], None], pytestconfig: pytest.Config
 ) -> None:
-    """Nothing acknowledged is lost, the history is linearizable, the nodes agree, whatever happened."""
+    """Nothing acknowledged is lost, the history is linearizable, the nodes agree, and rights hold."""
     minutes = pytestconfig.getoption(MINUTES)
     names = [*PROCESSES, *MEMBERS]
     if runs_alone(engine):
@@ -76,12 +76,14 @@ def test_everything_together(
             seed=pytestconfig.getoption("--seed"),
             stretch_s=30.0 if minutes else 2.0,
             overlap=OVERLAP,
+            names=True,
             **options,
         )
     outcome.notes += notes
     report(outcome)
     assert outcome.faults == []
     assert outcome.happened
+    assert outcome.tried["read"]
     if minutes:  # never in a short run, which may meet one slow moment and no other
         assert slow_restarts(outcome.pauses_s) == []
 
