@@ -16,7 +16,7 @@ ELSEWHERE = {"docs/plugins.md": "tests/test_outside_plugin.py"}
 
 LONG = (
     *("tutorial.md", "index.md", "operations.md", "http-api.md"),
-    *("coordination.md", "command-line.md", "client.md", "etcd.md"),
+    *("coordination.md", "command-line.md", "client.md", "etcd.md", "security.md"),
 )
 """They start nodes as README.md does."""
 

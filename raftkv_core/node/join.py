@@ -10,6 +10,7 @@ refusal. It is also repeated after a restart: the data directory is marked `join
 from __future__ import annotations
 
 import asyncio
+import json
 import ssl
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
@@ -94,7 +95,7 @@ class Joiner:
         if answer.status == NOT_FOUND:
             return "this is not a management address; use a member's [transport.http] management_bind"
         if answer.status != DONE:
-            return answer.text.strip() or f"HTTP status {answer.status}"
+            return _refusal(answer)
         if cluster_id := answer.headers.get(CLUSTER_ID, ""):
             self._data.adopt_cluster_id(cluster_id)
         return ""
@@ -106,7 +107,8 @@ class Joiner:
             return f"{text}; set node.join_ca_file to the CA of its certificate"
         if isinstance(error, ssl.SSLError):
             return f"{text}; if it does not speak TLS, leave node.join_ca_file and join_cert_file empty"
-        if self._tls is None and isinstance(error, (EOFError, ConnectionError)):
+        is_cut = isinstance(error, (EOFError, ConnectionError)) and not isinstance(error, ConnectionRefusedError)
+        if self._tls is None and is_cut:
             return f"{text}; if it speaks TLS, set node.join_ca_file to the CA of its certificate"
         return text
 
@@ -132,3 +134,14 @@ class Joiner:
             raise ValueError("the server at this address is not a RaftKV member") from error
         finally:
             writer.close()
+
+
+def _refusal(answer: _Answer) -> str:
+    """Describe a member's refusal, which is plain text or problem+json."""
+    try:
+        text = str(json.loads(answer.text)["detail"])
+    except (ValueError, KeyError, TypeError):
+        text = answer.text.strip() or f"HTTP status {answer.status}"
+    return (
+        f"{text}; set node.join_token_file to a file with an admin's token" if answer.status in (401, 403) else text
+    )

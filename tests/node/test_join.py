@@ -356,3 +356,21 @@ def test_files_that_cannot_be_used(config_of: Any, logger: Any, tmp_path: Path) 
             setattr(config.node, key, path)
             with DataDirectory.open(config, environ={}) as data, pytest.raises(ConfigError, match=key):
                 Joiner(config, data, logger)
+
+
+def test_a_missing_token_is_told_with_its_option(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
+    """In words, not as the member's JSON."""
+    body = b'{"status": 401, "detail": "this listener requires a token"}'
+
+    async def work() -> None:
+        member = Member(b"HTTP/1.1 401 Unauthorized\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body), JOINED)
+        config = joining(config_of(tmp_path), await member.start())
+        with DataDirectory.open(config, environ={}) as data:
+            joiner = Joiner(config, data, logger)
+            await joiner.run()
+        await member.close()
+        (reason,) = [fields["reason"] for level, _event, fields in logger.lines if level == "warning"]
+        assert reason.startswith("this listener requires a token; set node.join_token_file")
+        assert "TLS" not in joiner._explained(ConnectionRefusedError("Connection refused"))
+
+    run(work())

@@ -51,6 +51,17 @@ def test_local_reads_are_caught(tmp_path: Path, engine: str, report: Callable[[O
     assert outcome.verdict.illegal
 
 
+def test_rights_that_outlive_their_removal_are_caught(tmp_path: Path, engine: str) -> None:
+    """Reads with a withdrawn token are noticed; writes are still refused, by apply."""
+
+    def schedule(run: Run) -> None:
+        run.workload.wait_for(5 * ENOUGH_WRITES)
+
+    outcome = run(tmp_path, schedule, engine=engine, environ=planted("rights_for_ever"), names=True)
+    assert outcome.breaches, outcome
+    assert all("too late" in breach and not breach.startswith(("a put", "a trans")) for breach in outcome.breaches)
+
+
 @pytest.mark.needs("root", "loop_devices", "mount")
 def test_acknowledgement_before_sync_is_caught(
     tmp_path: Path, engine: str, report: Callable[[Outcome], None]

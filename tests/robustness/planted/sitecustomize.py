@@ -108,7 +108,21 @@ def trimmed_too_far() -> None:
     assembly.Assembly._droppable = lambda _self, durable_index: durable_index  # type: ignore[method-assign]
 
 
+def rights_for_ever() -> None:
+    """A worker never looks a caller up again."""
+    from raftkv_core.rights import LimitedStore
+    from raftkv_core.rights.callers import Trust
+
+    look_up = LimitedStore.look_up
+
+    def planted(self: LimitedStore) -> None:
+        look_up(self)
+        self.trust = Trust(1e18)
+
+    LimitedStore.look_up = planted  # type: ignore[method-assign]
+
+
 SOME_COMMITS = 20
-BUGS = (local_reads, no_sync, same_disk, half_an_entry, trimmed_too_far)
+BUGS = (local_reads, no_sync, same_disk, half_an_entry, trimmed_too_far, rights_for_ever)
 if planted := os.environ.get("PLANTED"):
     next(bug for bug in BUGS if bug.__name__ == planted)()
