@@ -118,6 +118,21 @@ def test_an_empty_store_reports_revision_one(server, etcd, method, fields):
     assert [(event.kv.key, event.kv.mod_revision) for event in next(watch).events] == [(b"a", 2)]
 
 
+def test_a_first_transaction_writes_revision_two(etcd):
+    """Go's lock waits for keys up to the revision before its own, and 0 would mean all of them, its own included."""
+    assert etcd("KV/Txn", success=[{"request_put": {"key": b"a"}}]).header.revision == 2
+
+
+def test_a_compaction_is_visible_when_it_is_answered(server, etcd):
+    """A linearizable read follows it, so a watch that begins afterwards cannot get the old history."""
+    server.put(b"a", b"a")
+    etcd("KV/Compact", revision=2)
+    assert [(name, options.get("level")) for name, options in server.store.asked[-2:]] == [
+        ("propose", None),
+        ("get", "linearizable"),
+    ]
+
+
 def test_clients_that_come_together_make_one_first_revision(server, etcd):
     """All of them find the store empty."""
     streams = [etcd.stream("KV/Range") for _ in range(5)]

@@ -14,7 +14,7 @@ def test_a_lease_takes_its_keys_with_it(server, etcd):
     lease = etcd("Lease/LeaseGrant", TTL=60).ID
     etcd("KV/Put", key=b"a", lease=lease)
     found = etcd("Lease/LeaseTimeToLive", ID=lease, keys=True)
-    assert (found.grantedTTL, found.TTL, found.keys) == (60, 60, [b"a"])
+    assert (found.grantedTTL, found.TTL, found.keys) == (60, 59, [b"a"])
     assert not etcd("Lease/LeaseTimeToLive", ID=lease).keys
     etcd("Lease/LeaseRevoke", ID=lease)
     assert server.store.value(b"a") is None

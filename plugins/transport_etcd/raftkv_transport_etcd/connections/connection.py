@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Protocol, cast
+from typing import Final, Protocol, cast
 
 from raftkv_core.rights import subject_of
 from raftkv_core.serving.shared import Figures
@@ -13,6 +13,8 @@ from raftkv_transport_etcd.connections.frames import PREFACE
 from raftkv_transport_etcd.plugin import EtcdSettings
 
 __all__ = ["Connection", "Version", "Worker"]
+
+GATHERED_BYTES: Final = 32 << 10
 
 _logger = logging.getLogger("raftkv.transport")
 
@@ -83,6 +85,7 @@ class Connection(asyncio.Protocol):
         self._version: Version | None = None
         self._feed: Callable[[bytes], None] = self._choose_version
         self._first = b""
+        self._gathered = bytearray()
 
     # ---------------------------------------------------------------- for the event loop
 
@@ -121,6 +124,23 @@ class Connection(asyncio.Protocol):
 
     # ---------------------------------------------------------------- for versions of HTTP
 
+    @property
+    def is_gathering(self) -> bool:
+        return bool(self._gathered)
+
+    def write_soon(self, data: bytes) -> None:
+        """Write after this turn of the loop, together with more. Other writes may overtake it."""
+        if not self._gathered:
+            self.worker.loop.call_soon(self.flush)
+        self._gathered += data
+        if len(self._gathered) > GATHERED_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        if self._gathered:
+            gathered, self._gathered = self._gathered, bytearray()
+            self.write(bytes(gathered))
+
     def count_unread(self, more_bytes: int) -> None:
         """Note bytes that wait for the client, or no longer wait. More of them may close this connection."""
         if self in self.worker.connections:
@@ -137,6 +157,7 @@ class Connection(asyncio.Protocol):
     def close(self) -> None:
         """Close the socket, after what was written."""
         if not self.is_closing:
+            self.flush()
             self._end()
             self.transport.close()
 

@@ -235,6 +235,7 @@ class Http2(Sender):
             raise Violation(Code.PROTOCOL_ERROR, "a setting is out of range")
         more = _checked(theirs.get(frames.INITIAL_WINDOW, self.first_window)) - self.first_window
         self.first_window += more
+        self.connection.flush()  # it was sent under the old settings
         self.connection.write(frame(frames.SETTINGS, ACK, 0))
         if more:
             for stream in [*self._streams.values()]:

@@ -65,6 +65,13 @@ class Sender:
             self._will_flush = True
             self.connection.worker.loop.call_soon(self.resume)
 
+    def write_last(self, frames: bytes) -> None:
+        """Write the end of a stream. If others are open, they may end in this turn too, and share the system call."""
+        if len(self._streams) > 1 or self.connection.is_gathering:
+            self.connection.write_soon(frames)
+        else:
+            self.connection.write(frames)
+
     def forget(self, stream: Stream) -> None:
         del self._streams[stream.id]
         if self._is_ending and not self._streams:
@@ -199,7 +206,7 @@ class Stream(Exchange):
     def _finish(self, last: bytes) -> None:
         if not self.is_complete:
             last += frame(RST_STREAM, 0, self.id, NUMBER.pack(Code.NO_ERROR))
-        self.connection.write(last)
+        self._sender.write_last(last)
         self.close()
 
     def _discard(self) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from raftkv_core.errors import Compacted, Unavailable
+from contextlib import suppress
+
+from raftkv_core.errors import Compacted, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.machine import commands
@@ -100,10 +102,10 @@ class Keys:
         return response
 
     async def txn(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse:
-        outcome = carried_out(await store.propose(transactions.command_of(request)))
-        if not outcome.revision:  # so it changed nothing
+        command = transactions.command_of(request)
+        if not self._node.newest_told:  # Go's locks wait for ever if their key has revision 1
             await self._node.revision()
-            return await self.txn(store, request)
+        outcome = carried_out(await store.propose(command))
         return transactions.response_to(request, outcome.payload, self._node.header(outcome.revision))
 
     async def compact(self, store: LimitedStore, request: pb.CompactionRequest) -> pb.CompactionResponse:
@@ -112,4 +114,6 @@ class Keys:
         if request.revision < 0 or 0 < compacted >= request.revision:  # the store would accept it
             raise Compacted(f"history is already compacted up to revision {compacted}")
         outcome = carried_out(await store.propose(commands.compact(request.revision)))
+        with suppress(RequestError):  # it is done, whether or not this read succeeds
+            await self._node.revision()  # now this node's storage shows it, to watches and serializable reads
         return pb.CompactionResponse(header=self._node.header(outcome.revision))

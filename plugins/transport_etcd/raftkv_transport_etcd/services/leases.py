@@ -68,7 +68,7 @@ class Leases:
         return pb.LeaseTimeToLiveResponse(
             header=header,
             ID=request.ID,
-            TTL=lease.left_ms // 1_000,
+            TTL=min(lease.left_ms, lease.ttl_ms - 1) // 1_000,  # some time has passed, even before the first tick
             grantedTTL=_whole_seconds(lease.ttl_ms),
             keys=lease.keys if request.keys else [],
         )
