@@ -2,12 +2,14 @@
 
 import random
 from itertools import product
+from types import SimpleNamespace
 
 import pytest
 from raftkv_transport_etcd.services import paging
 from raftkv_transport_etcd.services.rows import span_of
 
 from plugins.transport_etcd.tests.clients import Failed
+from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import KEY_BYTES_MAX
 from raftkv_core.machine import commands
 
@@ -79,6 +81,20 @@ def test_the_pages_of_a_range_are_of_one_revision(server, etcd, monkeypatch):
     )
     found = etcd("KV/Range", **ALL)
     assert (keys(found.kvs), found.header.revision, server.store.revision) == ([b"a", b"b", b"c"], 3, 4)
+
+
+def test_a_page_that_the_node_cannot_send_is_read_in_smaller_ones(server):
+    """With memory storage, rows travel over the node's socket, whose frames are limited."""
+    server.put(b"a", b"b", b"c")
+    read = server.store.range
+
+    async def limited(*bounds, **options):
+        if options["limit"] > 2:
+            raise InvalidRequest("the page is too large", code="page_too_large")
+        return await read(*bounds, **options)
+
+    pages = paging.Pages(SimpleNamespace(range=limited), (b"", None))
+    assert [key for key, _record in server.host.loop.run(pages.rows(1 << 20))] == [b"a", b"b", b"c"]
 
 
 def test_a_range_that_is_too_large_names_the_remedy(serve):

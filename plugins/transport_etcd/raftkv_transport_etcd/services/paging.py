@@ -69,7 +69,13 @@ class Pages:
             return
         size = FIRST_ROWS
         while True:
-            page = await self._read(size if self._limit is None else min(size, self._limit - self.count))
+            try:
+                page = await self._read(size if self._limit is None else min(size, self._limit - self.count))
+            except InvalidRequest as error:
+                if error.code != "page_too_large" or size == 1:  # for the node's socket, if the node reads storage
+                    raise
+                size = max(1, size // 8)
+                continue
             page_bytes = sum(ROW_BYTES + len(key) + len(record.value) for key, record in page.rows)
             self._bytes += page_bytes
             self.count += len(page.rows)
