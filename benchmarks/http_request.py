@@ -28,12 +28,16 @@ from raftkv_core.config import Config, Selected
 from raftkv_core.interfaces.transport import ReadInfo, Record, Store
 from raftkv_core.machine.commands import Outcome
 from raftkv_core.python_build import this_python
+from raftkv_core.rights import Administration
+from raftkv_core.testing.machine_store import MachineStore
 
 CONNECTIONS = 64
 VALUE = b"v" * 256
 HOST = b"Host: 127.0.0.1:8080\r\n"
 REQUESTS = {
     "put": b"PUT /v1/kv/bench/00001 HTTP/1.1\r\n%bContent-Length: 256\r\n\r\n%b" % (HOST, VALUE),
+    "named put": b"PUT /v1/kv/bench/00001 HTTP/1.1\r\n%bAuthorization: Bearer TOKEN\r\nContent-Length: 256\r\n\r\n%b"
+    % (HOST, VALUE),
     "get": b"GET /v1/kv/bench/00001 HTTP/1.1\r\n%b\r\n" % HOST,
 }
 
@@ -43,6 +47,7 @@ class QuickStore:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
+        self.machine = MachineStore()
         self._record = Record(1, 1, 1, 0, VALUE)
         self._info = ReadInfo("linearizable", 1, 1)
 
@@ -54,8 +59,9 @@ class QuickStore:
     async def get(self, _key: bytes, **_options: Any) -> Any:
         return await self._soon((self._record, self._info))
 
-    def __getattr__(self, _name: str) -> None:
-        """The other methods of a store are never called."""
+    def __getattr__(self, name: str) -> Any:
+        """Leave everything else, such as names, to a state machine."""
+        return getattr(self.machine, name)
 
     async def propose(self, _command: bytes, **_options: Any) -> Any:
         return await self._soon(Outcome(0, 7))
@@ -82,11 +88,13 @@ class Client(asyncio.Transport):
 async def run(operation: str, rounds: int, requests: int, profiler: cProfile.Profile | None) -> list[float]:
     """Return the processor seconds a request for each round."""
     loop = asyncio.get_running_loop()
-    settings = HttpSettings()
+    settings = HttpSettings(access="names" if operation == "named put" else "auto")
     counters = Counters(names(), 1)
     config = Config(storage=Selected(name="memory"), consensus=Selected(name="solo"), transports=[])
     service = Service(config, settings, counters)
-    store = cast(Store, QuickStore(loop))
+    quick = QuickStore(loop)
+    store = cast(Store, quick)
+    token = (await Administration(quick.machine).add("bench", write=["bench/*"]))["token"]
 
     async def connect() -> Store:
         return store
@@ -100,7 +108,7 @@ async def run(operation: str, rounds: int, requests: int, profiler: cProfile.Pro
     connections = [hub(server_state=state) for _ in clients]
     for client, connection in zip(clients, connections, strict=True):
         connection.connection_made(client)
-    request = REQUESTS[operation]
+    request = REQUESTS[operation].replace(b"TOKEN", token.encode())
     measured = []
     for _ in range(rounds):
         if profiler is not None:
@@ -115,6 +123,7 @@ async def run(operation: str, rounds: int, requests: int, profiler: cProfile.Pro
         measured.append((time.process_time() - began) / (requests // CONNECTIONS * CONNECTIONS))
         if profiler is not None:
             profiler.disable()
+    await site.close()
     return measured
 
 

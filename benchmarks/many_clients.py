@@ -22,7 +22,7 @@ import statistics
 import tempfile
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
@@ -75,7 +75,8 @@ class Peer(ABC):
     script: str
     sign: bytes
 
-    def __init__(self, url: str, pids: Sequence[int]) -> None:
+    def __init__(self, url: str, pids: Callable[[], Iterable[int]]) -> None:
+        """`pids` is called for each measurement: a node is ready before its last worker has started."""
         self.url = url
         self._pids = pids
 
@@ -101,10 +102,10 @@ class Peer(ABC):
         self.put(key, f"at={time.monotonic()};")
 
     def cpu_s(self) -> float:
-        return sum(map(cpu_seconds, self._pids))
+        return sum(map(cpu_seconds, self._pids()))
 
     def memory_mib(self) -> float:
-        return sum(map(own_memory_mib, self._pids))
+        return sum(map(own_memory_mib, self._pids()))
 
     async def idle_cores(self, seconds: float) -> float:
         before, began = self.cpu_s(), time.monotonic()
@@ -240,6 +241,10 @@ async def measure(peer: Peer, clients: int, rounds: int, seconds: float, every_s
         transport.close()
 
 
+def _pids_below(root: int) -> Iterable[int]:
+    return members(root).values()
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--clients", default="10000", help="1000,10000 measures with each of these numbers")
@@ -261,10 +266,10 @@ def main() -> None:
                 if name == "etcd":
                     [url] = stack.enter_context(etcd(Path(folder)))
                     pids = [pid for pid in processes(os.getpid()) if command_line(pid).startswith("etcd ")]
-                    peer = Etcd(url, pids)
+                    peer = Etcd(url, pids.copy)
                 else:
                     [url], process = stack.enter_context(raftkv(Path(folder), "lmdb", source=arguments.source))
-                    peer = RaftKV(url, [*members(process.pid).values()])
+                    peer = RaftKV(url, partial(_pids_below, process.pid))
                 print(f"{peer.name}, {clients:,} clients", flush=True)
                 try:
                     if not arguments.only_news:

@@ -159,3 +159,11 @@ def test_a_certificate_leads_to_a_name_unless_there_is_a_token(serve: Callable[.
         }
         served.remove_name("app", subject=True)
         assert put("app/a").status == 401
+
+
+def test_a_removal_in_parts_needs_the_right_on_the_whole_range(served: Any) -> None:
+    """A caller that may read more than it may write is refused at once, not after its own keys are gone."""
+    deploy = served.add_name("deploy", write=["app/*"], read=["*"])
+    served.call(lambda: served.store.set_up(**{"app/a": b"1", "other": b"2"}))
+    assert served.request("DELETE", "/v1/kv?start=app/&limit=1", None, deploy).status == 403
+    assert served.store.value(b"app/a") == b"1"
