@@ -1,18 +1,19 @@
 """Measure what a name costs a put, in processor time: `python -m benchmarks.names --help`.
 
-One node with LMDB asks for tokens; wrk puts 256-byte values. Puts with a name's token take turns with puts that carry
-an admin's token from a token file, and with puts to a second node that asks for none. The ratios count.
+wrk puts 256-byte values to three single nodes with LMDB: with a name's token, with an admin's token from a token file,
+and without a token. They run at the same time, so that whatever else the machine does slows all alike. The first two
+swap their nodes after each round. The ratios count.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import os
-import random
 import secrets
 import statistics
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -44,10 +45,10 @@ def measure(node: Deployment, token: str, admin: str, seconds: float, connection
     def revision() -> int:
         return int(node.request("GET", "/v1/status", headers={"Authorization": f"Bearer {admin}"}).json()["revision"])
 
-    os.environ["RAFTKV_BENCH_TOKEN"] = token
+    words = ("put", "linearizable", "10000", "1", *([token] if token else []))
     first, before = revision(), cpu_us(node)
     failed = wrk(
-        f"http://127.0.0.1:{node.port}", "raftkv.lua", "put", seconds=seconds, connections=connections
+        f"http://127.0.0.1:{node.port}", "raftkv.lua", *words, seconds=seconds, connections=connections
     ).errors
     if failed:
         raise SystemExit(f"{failed} puts failed")
@@ -57,25 +58,30 @@ def measure(node: Deployment, token: str, admin: str, seconds: float, connection
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
-    parser.add_argument("--seconds", type=int, default=2, help="duration of each measurement")
+    parser.add_argument("--seconds", type=int, default=3, help="duration of each measurement")
     parser.add_argument("--connections", type=int, default=64)
     arguments = parser.parse_args()
     print(this_python(), flush=True)
     need("wrk")
     admin = secrets.token_hex(34)  # as long as a name's
-    with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name:
-        folder = Path(name)
-        (folder / "tokens").write_text(admin)
-        closed = Deployment(folder / "closed", storage="lmdb", extra=f'token_file = "{folder / "tokens"}"')
-        with closed.started(), Deployment(folder / "open", storage="lmdb").started() as unasked:
-            named = asyncio.run(add_name(closed))
-            turns = [("a name", closed, named), ("a token file", closed, admin), ("no token", unasked, "")]
-            spent: dict[str, list[float]] = {kind: [] for kind, _node, _token in turns}
-            order = random.Random(1)
-            for _ in range(1 + arguments.rounds):  # the first warms up
-                order.shuffle(turns)
-                for kind, node, token in turns:
-                    spent[kind].append(measure(node, token, admin, arguments.seconds, arguments.connections))
+    spent: dict[str, list[float]] = {"a name": [], "a token file": [], "no token": []}
+    with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name, ExitStack() as stack:
+        file = Path(name) / "tokens"
+        file.write_text(admin)
+        *closed, unasked = (
+            stack.enter_context(Deployment(Path(name) / str(number), storage="lmdb", extra=extra).started())
+            for number, extra in enumerate([f'token_file = "{file}"'] * 2 + [""])
+        )
+        named = [(node, asyncio.run(add_name(node))) for node in closed]
+        threads = stack.enter_context(ThreadPoolExecutor(len(spent)))
+        for _ in range(1 + arguments.rounds):  # the first warms up
+            named.reverse()
+            running = [
+                threads.submit(measure, node, token, admin, arguments.seconds, arguments.connections)
+                for node, token in (named[0], (named[1][0], admin), (unasked, ""))
+            ]
+            for times, measured in zip(spent.values(), running, strict=True):
+                times.append(measured.result())
     for kind, times in spent.items():
         ratios = [mine / theirs for mine, theirs in zip(spent["a name"][1:], times[1:], strict=True)]
         low, median, high = statistics.quantiles(ratios)

@@ -3,9 +3,7 @@
 -- `add` adds to one counter. `turn` sends puts that can be repeated safely, as the Python client does; each thread is one
 -- client, so it has one connection. `plain` sends plain puts, but with as much work in wrk as `turn`: that work takes
 -- caches and time away from the nodes, so both must have it.
--- With RAFTKV_BENCH_TOKEN, plain puts and gets carry that token.
-local token = os.getenv("RAFTKV_BENCH_TOKEN")
-if token and token ~= "" then wrk.headers["Authorization"] = "Bearer " .. token end
+-- A fifth argument is a token, which plain puts and gets then carry.
 local value = string.rep("v", 256)
 local add, put, plain, turn, suffix, last, puts
 local name, made, first = nil, 0, nil
@@ -17,6 +15,7 @@ function init(args)
   add, put = args[1] == "add", args[1] == "put" or turn
   name = string.format("%s%d;turn=", place, os.time())
   last = tonumber(args[3] or 10000) - 1
+  if args[5] then wrk.headers["Authorization"] = "Bearer " .. args[5] end
   puts = tonumber(args[4] or 1)
   suffix = (add or put or args[2] == "linearizable") and "" or "?level=" .. args[2] -- the default level
 end

@@ -20,6 +20,9 @@ _Need = tuple[Right, bytes, bytes | None, str]
 _PUT_HEAD: Final = bytes((0x97, Op.PUT))
 _NIL: Final = 0xC0
 _SHORT_BYTES: Final = 0xC4
+_PLAIN_PUT_HEAD: Final = _PUT_HEAD + bytes((_NIL, _SHORT_BYTES))
+"""Without an idempotency key. The key's length follows, then the key."""
+_PLAIN_KEY: Final = len(_PLAIN_PUT_HEAD) + 1
 
 _ONE_KEY: Final = frozenset((Op.PUT, Op.PUT_LEASED, Op.PUT_KEEPING, Op.ADD))
 _RANGES: Final[dict[int, Right]] = {Op.GET: "read", Op.RANGE: "read", Op.DELETE: "write", Op.DELETE_RANGE: "write"}
@@ -30,6 +33,8 @@ _LEASES: Final = frozenset((Op.LEASE_GRANT, Op.LEASE_KEEPALIVE, Op.LEASE_REVOKE)
 
 def key_of_put(command: bytes) -> bytes:
     """Return the key of a put without decoding it; b"" for other commands, and for keys over 255 bytes."""
+    if command[:4] == _PLAIN_PUT_HEAD and len(command) > _PLAIN_KEY:
+        return command[_PLAIN_KEY : _PLAIN_KEY + command[4]]
     at = INNER if command[:INNER] == TURN_HEAD else 0
     try:
         if command[at : at + 2] != _PUT_HEAD or command[at + 2] not in (_NIL, _SHORT_BYTES):
