@@ -168,6 +168,8 @@ class StreamTransport(InProcessTransport):
         for task in busy:
             task.cancel()
         await asyncio.gather(*busy, *others, return_exceptions=True)
+        for client in self._clients:  # their tasks were cancelled before they began
+            client.writer.transport.abort()
         await self._access.close()
 
     # ---------------------------------------------------------------- connections
@@ -175,6 +177,9 @@ class StreamTransport(InProcessTransport):
     def _accept(self, client: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         assert isinstance(client, Client)
         client.writer = writer
+        if self._stopping:  # the kernel had accepted it before the listener was closed
+            writer.transport.abort()
+            return
         if len(self._clients) >= self._connections_max:
             self.figures["connections_refused_total"] += 1
             writer.write(self.failure(Overloaded(f"{self._connections_max} clients are connected; retry later")))
