@@ -1,6 +1,6 @@
 """Measure what a name costs a put, in processor time: `python -m benchmarks.names --help`.
 
-wrk puts 256-byte values to three single nodes with LMDB: with a name's token, with an admin's token from a token file,
+wrk puts 256-byte values to three single nodes with LMDB: with a name's token, with a token of a token file,
 and without a token. They run at the same time, so that whatever else the machine does slows all alike. The first two
 swap their nodes after each round. The ratios count.
 """
