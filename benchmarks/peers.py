@@ -27,7 +27,7 @@ __all__ = ["GRPC", "VALUE", "Measured", "etcd", "etcd_grpc", "median", "need", "
 HERE = Path(__file__).parent
 VALUE = b"v" * 256
 GRPC = GoProgram("etcd_grpc", HERE / "etcd_grpc")
-"""Program that measures etcd over gRPC."""
+"""Program that measures either server over gRPC."""
 UNITS_MS = {"us": 0.001, "ms": 1.0, "s": 1000.0}
 
 
@@ -83,13 +83,14 @@ def raftkv(
     engine: str = "",
     source: Path | None = None,
     backup: Path | None = None,
+    etcd_port: int = 0,
 ) -> Iterator[tuple[list[str], subprocess.Popen[bytes]]]:
     """Run a cluster. Yields the addresses of its nodes, the leader's first, and the process above them all. If the
     folder has data from an earlier call, the cluster continues with it.
 
     `peer` is a storage engine, optionally followed by a change from the defaults (`unsynced`). `engine` is the
     consensus engine; by default the cluster's own. `source` is another copy of this repository, whose code is run.
-    `backup` provides the initial data.
+    `backup` provides the initial data. With `etcd_port`, the nodes also serve etcd's clients, from that port on.
     """
     storage, _, change = peer.partition(" ")
     port = free_http_port(nodes)
@@ -98,6 +99,7 @@ def raftkv(
     argv += ["--data-dir", str(folder / name), "--http-port", str(port)]
     argv += ["--consensus", engine] if engine else []
     argv += ["--restore", str(backup)] if backup else []
+    argv += ["--etcd-port", str(etcd_port)] if etcd_port else []
     environ = {"RAFTKV_LOG__SYNC": "false"} if change == "unsynced" else {}
     if source is not None:
         paths = (*os.environ.get("PYTHONPATH", "").split(os.pathsep), source, *sorted((source / "plugins").iterdir()))
@@ -143,6 +145,8 @@ class Measured:
     p50_ms: float
     p99_ms: float
     errors: int
+    server_us: float = 0.0
+    """Processor time of all the server's processes for each operation, if the caller measured it."""
 
 
 def wrk(url: str, script: str, *arguments: str, seconds: float, connections: int, threads: int = 1) -> Measured:
@@ -178,8 +182,8 @@ def wrk(url: str, script: str, *arguments: str, seconds: float, connections: int
 
 
 def etcd_grpc(url: str, operation: str, *, seconds: float, workers: int, connections: int) -> Measured:
-    """Run etcd's own client once: `put` or `get` by a number of workers that share the connections. Raises
-    RuntimeError if the program cannot be built or etcd does not answer."""
+    """Run etcd's own client once: `put`, `get` or `watch` by a number of workers that share the connections.
+    Raises RuntimeError if the program cannot be built or the server does not answer."""
     arguments = {
         "url": url,
         "operation": operation,
@@ -199,6 +203,7 @@ def median(rounds: list[Measured]) -> Measured:
         statistics.median(r.p50_ms for r in rounds),
         statistics.median(r.p99_ms for r in rounds),
         sum(r.errors for r in rounds),
+        statistics.median(r.server_us for r in rounds),
     )
 
 

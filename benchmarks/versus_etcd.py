@@ -5,9 +5,13 @@ Each runs as shipped, with one node or, with `--nodes 3`, three. The load is 10,
 keep-alive connections; `--connections` takes other numbers and prints a table for each. The servers take turns, so a
 machine that slows down slows both. Each figure is the median of the rounds, and the ratio is what counts.
 
-wrk loads RaftKV, and etcd through its HTTP gateway. In addition, etcd's own client loads etcd over gRPC
+wrk loads RaftKV, and etcd through its HTTP gateway. In addition, etcd's own client loads both over gRPC
 (`etcd_grpc/`, a Go program that is built when it is first needed). It uses as many workers over 4 connections, as one
 connection for each worker cost both ends half as much again. Without Go or its modules these rows are left out.
+`--grpc-only` leaves out the others. In the row `watch event`, each worker watches one key, which a single client puts
+again as soon as all have the event; the cost of the put is shared among them.
+
+`server us` is the processor time of all nodes for one operation. On a busy machine it says more than the rate.
 
 `--engines pysyncobj,sidecar` runs one cluster with each consensus engine (`make sidecar` builds the program of the
 second). `unsynced` has `[log] sync = false`: its writes do not survive a power loss, so do not compare it with the
@@ -21,28 +25,34 @@ import argparse
 import base64
 import http.client
 import json
+import os
 import sys
 import tempfile
+import time
 import urllib.parse
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rich.console import Console
 from rich.table import Table
 
 from benchmarks.peers import GRPC, VALUE, Measured, answer, etcd, etcd_grpc, median, need, raftkv, wrk
+from benchmarks.processes import command_line, cpu_seconds, processes
 from raftkv_core.python_build import this_python
 from raftkv_core.registry import Registry
+from raftkv_core.testing.ports import free_http_port
 from tools.go_programs import build
 
 KEYS = 10_000
 VALUE_BASE64 = base64.b64encode(VALUE).decode()
 CONNECTIONS_TO_PRELOAD = 16
-ETCD = {"etcd": "etcd.lua", "etcd gRPC": ""}
-"""Names for the same cluster, and the script for wrk; "" means etcd's own client."""
+ETCD = ("etcd", "etcd gRPC")
+"""Names for the same cluster, by protocol."""
+AFTERMATH_S = 0.3
+"""Time for a server to commit what it has acknowledged, which belongs to its cost."""
 PEERS = {1: "lmdb,memory,memory unsynced", 3: "lmdb"}
 
 
@@ -57,7 +67,15 @@ class Row:
     arguments: tuple[str, ...]
     url: str
 
-    def measure(self, *, seconds: float, connections: int, grpc_connections: int) -> Measured:
+    def measure(self, roots: list[int], *, seconds: float, connections: int, grpc_connections: int) -> Measured:
+        """`roots` are the server's topmost processes."""
+        pids = [pid for root in roots for pid in processes(root)]
+        before_s = sum(map(cpu_seconds, pids))
+        measured = self._load(seconds, connections, grpc_connections)
+        time.sleep(AFTERMATH_S)
+        return replace(measured, server_us=(sum(map(cpu_seconds, pids)) - before_s) / (measured.rate * seconds) * 1e6)
+
+    def _load(self, seconds: float, connections: int, grpc_connections: int) -> Measured:
         if self.script:
             return wrk(self.url, self.script, *self.arguments, seconds=seconds, connections=connections)
         (operation,) = self.arguments
@@ -101,8 +119,10 @@ def rows_for(urls: dict[str, list[str]]) -> list[Row]:
     rows: list[Row] = []
     reads: dict[str, tuple[str, ...]]
     for peer, (leader, *followers) in urls.items():
-        if peer in ETCD:
-            script, reads = ETCD[peer], {"linearizable get": ("get",)}
+        if peer.endswith(" gRPC"):
+            script, reads = "", {"linearizable get": ("get",), "watch event": ("watch",)}
+        elif peer == "etcd":
+            script, reads = "etcd.lua", {"linearizable get": ("get",)}
         else:
             levels = levels_of(leader, followers)
             script, reads = "raftkv.lua", {f"{level} get": ("get", level) for level in levels}
@@ -122,7 +142,7 @@ def can_use_grpc() -> bool:
     try:
         build(GRPC)
     except RuntimeError as error:
-        print(f"etcd over gRPC is not measured: {error}", flush=True)
+        print(f"gRPC is not measured: {error}", flush=True)
         return False
     return True
 
@@ -131,23 +151,34 @@ def show(rows: list[Row], results: dict[Row, list[Measured]], connections: int) 
     """Print the table; return the number of failed requests."""
     table = Table(title=f"{connections} connections, median of the rounds", caption=f"RaftKV on {this_python()}")
     compared = [peer for peer in ETCD if any(row.peer == peer for row in rows)]
-    for name in ("peer", "operation", "a second", *(f"x {peer}" for peer in compared), "p50 ms", "p99 ms", "failed"):
+    for name in (
+        "peer",
+        "operation",
+        "a second",
+        *(f"x {peer}" for peer in compared),
+        "p50 ms",
+        "p99 ms",
+        "server us",
+        "failed",
+    ):
         table.add_column(name, justify="left" if name in ("peer", "operation") else "right")
     medians = {row: median(results[row]) for row in rows}
     rates = {(row.peer, row.name): medians[row].rate for row in rows}
     for row, result in medians.items():
         # For read levels that etcd does not have, the ratio is to its linearizable reads.
-        ratios = [result.rate / rates.get((peer, row.name), rates[peer, "linearizable get"]) for peer in compared]
+        name = "linearizable get" if row.name in ("lease get", "stale get") else row.name
+        ratios = [f"{result.rate / rates[peer, name]:.2f}" if (peer, name) in rates else "" for peer in compared]
         table.add_row(
             row.peer,
             row.name,
             f"{result.rate:,.0f}",
-            *(f"{ratio:.2f}" for ratio in ratios),
+            *ratios,
             f"{result.p50_ms:.1f}",
             f"{result.p99_ms:.1f}",
+            f"{result.server_us:.0f}",
             str(result.errors),
         )
-    Console(width=110).print(table)
+    Console(width=130).print(table)
     return sum(result.errors for result in medians.values())
 
 
@@ -158,6 +189,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=int, default=5, help="duration of each measurement")
     parser.add_argument("--connections", default="64", help="number of connections, or several: 1,8,64")
     parser.add_argument("--grpc-connections", type=int, default=4, help="connections shared by all workers over gRPC")
+    parser.add_argument("--grpc-only", action="store_true", help="measure only with etcd's own client")
     parser.add_argument(
         "--peers", help="storage engines to compare with etcd (default: all; on three nodes, only lmdb)"
     )
@@ -170,17 +202,25 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name, ExitStack() as stack:
         folder = Path(name)
         urls = {"etcd": stack.enter_context(etcd(folder, arguments.nodes))}
+        roots = {"etcd": [pid for pid in processes(os.getpid()) if command_line(pid).startswith("etcd ")]}
         if has_grpc:
             urls["etcd gRPC"] = urls["etcd"]
         for peer in (arguments.peers or PEERS[arguments.nodes]).split(","):
             for engine in (arguments.engines or "").split(","):
-                cluster = raftkv(folder, peer, arguments.nodes, engine)
-                urls[f"raftkv {peer} {engine}".strip()], _process = stack.enter_context(cluster)
+                name, port = f"raftkv {peer} {engine}".strip(), free_http_port(arguments.nodes) if has_grpc else 0
+                urls[name], process = stack.enter_context(
+                    raftkv(folder, peer, arguments.nodes, engine, etcd_port=port)
+                )
+                roots[name] = [process.pid]
+                if has_grpc:
+                    in_order = sorted(urls[name], key=lambda url: urllib.parse.urlsplit(url).port or 0)
+                    urls[f"{name} gRPC"] = [f"http://127.0.0.1:{port + in_order.index(url)}" for url in urls[name]]
         rows = rows_for(urls)
         for row in rows:
             if row.name == "put" and row.script:
                 print(f"{row.peer}: {KEYS:,} keys", flush=True)
                 preload(row)
+        rows = [row for row in rows if not (arguments.grpc_only and row.script)]
         failed = 0
         for connections in map(int, arguments.connections.split(",")):
             results: dict[Row, list[Measured]] = defaultdict(list)
@@ -188,6 +228,7 @@ def main() -> int:
                 for row in rows:
                     print(f"round {round_number + 1}: {row.peer} {row.name}", flush=True)
                     measured = row.measure(
+                        roots[row.peer.removesuffix(" gRPC")],
                         seconds=arguments.seconds,
                         connections=connections,
                         grpc_connections=arguments.grpc_connections,

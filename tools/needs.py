@@ -18,9 +18,19 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 from typing import NamedTuple
 
-__all__ = ["EXAMPLES", "MACHINE", "PLUGINS", "Need", "PluginUnderTest", "environment_faults", "missing"]
+__all__ = [
+    "EXAMPLES",
+    "MACHINE",
+    "PLUGINS",
+    "Need",
+    "PluginUnderTest",
+    "environment_faults",
+    "missing",
+    "postgresql_programs",
+]
 
 
 class Need(NamedTuple):
@@ -42,6 +52,12 @@ def _runs(*command: str) -> bool:
         return subprocess.run(command, capture_output=True, timeout=30, check=False).returncode == 0  # noqa: S603
     except (OSError, subprocess.TimeoutExpired):
         return False
+
+
+def postgresql_programs() -> Path | None:
+    """Return the folder with `initdb`, which Debian keeps out of PATH."""
+    found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+    return None if found is None else Path(found).resolve().parent
 
 
 _FILTER = (
@@ -67,6 +83,9 @@ MACHINE: Mapping[str, Need] = {
     "strace": Need("needs strace", lambda: _runs("strace", "-e", "trace=none", "true")),
     "curl": Need("needs curl", lambda: shutil.which("curl") is not None),
     "openssl": Need("needs openssl", lambda: shutil.which("openssl") is not None),
+    "etcdctl": Need("needs etcdctl", lambda: shutil.which("etcdctl") is not None),
+    "postgresql": Need("needs PostgreSQL's server", lambda: postgresql_programs() is not None),
+    "user_namespaces": Need("needs user namespaces", lambda: _runs("unshare", "--user", "--map-user=65534", "true")),
     "zsh": Need("needs zsh", lambda: shutil.which("zsh") is not None),
     "fish": Need("needs fish", lambda: shutil.which("fish") is not None),
     "etcd": Need("needs etcd to compare with", lambda: shutil.which("etcd") is not None),

@@ -1,9 +1,12 @@
-// Command etcd_grpc puts or reads keys in etcd over gRPC, with etcd's own client, and reports the speed.
+// Command etcd_grpc puts, reads or watches keys over gRPC, with etcd's own client, and reports the speed.
 //
 //	etcd_grpc -url http://127.0.0.1:2379 -operation put -seconds 5 -workers 64 -connections 4 -keys 10000
 //
 // Each worker has one open request at a time; the workers share the connections evenly. The result is printed as a
 // JSON object. Reads are linearizable, which is the client's default.
+//
+// With -operation watch, each worker watches the same key instead. One client puts it again as soon as all workers
+// have the event. Each event counts as an operation, and its latency begins with the put.
 package main
 
 import (
@@ -56,22 +59,28 @@ var value = strings.Repeat("v", valueBytes)
 
 func main() {
 	url := flag.String("url", "http://127.0.0.1:2379", "address of the member to measure")
-	operation := flag.String("operation", "put", "put or get")
+	operation := flag.String("operation", "put", "put, get or watch")
 	seconds := flag.Float64("seconds", 5, "duration of the measurement")
 	workers := flag.Int("workers", 64, "number of workers, each with one open request")
 	connections := flag.Int("connections", 4, "connections shared by the workers")
 	keys := flag.Int("keys", 10_000, "number of keys, bench/00000 and so on, chosen at random")
 	flag.Parse()
 	send, known := requests[*operation]
-	if !known || *workers < 1 || *connections < 1 || *keys < 1 {
-		fail(fmt.Errorf("the operation must be put or get; workers, connections and keys must be at least 1"))
+	if (!known && *operation != "watch") || *workers < 1 || *connections < 1 || *keys < 1 {
+		fail(fmt.Errorf("the operation must be put, get or watch; workers, connections and keys must be at least 1"))
 	}
 	clients := make([]*clientv3.Client, *connections)
 	for i := range clients {
 		clients[i] = connect(*url)
 		defer clients[i].Close()
 	}
-	found := run(send, clients, *workers, *keys, time.Duration(*seconds*float64(time.Second)))
+	duration := time.Duration(*seconds * float64(time.Second))
+	var found measured
+	if known {
+		found = run(send, clients, *workers, *keys, duration)
+	} else {
+		found = watch(clients, *workers, duration)
+	}
 	if err := json.NewEncoder(os.Stdout).Encode(found); err != nil {
 		fail(err)
 	}
@@ -116,13 +125,44 @@ func run(send request, clients []*clientv3.Client, workers, keys int, duration t
 		}()
 	}
 	group.Wait()
-	result := measured{Seconds: time.Since(began).Seconds()}
-	all := slices.Concat(latencies...)
-	slices.Sort(all)
-	result.Operations = len(all)
+	result := summary(slices.Concat(latencies...), began)
 	for _, each := range failed {
 		result.Failed += each
 	}
+	return result
+}
+
+// watch puts one key again and again, and waits each time until every worker's watch has the event.
+func watch(clients []*clientv3.Client, workers int, duration time.Duration) measured {
+	const key = "bench/watched"
+	ctx, cancel := context.WithTimeout(context.Background(), duration+patience)
+	defer cancel()
+	watches := make([]clientv3.WatchChan, workers)
+	for i := range watches {
+		watches[i] = clients[i%len(clients)].Watch(ctx, key, clientv3.WithCreatedNotify())
+		<-watches[i]
+	}
+	var latencies []time.Duration
+	began := time.Now()
+	for sent := began; sent.Sub(began) < duration; sent = time.Now() {
+		put, err := clients[0].Put(ctx, key, value)
+		if err != nil {
+			fail(err)
+		}
+		for _, events := range watches {
+			answer := <-events
+			if len(answer.Events) != 1 || answer.Events[0].Kv.ModRevision != put.Header.Revision {
+				fail(fmt.Errorf("a watch did not get revision %d: %v", put.Header.Revision, answer))
+			}
+			latencies = append(latencies, time.Since(sent))
+		}
+	}
+	return summary(latencies, began)
+}
+
+func summary(all []time.Duration, began time.Time) measured {
+	result := measured{Operations: len(all), Seconds: time.Since(began).Seconds()}
+	slices.Sort(all)
 	if len(all) > 0 {
 		result.P50, result.P99 = milliseconds(all[len(all)/2]), milliseconds(all[len(all)*99/100])
 	}

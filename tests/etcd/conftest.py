@@ -1,0 +1,23 @@
+"""Every test here runs RaftKV with its etcd transport."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.etcd.outside import python_clients
+from tests.etcd.servers import Node, three_nodes
+
+
+@pytest.fixture(scope="session")
+def clients() -> Path:
+    """The environment with the Python clients."""
+    return python_clients()
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[list[Node]]:
+    with three_nodes(tmp_path) as nodes:
+        yield nodes

@@ -1,0 +1,101 @@
+"""Runs RaftKV with the etcd transport, and calls the JSON gateway of either server."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+from raftkv_core.testing.deployment import DEADLINE_S, Deployment, wait_for
+from raftkv_core.testing.ports import free_ports
+
+
+class Node(Deployment):
+    """A node that also serves etcd's clients, at `etcd_port`."""
+
+    def __init__(self, folder: Path, *, etcd_port: int = 0, extra: str = "", **options: Any) -> None:
+        self.etcd_port = etcd_port or free_ports(1)[0]
+        self.address = f"127.0.0.1:{self.etcd_port}"
+        self.url = f"http://{self.address}"
+        extra = f'workers = 1\n[transport.etcd]\nbind = "{self.address}"\nworkers = 1\n{extra}'
+        super().__init__(folder, storage="lmdb", extra=extra, **options)
+        self.config.write_text(self.config.read_text().replace('use = ["http"]', 'use = ["http", "etcd"]'))
+
+    def wait_ready(self, deadline_s: float = DEADLINE_S) -> None:
+        def healthy() -> bool:
+            try:
+                return self.request("GET", "/health", port=self.etcd_port).status == 200
+            except OSError:
+                return False
+
+        super().wait_ready(deadline_s)
+        wait_for(healthy, "health at etcd's port", deadline_s)
+
+
+@contextmanager
+def three_nodes(folder: Path) -> Iterator[list[Node]]:
+    """Run a cluster. The block begins when each node knows the client URLs of all."""
+    peers = {f"node{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
+    members = "[cluster.members]\n" + "".join(f'{name} = "{peer}"\n' for name, peer in peers.items())
+    with ExitStack() as stack:
+        nodes = []
+        for name, peer in peers.items():
+            node = Node(
+                folder / name, node_id=name, consensus="pysyncobj", raft=peer, bootstrap=not nodes, extra=members
+            )
+            stack.callback(node.clean_up)
+            node.start(wait=False)
+            nodes.append(node)
+
+        def all_know_all() -> bool:
+            lists = [node.request("POST", "/v3/cluster/member/list", b"{}", port=node.etcd_port) for node in nodes]
+            return all(node.url.encode() in each.body for each in lists for node in nodes)
+
+        for node in nodes:
+            node.wait_ready()
+        wait_for(all_know_all, "the exchange of client URLs")
+        yield nodes
+
+
+def leader_of(nodes: list[Node]) -> Node:
+    running = [node for node in nodes if node.process is not None]
+    return wait_for(
+        lambda: next((node for node in running if node.status()["role"] == "leader"), None), "an election"
+    )
+
+
+def text(data: bytes) -> str:
+    """Encode bytes for the gateway."""
+    return base64.b64encode(data).decode()
+
+
+class Gateway:
+    """One connection to a JSON gateway."""
+
+    def __init__(self, url: str) -> None:
+        self._address = url.removeprefix("http://")
+        self._connection = HTTPConnection(self._address, timeout=DEADLINE_S)
+
+    def post(self, path: str, body: Any) -> tuple[int, Any]:
+        self._connection.request("POST", path, json.dumps(body))
+        answer = self._connection.getresponse()
+        return answer.status, json.load(answer)
+
+    def events(self, create: Any, until: int) -> list[Any]:
+        """Watch until an event of revision `until` has arrived."""
+        events: list[Any] = []
+        with closing(HTTPConnection(self._address, timeout=DEADLINE_S)) as connection:
+            connection.request("POST", "/v3/watch", json.dumps({"create_request": create}))
+            with connection.getresponse() as answer:
+                while not events or int(events[-1]["kv"]["mod_revision"]) < until:
+                    result = json.loads(answer.readline())["result"]
+                    assert not result.get("canceled"), result
+                    events += result.get("events", ())
+        return events
+
+    def close(self) -> None:
+        self._connection.close()

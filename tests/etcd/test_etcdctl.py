@@ -1,0 +1,217 @@
+"""etcdctl 3.4 and a current one, against three nodes: every command that docs/etcd.md names."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv_core.testing.deployment import wait_for
+from tests.etcd.outside import ETCDCTL
+from tests.etcd.servers import Gateway, Node, leader_of, text, three_nodes
+from tools.go_programs import build
+
+pytestmark = [
+    pytest.mark.install,
+    pytest.mark.etcd,
+    pytest.mark.http,
+    pytest.mark.lmdb,
+    pytest.mark.pysyncobj,
+    pytest.mark.timeout(1_200),
+]
+
+
+class Etcdctl:
+    def __init__(self, program: str | Path, nodes: list[Node]) -> None:
+        self.program, self.nodes = program, nodes
+
+    @contextmanager
+    def running(self, *words: str, stdin: int = subprocess.DEVNULL) -> Iterator[subprocess.Popen[str]]:
+        environ = {"PATH": os.environ["PATH"], "ETCDCTL_ENDPOINTS": ",".join(node.url for node in self.nodes)}
+        command = [self.program, "--command-timeout=120s", "--dial-timeout=120s", *words]
+        pipes: dict[str, Any] = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        with subprocess.Popen(command, env=environ, text=True, **pipes) as process:
+            try:
+                yield process
+            finally:
+                process.terminate()
+
+    def __call__(self, *words: str, given: str = "", fails: bool = False) -> str:
+        with self.running(*words, stdin=subprocess.PIPE) as process:
+            output, _ = process.communicate(given)
+        assert bool(process.returncode) == fails, output
+        return output
+
+    def json(self, *words: str) -> Any:
+        return json.loads(self("-w", "json", *words))
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param("3.4", marks=pytest.mark.needs("etcdctl")),
+        pytest.param("current", marks=pytest.mark.needs("go")),
+    ],
+)
+def etcdctl(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcdctl]:
+    program = "etcdctl" if request.param == "3.4" else build(ETCDCTL)
+    with three_nodes(tmp_path_factory.mktemp("cluster")) as nodes:
+        yield Etcdctl(program, nodes)
+
+
+def lines(process: subprocess.Popen[str], count: int) -> list[str]:
+    return [process.stdout.readline().strip() for _ in range(count)]
+
+
+def test_keys_are_shared_with_http(etcdctl: Etcdctl) -> None:
+    """put, get and del, with their options."""
+    node = etcdctl.nodes[0]
+    assert etcdctl("put", "app/b", "1") == "OK\n"
+    assert node.served("GET", "/v1/kv/app/b").body == b"1"
+    node.served("PUT", "/v1/kv/app/a", b"2")
+    assert etcdctl("get", "--prefix", "app/") == "app/a\n2\napp/b\n1\n"
+    assert etcdctl("get", "--prefix", "app/", "--sort-by=MODIFY", "--limit=1", "--order=ASCEND") == "app/b\n1\n"
+    assert etcdctl("get", "app/a", "app/b", "--keys-only", "--consistency=l").split() == ["app/a"]
+    before = etcdctl.json("get", "app/b")["header"]["revision"]
+    assert etcdctl("put", "app/b", "3", "--prev-kv") == "OK\napp/b\n1\n"
+    assert etcdctl("get", "app/b", f"--rev={before}", "--print-value-only") == "1\n"
+    assert etcdctl("del", "--prefix", "app/", "--prev-kv") == "2\napp/a\n2\napp/b\n3\n"
+
+
+def test_a_transaction_chooses_its_branch(etcdctl: Etcdctl) -> None:
+    """The same one succeeds first, and fails then."""
+    given = 'version("txn") = "0"\n\nput txn first\n\nget txn\n\n'
+    assert etcdctl("txn", given=given).split() == ["SUCCESS", "OK"]
+    assert etcdctl("txn", given=given).split() == ["FAILURE", "txn", "first"]
+
+
+def test_a_watch_starts_in_the_past_and_goes_on(etcdctl: Etcdctl) -> None:
+    """After a compaction it is refused, and so is a read."""
+    revision = etcdctl.json("put", "watched/a", "1")["header"]["revision"]
+    with etcdctl.running("watch", "--prefix", "watched/", f"--rev={revision}") as watch:
+        assert lines(watch, 3) == ["PUT", "watched/a", "1"]
+        etcdctl.nodes[2].served("DELETE", "/v1/kv/watched/a")
+        assert lines(watch, 2) == ["DELETE", "watched/a"]
+    assert etcdctl("compaction", str(revision + 1)) == f"compacted revision {revision + 1}\n"
+    for command in ("get", "watch"):
+        assert "required revision has been compacted" in etcdctl(
+            command, "watched/a", f"--rev={revision}", fails=True
+        )
+
+
+def test_keys_end_with_their_lease(etcdctl: Etcdctl) -> None:
+    """grant, list, timetolive, keep-alive and revoke; a put can keep value or lease."""
+    lease = etcdctl("lease", "grant", "1000").split()[1]
+    etcdctl("put", "leased", "1")
+    etcdctl("put", "leased", "--ignore-value", f"--lease={lease}")
+    assert etcdctl("put", "leased", "2", "--ignore-lease", "--prev-kv") == "OK\nleased\n1\n"
+    assert lease in etcdctl("lease", "list")
+    assert "attached keys([leased])" in etcdctl("lease", "timetolive", lease, "--keys")
+    assert "keepalived with TTL(1000)" in etcdctl("lease", "keep-alive", "--once", lease)
+    assert "revoked" in etcdctl("lease", "revoke", lease)
+    assert etcdctl("get", "leased") == ""
+
+
+def test_locks_and_elections_are_raftkvs_own(etcdctl: Etcdctl) -> None:
+    """A client of the HTTP API cannot take the lock meanwhile, and an observer sees the leader."""
+    node = etcdctl.nodes[1]
+    with etcdctl.running("lock", "locks/nightly") as lock:
+        assert lines(lock, 1)[0].startswith("locks/nightly/")
+        assert node.served("POST", "/v1/locks/nightly?ttl_s=10&wait_s=0").status == 409
+    assert etcdctl("lock", "locks/nightly", "--", "echo", "inside") == "inside\n"
+    with etcdctl.running("elect", "elections/boss", "me") as leader:
+        key, value = lines(leader, 2)
+        with etcdctl.running("elect", "--listen", "elections/boss") as observer:
+            assert lines(observer, 2) == [key, value] == [key, "me"]
+
+
+def test_members_and_their_state(etcdctl: Etcdctl) -> None:
+    """member list, endpoint, alarm, defrag and move-leader."""
+    nodes = etcdctl.nodes
+    members = {each["name"]: each for each in etcdctl.json("member", "list")["members"]}
+    assert {name: each["clientURLs"] for name, each in members.items()} == {n.node_id: [n.url] for n in nodes}
+    assert etcdctl("endpoint", "health", "--cluster").count("is healthy") == 3
+    etcdctl("put", "hashed", "1")
+    wait_for(
+        lambda: len({each["HashKV"]["hash"] for each in etcdctl.json("endpoint", "hashkv")}) == 1, "equal hashes"
+    )
+    assert etcdctl("alarm", "list") == etcdctl("alarm", "disarm") == ""
+    assert etcdctl("defrag").count("Finished defragmenting") == 3
+    leader = leader_of(nodes)
+    target = members[next(node for node in nodes if node is not leader).node_id]["ID"]
+    assert "Leadership transferred" in Etcdctl(etcdctl.program, [leader])("move-leader", f"{target:x}")
+    wait_for(
+        lambda: {each["Status"].get("leader") for each in etcdctl.json("endpoint", "status")} == {target},
+        "a new leader",
+    )
+
+
+def test_a_mirror_copies_and_follows(etcdctl: Etcdctl, tmp_path: Path) -> None:
+    """make-mirror, from one RaftKV to another."""
+    etcdctl("put", "mirror/old", "1")
+    with (
+        Node(tmp_path).started() as copy,
+        etcdctl.running("make-mirror", "--prefix=mirror/", "--dest-prefix=copy/", copy.url),
+    ):
+        wait_for(lambda: copy.served("GET", "/v1/kv/copy/old").body == b"1", "the copy")
+        etcdctl("put", "mirror/new", "2")
+        wait_for(lambda: copy.served("GET", "/v1/kv/copy/new").body == b"2", "the change")
+
+
+@pytest.mark.parametrize(
+    ("command", "remedy"),
+    [
+        ("member add other --peer-urls=http://127.0.0.1:1", "raftkv members"),
+        ("member remove 1", "raftkv members"),
+        ("member update 1 --peer-urls=http://127.0.0.1:1", "raftkv members"),
+        ("member promote 1", "raftkv members"),
+        ("snapshot save {folder}/file", "raftkv backup"),
+        ("user add name:password", "raftkv token"),
+        ("role add name", "raftkv token"),
+        ("auth enable", "raftkv token"),
+        ("auth disable", "raftkv token"),
+    ],
+)
+def test_what_is_not_served_names_the_remedy(etcdctl: Etcdctl, tmp_path: Path, command: str, remedy: str) -> None:
+    """And fails."""
+    one = Etcdctl(etcdctl.program, etcdctl.nodes[:1])
+    assert remedy in one(*command.format(folder=tmp_path).split(), fails=True)
+
+
+def test_a_token_is_the_password(etcdctl: Etcdctl, tmp_path: Path) -> None:
+    """Without it, or with another one, nothing is written."""
+    token = "a-token-of-sufficient-length-0123456789"
+    (tmp_path / "token").write_text(token)
+    (tmp_path / "token").chmod(0o600)
+    with Node(tmp_path, extra=f'token_file = "{tmp_path}/token"\n').started() as node:
+        guarded = Etcdctl(etcdctl.program, [node])
+        assert "user name is empty" in guarded("put", "a", "1", fails=True)
+        assert "authentication failed" in guarded("--user=me:wrong", "put", "a", "1", fails=True)
+        assert guarded(f"--user=me:{token}", "put", "a", "2", "--prev-kv") == "OK\n"
+
+
+def test_a_hundred_thousand_keys_are_deleted_as_one_change(etcdctl: Etcdctl) -> None:
+    """One key more is refused, and nothing is deleted then. All members end with the same data."""
+    nodes = etcdctl.nodes
+    for first in range(0, 100_001, 1_000):
+        puts = [{"op": "put", "key": f"many/{n:06}", "value": "v"} for n in range(first, min(first + 1_000, 100_001))]
+        headers = {"content-type": "application/json"}
+        assert nodes[0].served("POST", "/v1/txn", json.dumps({"then": puts}).encode(), headers).status == 200
+    assert "too large" in etcdctl("del", "--prefix", "many/", fails=True)
+    revision = etcdctl.json("del", "many/000000")["header"]["revision"]
+    with closing(Gateway(nodes[1].url)) as gateway:
+        everything = {"key": text(b"many/"), "range_end": text(b"many0")}
+        _status, counted = gateway.post(
+            "/v3/kv/txn", {"success": [{"request_range": {**everything, "count_only": True}}]}
+        )
+        assert counted["responses"][0]["response_range"]["count"] == "100000"
+    deleted = etcdctl.json("del", "--prefix", "many/")
+    assert (deleted["deleted"], deleted["header"]["revision"]) == (100_000, revision + 1)
+    assert etcdctl("get", "--prefix", "many/") == ""
+    wait_for(lambda: len({node.status()["digest"] for node in nodes}) == 1, "equal digests")

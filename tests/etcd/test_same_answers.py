@@ -1,0 +1,71 @@
+"""Random requests get the same answers from etcd and from RaftKV."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from benchmarks.peers import etcd
+from tests.etcd.random_requests import EDGE, Requests
+from tests.etcd.servers import Gateway, Node
+
+pytestmark = [pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.needs("etcd")]
+
+OF_THE_SERVER = {"cluster_id", "member_id", "raft_term"}
+WATCH_EVERY_STEPS = 250
+
+
+def comparable(answer: Any) -> Any:
+    """Drop what names the server, and the time that a lease has left. Sort what etcd lists in any order."""
+    if isinstance(answer, list):
+        return [comparable(each) for each in answer]
+    if not isinstance(answer, dict):
+        return answer
+    dropped = OF_THE_SERVER | ({"TTL"} if "grantedTTL" in answer else set())
+    return {
+        name: sorted(value, key=str) if name in ("keys", "leases") else comparable(value)
+        for name, value in answer.items()
+        if name not in dropped
+    }
+
+
+@pytest.mark.parametrize(
+    ("seed", "steps"), [(0, 500), *(pytest.param(seed, 10_000, marks=pytest.mark.long) for seed in (1, 2, 3))]
+)
+def test_random_requests_get_the_same_answers(tmp_path: Path, seed: int, steps: int) -> None:
+    """Status, error and every field agree, revisions included; so do the events of a watch."""
+    with (
+        etcd(tmp_path) as (url,),
+        Node(tmp_path / "node").started() as node,
+        closing(Gateway(url)) as theirs,
+        closing(Gateway(node.url)) as ours,
+    ):
+        requests = Requests(seed)
+        seen: Counter[str] = Counter()
+        watched = 1
+
+        def ask(path: str, body: Any) -> Any:
+            expected, actual = (comparable([*each.post(path, body)]) for each in (theirs, ours))
+            assert actual == expected, f"step {seen.total()}: {path} {body}"
+            return expected[1]
+
+        ask("/v3/kv/range", {"key": EDGE})  # from here on, revisions are equal
+        for step in range(1, steps + 1):
+            path, body = requests.draw()
+            answer = ask(path, body)
+            seen[answer.get("error", "answered")] += 1
+            requests.newest = int(answer.get("header", {}).get("revision", requests.newest))
+            if path.endswith("compaction") and "error" not in answer:
+                watched = max(watched, body["revision"] + 1)  # etcd has no previous values right after a compaction
+            if step % WATCH_EVERY_STEPS == 0 and watched < requests.newest:
+                create = {"key": EDGE, "range_end": EDGE, "start_revision": watched + 1, "prev_kv": True}
+                assert ours.events(create, requests.newest) == theirs.events(create, requests.newest)
+                watched = requests.newest
+                seen["watches"] += 1
+        assert seen["answered"] > steps / 2
+        assert seen["watches"]
+        assert len(seen) >= 8, f"too few kinds of errors were compared: {seen}"

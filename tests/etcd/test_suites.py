@@ -1,0 +1,99 @@
+"""The test suites of etcd's clients pass against RaftKV, unchanged, except for the tests listed here.
+
+Python's suites expect their server at localhost:2379. So each runs with its node in a network namespace of its own,
+where nothing else can be reached.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+from xml.etree import ElementTree as ET
+
+import pytest
+
+from raftkv_core.testing.namespaces import Network
+from tests.etcd.outside import HERE, concurrency_tests
+from tests.etcd.servers import Node
+
+pytestmark = [pytest.mark.install, pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.timeout(1_200)]
+
+SIGNALS = "not run: it stops other processes, which it finds by name"
+USERS = "not run: it manages users with etcdctl; RaftKV has `raftkv token`"
+SNAPSHOT = "RaftKV has `raftkv backup` instead of bbolt's files"
+ALARMS = "clients cannot raise alarms"
+
+
+class Suite(NamedTuple):
+    """`left_out` are not run. `failing` must fail, so that the list stays true. Both give the reason."""
+
+    place: str
+    passing: int
+    left_out: Mapping[str, str]
+    failing: Mapping[str, str]
+    options: tuple[str, ...] = ()
+
+
+SUITES = {
+    "etcd3gw": Suite("etcd3gw.tests", 39, {}, {}, ("--pyargs",)),
+    "python-etcd3": Suite(
+        "etcd3-0.12.0/tests",
+        0,
+        {
+            "test_etcd3.py::TestEtcd3::test_get_key_serializable": SIGNALS,
+            "test_etcd3.py::TestEtcd3::test_get_prefix_serializable": SIGNALS,
+            "test_etcd3.py::TestClient::test_user_pwd_auth": USERS,
+        },
+        {},
+        ("-p", "few_examples"),
+    ),
+    "aetcd": Suite(
+        "aetcd-1.0.0/tests",
+        0,
+        {"integration/test_kv.py::test_get_key_with_serializable": SIGNALS, "integration/test_auth.py": USERS},
+        {},
+        ("--asyncio-mode", "auto"),
+    ),
+}
+ENVIRON = {
+    "PYTHONPATH": str(HERE),
+    "PYTHONDONTWRITEBYTECODE": "1",
+    "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python",  # python-etcd3's generated code is too old for the other
+    "TEST_ETCD_VERSION": "v3.4",
+}
+
+
+@pytest.mark.needs("root", "packet_filters", "etcdctl", "safe_path")
+@pytest.mark.parametrize("name", SUITES)
+def test_the_suite_of_a_python_client_passes(tmp_path: Path, clients: Path, name: str) -> None:
+    """Exactly the listed tests fail."""
+    suite, report = SUITES[name], tmp_path / "report.xml"
+    command = [clients / "bin" / "python", "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider"]
+    command += [f"--junitxml={report}", f"--rootdir={clients}", *suite.options, suite.place]
+    command += [f"--deselect={suite.place}/{test}" for test in suite.left_out]
+    with Network(["host"]) as network:
+        host = network.hosts["host"]
+        extra = "[cluster.settings]\ntick_ms = 250\n"  # the suites expect leases to end within half a second
+        with Node(tmp_path / "node", etcd_port=2379, netns=host.netns, extra=extra).started():
+            environ = {"PATH": os.environ["PATH"], **ENVIRON}
+            done = subprocess.run(
+                [*host.enter, *command], cwd=clients, env=environ, capture_output=True, text=True, check=False
+            )
+    print(done.stdout, done.stderr)
+    cases = list(ET.parse(report).iter("testcase"))
+    not_passed = {case.get("name") for case in cases if {part.tag for part in case} & {"failure", "error", "skipped"}}
+    assert not_passed == suite.failing.keys()
+    assert len({(case.get("classname"), case.get("name")) for case in cases}) - len(not_passed) == suite.passing
+
+
+@pytest.mark.needs("go")
+def test_the_suite_of_gos_concurrency_passes(tmp_path: Path, cluster: list[Node]) -> None:
+    """Sessions, locks, elections and software transactions, with the examples, on three nodes."""
+    command = [concurrency_tests(tmp_path), "-test.v", "-test.timeout=10m"]
+    done = subprocess.run(command, env={"SERVER": cluster[1].url}, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.findall(r"(?m)^--- (\w+)", done.stdout) == ["PASS"] * 10, done.stdout
