@@ -20,7 +20,7 @@ from pathlib import Path
 
 from benchmarks.peers import VALUE, answer, raftkv
 from raftkv_core.limits import WIDE_KEYS_MAX
-from raftkv_core.testing.ports import free_http_port
+from raftkv_core.testing.ports import free_block
 
 AT_ONCE = 1_000
 AFTERMATH_S = 2.0
@@ -49,7 +49,7 @@ def main() -> int:
     parser.add_argument("--storage", default="lmdb")
     parser.add_argument("--engine", default="pysyncobj")
     arguments = parser.parse_args()
-    port = free_http_port(3)
+    port = free_block(range(3))
     span = {"key": base64.b64encode(b"many/").decode(), "range_end": base64.b64encode(b"many0").decode()}
     with (
         tempfile.TemporaryDirectory(prefix="raftkv-bench-") as folder,

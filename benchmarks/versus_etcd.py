@@ -43,7 +43,7 @@ from benchmarks.peers import GRPC, VALUE, Measured, answer, etcd, etcd_grpc, med
 from benchmarks.processes import command_line, cpu_seconds, processes
 from raftkv_core.python_build import this_python
 from raftkv_core.registry import Registry
-from raftkv_core.testing.ports import free_http_port
+from raftkv_core.testing.ports import free_block
 from tools.go_programs import build
 
 KEYS = 10_000
@@ -199,15 +199,15 @@ def main() -> int:
     arguments = parser.parse_args()
     need("wrk", "etcd")
     has_grpc = can_use_grpc()
-    with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name, ExitStack() as stack:
-        folder = Path(name)
+    with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as path, ExitStack() as stack:
+        folder = Path(path)
         urls = {"etcd": stack.enter_context(etcd(folder, arguments.nodes))}
         roots = {"etcd": [pid for pid in processes(os.getpid()) if command_line(pid).startswith("etcd ")]}
         if has_grpc:
             urls["etcd gRPC"] = urls["etcd"]
         for peer in (arguments.peers or PEERS[arguments.nodes]).split(","):
             for engine in (arguments.engines or "").split(","):
-                name, port = f"raftkv {peer} {engine}".strip(), free_http_port(arguments.nodes) if has_grpc else 0
+                name, port = f"raftkv {peer} {engine}".strip(), free_block(range(arguments.nodes)) if has_grpc else 0
                 urls[name], process = stack.enter_context(
                     raftkv(folder, peer, arguments.nodes, engine, etcd_port=port)
                 )

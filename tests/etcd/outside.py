@@ -26,7 +26,7 @@ GO_TESTS_SUM = "h1:/fm5Fwsn5e/TB50jwuXnggbWMIwDgcujSgnGTte4d9Q="
 
 
 def python_clients() -> Path:
-    """Return the environment with the packages of clients.txt. It has the tests of `SOURCES` in NAME-VERSION/tests."""
+    """Return the environment with the packages of clients.txt. The tests of `SOURCES` are unpacked in it."""
     pins = HERE / "clients.txt"
     digest = hashlib.sha256(pins.read_bytes() + sys.version.encode()).hexdigest()[:16]
     folder = BUILT / "etcd-clients" / digest
