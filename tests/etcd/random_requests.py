@@ -81,6 +81,11 @@ class Requests:
     def _delete(self) -> dict[str, Any]:
         return {**self._span(), **self._some(0.3, prev_kv=True)}
 
+    def _delete_in_txn(self) -> dict[str, Any]:
+        """Name the end: etcd 3.4 overlooks a put into a deleted range that runs to the last key, and may crash."""
+        request = self._delete()
+        return {**request, "range_end": text(b"\xff\xff")} if request.get("range_end") == EDGE else request
+
     def _compare(self) -> dict[str, Any]:
         target, field, operand = self._choice(
             [
@@ -100,7 +105,7 @@ class Requests:
             ("request_put", self._put),
             ("request_range", self._range),
             ("request_range", self._range),
-            ("request_delete_range", self._delete),
+            ("request_delete_range", self._delete_in_txn),
         ]
         if depth < 2:
             kinds.append(("request_txn", lambda: self._txn(depth + 1)))

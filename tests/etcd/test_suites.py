@@ -72,7 +72,7 @@ ENVIRON = {
 def test_the_suite_of_a_python_client_passes(tmp_path: Path, clients: Path, name: str) -> None:
     """Exactly the listed tests fail."""
     suite, report = SUITES[name], tmp_path / "report.xml"
-    command = [clients / "bin" / "python", "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider"]
+    command = [clients / "bin" / "python", "-m", "pytest", "-v", "--tb=short", "-p", "no:cacheprovider"]
     command += [f"--junitxml={report}", f"--rootdir={clients}", *suite.options, suite.place]
     command += [f"--deselect={suite.place}/{test}" for test in suite.left_out]
     with Network(["host"]) as network:
@@ -80,10 +80,7 @@ def test_the_suite_of_a_python_client_passes(tmp_path: Path, clients: Path, name
         extra = "[cluster.settings]\ntick_ms = 250\n"  # the suites expect leases to end within half a second
         with Node(tmp_path / "node", etcd_port=2379, netns=host.netns, extra=extra).started():
             environ = {"PATH": os.environ["PATH"], **ENVIRON}
-            done = subprocess.run(
-                [*host.enter, *command], cwd=clients, env=environ, capture_output=True, text=True, check=False
-            )
-    print(done.stdout, done.stderr)
+            subprocess.run([*host.enter, *command], cwd=clients, env=environ, check=False)
     cases = list(ET.parse(report).iter("testcase"))
     not_passed = {case.get("name") for case in cases if {part.tag for part in case} & {"failure", "error", "skipped"}}
     assert not_passed == suite.failing.keys()
