@@ -6,13 +6,13 @@ from collections.abc import Iterable
 from typing import Final, NoReturn
 
 from raftkv_core.errors import InvalidRequest, RaftkvError
+from raftkv_core.rights import Door
 from raftkv_transport_etcd.calls.coding import Coding
 from raftkv_transport_etcd.calls.gateway import Gateway, answer_document
 from raftkv_transport_etcd.calls.grpc import Grpc
 from raftkv_transport_etcd.calls.routes import CodedRoute, StreamRoute, UnaryRoute
 from raftkv_transport_etcd.connections.exchange import Exchange, Route
 from raftkv_transport_etcd.connections.heads import Head
-from raftkv_transport_etcd.rights import Door
 from raftkv_transport_etcd.services.cluster import VERSION
 from raftkv_transport_etcd.services.kinds import Method, Unary
 from raftkv_transport_etcd.services.methods import remedy_for

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftkv_core.errors import InvalidRequest
+from raftkv_core.rights import Door, Unauthorized
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.rights import Door, Unauthorized
 from raftkv_transport_etcd.services.node import Node
 
 __all__ = ["Auth"]
@@ -29,4 +29,4 @@ class Auth:
         return pb.AuthenticateResponse(header=self._node.header(self._node.newest_told), token=request.password)
 
     async def status(self, _request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
-        return pb.AuthStatusResponse(header=self._node.header(self._node.newest_told), enabled=not self._door.is_open)
+        return pb.AuthStatusResponse(header=self._node.header(0), enabled=not self._door.is_open)
