@@ -59,7 +59,7 @@ def pytest_configure(config: pytest.Config) -> None:
     for marker in (
         "needs(*names): what a machine may lack, see tools/needs.py; skipped where it is lacking",
         "smoke: runs on every interpreter, with all plugins",
-        "install: works on built wheels, in an environment of its own",
+        "install: installs wheels or other projects, in an environment of its own",
         "long: takes many seconds, or is a matter of chance; `make matrix` runs it, `make test` does not",
         *(f"{name}: all of tests/{' and tests/'.join(places)}" for name, places in PARTS.items()),
         *(f"{name}: needs the plugin '{name}'; all tests in its folder have it" for name in PLUGINS),

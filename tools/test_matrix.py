@@ -39,7 +39,7 @@ from tools.waiting import in_its_place, waiting
 ROOT = Path(__file__).resolve().parent.parent
 WORK = ROOT / ".tox"
 REPORTS = WORK / "reports"
-CHECKS = ("robustness", "example", "races", "go", "install", "lowest", "types", "docs", "lint")
+CHECKS = ("robustness", "etcd", "example", "races", "go", "install", "lowest", "types", "docs", "lint")
 """Checks of the matrix, the longest first, so that it does not end up running alone."""
 GATE_CHECKS = ("go", "types", "lint")
 BETWEEN = "mid"

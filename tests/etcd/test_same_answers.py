@@ -17,6 +17,13 @@ pytestmark = [pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.
 
 OF_THE_SERVER = {"cluster_id", "member_id", "raft_term"}
 WATCH_EVERY_STEPS = 250
+FAULTS = {
+    "etcdserver: key not found",
+    "etcdserver: requested lease not found",
+    "etcdserver: mvcc: required revision has been compacted",
+    "etcdserver: mvcc: required revision is a future revision",
+}
+"""For the rare request with several of these faults, each server may name another one."""
 
 
 def comparable(answer: Any) -> Any:
@@ -46,11 +53,15 @@ def test_random_requests_get_the_same_answers(tmp_path: Path, seed: int, steps: 
     ):
         requests = Requests(seed)
         seen: Counter[str] = Counter()
+        disputed: list[Any] = []
         watched = 1
 
         def ask(path: str, body: Any) -> Any:
             expected, actual = (comparable([*each.post(path, body)]) for each in (theirs, ours))
-            assert actual == expected, f"step {seen.total()}: {path} {body}"
+            if actual != expected and {actual[1].get("error"), expected[1].get("error")} <= FAULTS:
+                disputed.append(body)
+            else:
+                assert actual == expected, f"step {seen.total()}: {path} {body}"
             return expected[1]
 
         ask("/v3/kv/range", {"key": EDGE})  # from here on, revisions are equal
@@ -68,4 +79,5 @@ def test_random_requests_get_the_same_answers(tmp_path: Path, seed: int, steps: 
                 seen["watches"] += 1
         assert seen["answered"] > steps / 2
         assert seen["watches"]
+        assert len(disputed) <= steps / 500, disputed
         assert len(seen) >= 8, f"too few kinds of errors were compared: {seen}"

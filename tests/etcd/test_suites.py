@@ -26,12 +26,21 @@ SIGNALS = "not run: it stops other processes, which it finds by name"
 USERS = "not run: it manages users with etcdctl; RaftKV has `raftkv token`"
 SNAPSHOT = "RaftKV has `raftkv backup` instead of bbolt's files"
 ALARMS = "clients cannot raise alarms"
+THREE_MEMBERS = "it wants three members with certain names; test_etcdctl.py lists the members of a cluster"
+CANNOT_PASS = {
+    "test_snapshot": SNAPSHOT,
+    "test_create_alarm_all_members": ALARMS,
+    "test_create_alarm_specific_member": ALARMS,
+    "test_list_alarms": ALARMS,
+    "test_disarm_alarm": ALARMS,
+}
 
 
 class Suite(NamedTuple):
-    """`left_out` are not run. `failing` must fail, so that the list stays true. Both give the reason."""
+    """`left_out` are not run. `failing` must fail or be skipped, so that the list stays true. Both give the reason."""
 
-    place: str
+    folder: str
+    """Where to run pytest, below the clients' environment."""
     passing: int
     left_out: Mapping[str, str]
     failing: Mapping[str, str]
@@ -39,23 +48,23 @@ class Suite(NamedTuple):
 
 
 SUITES = {
-    "etcd3gw": Suite("etcd3gw.tests", 39, {}, {}, ("--pyargs",)),
+    "etcd3gw": Suite(".", 39, {}, {}, ("--pyargs", "etcd3gw.tests")),
     "python-etcd3": Suite(
-        "etcd3-0.12.0/tests",
-        0,
+        "etcd3-0.12.0",
+        73,
         {
             "test_etcd3.py::TestEtcd3::test_get_key_serializable": SIGNALS,
             "test_etcd3.py::TestEtcd3::test_get_prefix_serializable": SIGNALS,
             "test_etcd3.py::TestClient::test_user_pwd_auth": USERS,
         },
-        {},
+        {**CANNOT_PASS, "test_member_list": THREE_MEMBERS},
         ("-p", "few_examples"),
     ),
     "aetcd": Suite(
-        "aetcd-1.0.0/tests",
-        0,
+        "aetcd-1.0.0",
+        85,
         {"integration/test_kv.py::test_get_key_with_serializable": SIGNALS, "integration/test_auth.py": USERS},
-        {},
+        {**CANNOT_PASS, "test_member_list": THREE_MEMBERS},
         ("--asyncio-mode", "auto"),
     ),
 }
@@ -73,14 +82,14 @@ def test_the_suite_of_a_python_client_passes(tmp_path: Path, clients: Path, name
     """Exactly the listed tests fail."""
     suite, report = SUITES[name], tmp_path / "report.xml"
     command = [clients / "bin" / "python", "-m", "pytest", "-v", "--tb=short", "-p", "no:cacheprovider"]
-    command += [f"--junitxml={report}", f"--rootdir={clients}", *suite.options, suite.place]
-    command += [f"--deselect={suite.place}/{test}" for test in suite.left_out]
+    command += [f"--junitxml={report}", "--rootdir=.", *suite.options]
+    command += [f"--deselect=tests/{test}" for test in suite.left_out]
     with Network(["host"]) as network:
         host = network.hosts["host"]
         extra = "[cluster.settings]\ntick_ms = 250\n"  # the suites expect leases to end within half a second
         with Node(tmp_path / "node", etcd_port=2379, netns=host.netns, extra=extra).started():
             environ = {"PATH": os.environ["PATH"], **ENVIRON}
-            subprocess.run([*host.enter, *command], cwd=clients, env=environ, check=False)
+            subprocess.run([*host.enter, *command], cwd=clients / suite.folder, env=environ, check=False)
     cases = list(ET.parse(report).iter("testcase"))
     not_passed = {case.get("name") for case in cases if {part.tag for part in case} & {"failure", "error", "skipped"}}
     assert not_passed == suite.failing.keys()
