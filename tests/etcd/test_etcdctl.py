@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from benchmarks.peers import etcd
 from raftkv_core.testing.deployment import wait_for
 from tests.etcd.outside import ETCDCTL
 from tests.etcd.servers import Gateway, Node, leader_of, text, three_nodes
@@ -28,12 +29,16 @@ pytestmark = [
 
 
 class Etcdctl:
-    def __init__(self, program: str | Path, nodes: list[Node]) -> None:
+    def __init__(self, program: str | Path, nodes: list[Node], urls: Sequence[str] = ()) -> None:
         self.program, self.nodes = program, nodes
+        self._urls = urls or [node.url for node in nodes]
+
+    def at(self, *urls: str) -> Etcdctl:
+        return Etcdctl(self.program, self.nodes, urls)
 
     @contextmanager
     def running(self, *words: str, stdin: int = subprocess.DEVNULL) -> Iterator[subprocess.Popen[str]]:
-        environ = {"PATH": os.environ["PATH"], "ETCDCTL_ENDPOINTS": ",".join(node.url for node in self.nodes)}
+        environ = {"PATH": os.environ["PATH"], "ETCDCTL_ENDPOINTS": ",".join(self._urls)}
         command = [self.program, "--command-timeout=120s", "--dial-timeout=120s", *words]
         pipes: dict[str, Any] = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         with subprocess.Popen(command, env=environ, text=True, **pipes) as process:
@@ -123,7 +128,7 @@ def test_locks_and_elections_are_raftkvs_own(etcdctl: Etcdctl) -> None:
     node = etcdctl.nodes[1]
     with etcdctl.running("lock", "locks/nightly") as lock:
         assert lines(lock, 1)[0].startswith("locks/nightly/")
-        assert node.served("POST", "/v1/locks/nightly?ttl_s=10&wait_s=0").status == 409
+        assert node.served("POST", "/v1/locks/nightly?ttl_s=10").status == 409
     assert etcdctl("lock", "locks/nightly", "--", "echo", "inside") == "inside\n"
     with etcdctl.running("elect", "elections/boss", "me") as leader:
         key, value = lines(leader, 2)
@@ -145,23 +150,24 @@ def test_members_and_their_state(etcdctl: Etcdctl) -> None:
     assert etcdctl("defrag").count("Finished defragmenting") == 3
     leader = leader_of(nodes)
     target = members[next(node for node in nodes if node is not leader).node_id]["ID"]
-    assert "Leadership transferred" in Etcdctl(etcdctl.program, [leader])("move-leader", f"{target:x}")
+    assert "Leadership transferred" in etcdctl.at(leader.url)("move-leader", f"{target:x}")
     wait_for(
         lambda: {each["Status"].get("leader") for each in etcdctl.json("endpoint", "status")} == {target},
         "a new leader",
     )
 
 
+@pytest.mark.needs("etcd")
 def test_a_mirror_copies_and_follows(etcdctl: Etcdctl, tmp_path: Path) -> None:
-    """make-mirror, from one RaftKV to another."""
-    etcdctl("put", "mirror/old", "1")
-    with (
-        Node(tmp_path).started() as copy,
-        etcdctl.running("make-mirror", "--prefix=mirror/", "--dest-prefix=copy/", copy.url),
-    ):
-        wait_for(lambda: copy.served("GET", "/v1/kv/copy/old").body == b"1", "the copy")
-        etcdctl("put", "mirror/new", "2")
-        wait_for(lambda: copy.served("GET", "/v1/kv/copy/new").body == b"2", "the change")
+    """make-mirror, from etcd to RaftKV."""
+    node = etcdctl.nodes[0]
+    with etcd(tmp_path) as urls:
+        source = etcdctl.at(*urls)
+        source("put", "mirror/old", "1")
+        with source.running("make-mirror", "--prefix=mirror/", "--dest-prefix=copy/", node.url):
+            wait_for(lambda: node.served("GET", "/v1/kv/copy/old").body == b"1", "the copy")
+            source("put", "mirror/new", "2")
+            wait_for(lambda: node.served("GET", "/v1/kv/copy/new").body == b"2", "the change")
 
 
 @pytest.mark.parametrize(
@@ -180,7 +186,7 @@ def test_a_mirror_copies_and_follows(etcdctl: Etcdctl, tmp_path: Path) -> None:
 )
 def test_what_is_not_served_names_the_remedy(etcdctl: Etcdctl, tmp_path: Path, command: str, remedy: str) -> None:
     """And fails."""
-    one = Etcdctl(etcdctl.program, etcdctl.nodes[:1])
+    one = etcdctl.at(etcdctl.nodes[0].url)
     assert remedy in one(*command.format(folder=tmp_path).split(), fails=True)
 
 
@@ -190,7 +196,7 @@ def test_a_token_is_the_password(etcdctl: Etcdctl, tmp_path: Path) -> None:
     (tmp_path / "token").write_text(token)
     (tmp_path / "token").chmod(0o600)
     with Node(tmp_path, extra=f'token_file = "{tmp_path}/token"\n').started() as node:
-        guarded = Etcdctl(etcdctl.program, [node])
+        guarded = etcdctl.at(node.url)
         assert "user name is empty" in guarded("put", "a", "1", fails=True)
         assert "authentication failed" in guarded("--user=me:wrong", "put", "a", "1", fails=True)
         assert guarded(f"--user=me:{token}", "put", "a", "2", "--prev-kv") == "OK\n"
@@ -203,7 +209,7 @@ def test_a_hundred_thousand_keys_are_deleted_as_one_change(etcdctl: Etcdctl) -> 
         puts = [{"op": "put", "key": f"many/{n:06}", "value": "v"} for n in range(first, min(first + 1_000, 100_001))]
         headers = {"content-type": "application/json"}
         assert nodes[0].served("POST", "/v1/txn", json.dumps({"then": puts}).encode(), headers).status == 200
-    assert "too large" in etcdctl("del", "--prefix", "many/", fails=True)
+    assert "more than 100000 keys" in etcdctl("del", "--prefix", "many/", fails=True)
     revision = etcdctl.json("del", "many/000000")["header"]["revision"]
     with closing(Gateway(nodes[1].url)) as gateway:
         everything = {"key": text(b"many/"), "range_end": text(b"many0")}
