@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import base64
 import json
+import os
 import sys
 import tempfile
 import threading
@@ -23,6 +24,7 @@ from raftkv_core.limits import WIDE_KEYS_MAX
 from raftkv_core.testing.ports import free_block
 
 AT_ONCE = 1_000
+PATIENCE_S = 60
 AFTERMATH_S = 2.0
 """Time for followers to apply the delete, and for all to commit it."""
 
@@ -32,7 +34,7 @@ def load(url: str) -> None:
         puts = [{"op": "put", "key": f"many/{first + n:06}", "value": VALUE.decode()} for n in range(AT_ONCE)]
         body = json.dumps({"then": puts}).encode()
         request = urllib.request.Request(f"{url}/v1/txn", body, {"content-type": "application/json"})
-        urllib.request.urlopen(request, timeout=60).close()
+        urllib.request.urlopen(request, timeout=PATIENCE_S).close()
 
 
 def slowest_status_s(url: str, done: threading.Event) -> float:
@@ -49,6 +51,7 @@ def main() -> int:
     parser.add_argument("--storage", default="lmdb")
     parser.add_argument("--engine", default="pysyncobj")
     arguments = parser.parse_args()
+    os.environ.setdefault("RAFTKV_LIMITS__REQUEST_TIMEOUT_S", str(PATIENCE_S))  # three nodes share this machine
     port = free_block(range(3))
     span = {"key": base64.b64encode(b"many/").decode(), "range_end": base64.b64encode(b"many0").decode()}
     with (
@@ -62,7 +65,9 @@ def main() -> int:
         stalls = [pool.submit(slowest_status_s, url, done) for url in urls]
         try:
             began = time.monotonic()
-            deleted = answer(f"http://127.0.0.1:{port}/v3/kv/deleterange", json.dumps(span).encode())["deleted"]
+            deleted = answer(f"http://127.0.0.1:{port}/v3/kv/deleterange", json.dumps(span).encode(), PATIENCE_S)[
+                "deleted"
+            ]
             print(f"deleted {int(deleted):,} keys in {time.monotonic() - began:.2f} s")
             time.sleep(AFTERMATH_S)
         finally:

@@ -131,9 +131,9 @@ def etcd(folder: Path, nodes: int = 1) -> Iterator[list[str]]:
         yield sorted(urls, key=leads, reverse=True)
 
 
-def answer(url: str, body: bytes | None = None) -> dict[str, Any]:
+def answer(url: str, body: bytes | None = None, timeout_s: float = 10.0) -> dict[str, Any]:
     """Return the decoded JSON answer."""
-    with urllib.request.urlopen(url, body, timeout=10) as reply:
+    with urllib.request.urlopen(url, body, timeout=timeout_s) as reply:
         return dict(json.load(reply))
 
 
