@@ -88,7 +88,6 @@ MACHINE: Mapping[str, Need] = {
     "user_namespaces": Need("needs user namespaces", lambda: _runs("unshare", "--user", "--map-user=65534", "true")),
     "zsh": Need("needs zsh", lambda: shutil.which("zsh") is not None),
     "fish": Need("needs fish", lambda: shutil.which("fish") is not None),
-    "etcdctl": Need("needs etcdctl", lambda: shutil.which("etcdctl") is not None),
     "etcd": Need("needs etcd to compare with", lambda: shutil.which("etcd") is not None),
 }
 

@@ -37,7 +37,7 @@ CANNOT_PASS = {
 
 
 class Suite(NamedTuple):
-    """`left_out` are not run. `failing` must fail or be skipped, so that the list stays true. Both give the reason."""
+    """`left_out` are not run. `failing` must not pass, so that the list stays true. Both give the reason."""
 
     folder: str
     """Where to run pytest, below the clients' environment."""
