@@ -21,6 +21,7 @@ from pathlib import Path
 
 from benchmarks.peers import VALUE, answer, raftkv
 from raftkv_core.limits import WIDE_KEYS_MAX
+from raftkv_core.python_build import this_python
 from raftkv_core.testing.ports import free_block
 
 AT_ONCE = 1_000
@@ -51,6 +52,7 @@ def main() -> int:
     parser.add_argument("--storage", default="lmdb")
     parser.add_argument("--engine", default="pysyncobj")
     arguments = parser.parse_args()
+    print(this_python(), flush=True)
     os.environ.setdefault("RAFTKV_LIMITS__REQUEST_TIMEOUT_S", str(PATIENCE_S))  # three nodes share this machine
     port = free_block(range(3))
     span = {"key": base64.b64encode(b"many/").decode(), "range_end": base64.b64encode(b"many0").decode()}
