@@ -26,6 +26,7 @@ include_patterns = [
     "plugins/consensus_pysyncobj/README.md",
     "plugins/consensus_sidecar_grpc/README.md",
     "plugins/consensus_sidecar_grpc/docs-boundary.md",
+    "plugins/transport_etcd/README.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
 ]
