@@ -15,7 +15,7 @@ const (
 	bodyAt    = headBytes + 4
 	// FormatLeast and FormatMost are the oldest and newest format that are accepted.
 	FormatLeast = 2
-	FormatMost  = 3
+	FormatMost  = 4
 )
 
 // BytesMax is the size of the largest entry (raftkv_core/limits.py).
@@ -33,7 +33,7 @@ func Check(data []byte) error {
 		return fmt.Errorf("an entry has %d bytes; at most %d are taken", len(data), BytesMax)
 	}
 	if data[0] < FormatLeast || data[0] > FormatMost || data[1] != 0 || data[2] != 0 || data[3] != 0 {
-		return fmt.Errorf("an entry of format %d is unknown to this release (it reads %d and %d); upgrade raftkv", data[0], FormatLeast, FormatMost)
+		return fmt.Errorf("an entry of format %d is unknown to this release (it reads %d to %d); upgrade raftkv", data[0], FormatLeast, FormatMost)
 	}
 	sum := crc32.Update(crc32.ChecksumIEEE(data[:headBytes]), crc32.IEEETable, data[bodyAt:])
 	if sum != binary.BigEndian.Uint32(data[headBytes:]) {
