@@ -227,8 +227,23 @@ def test_a_socket_that_is_never_read_is_closed(server):
     ask, get = block("KV/Range"), framed(pb.RangeRequest(key=b"a"))
     asks = each_stream(30, lambda at: frame(HEADERS, END_HEADERS, at, ask) + frame(DATA, END_STREAM, at, get))
     server.keep(open_socket(server.address)).sendall(PREFACE + wide + asks)
+
+    def is_full():
+        return any(connection.is_full for connection in server.worker.connections)
+
+    eventually(lambda: server.call(is_full), "a full socket")  # any sooner, it would be closed as idle
+    assert not server.worker.figures["connections_dropped_total"]
     eventually(lambda: server.let_pass(31) or server.worker.figures["connections_dropped_total"], "its end")
     eventually(lambda: not server.in_use(), "the release of the answers")
+
+
+def test_a_client_that_sends_nothing_is_closed_as_idle(server):
+    """It does not count as dropped."""
+    connection = server.keep(open_socket(server.address))
+    eventually(lambda: server.worker.connections, "the connection")
+    server.let_pass(31)
+    assert connection.recv(1) == b""
+    assert not server.worker.figures["connections_dropped_total"]
 
 
 def test_the_client_with_the_most_unread_answers_is_dropped(serve):
