@@ -346,8 +346,11 @@ class SocketStore(WorkerStore):
         end: bytes | None = None,
         is_patient: bool = True,
         heartbeat_s: float = 15.0,
+        is_early: bool = False,
     ) -> AsyncIterator[ChangesPage]:
-        return self._client.feed.follow(after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s)
+        return self._client.feed.follow(
+            after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s, is_early=is_early
+        )
 
 
 _Asked = tuple[bytes, asyncio.Future[tuple[Record | None, ReadInfo]]]

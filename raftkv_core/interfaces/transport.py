@@ -137,12 +137,16 @@ class Store(Protocol):
         end: bytes | None = None,
         is_patient: bool = True,
         heartbeat_s: float = 15.0,
+        is_early: bool = False,
     ) -> AsyncIterator[ChangesPage]:
         """Yield pages of changes as they happen. Raises Compacted if the watch fell too far behind.
 
         A page may have no changes in the range; its revision is still the place to resume. At least one page arrives
         every `heartbeat_s`. If the node process is down, a patient watch waits and continues; otherwise it raises
         Unavailable, so that the client can use another node.
+
+        Changes arrive after a storage commit, so stale reads on this node see them. With `is_early` they may arrive
+        some milliseconds before that; a stale read that must see them then needs `min_revision`.
         """
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:

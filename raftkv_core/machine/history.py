@@ -22,7 +22,7 @@ from raftkv_core.machine.records import (
     table_key,
 )
 
-__all__ = ["HistoryBound", "total_before", "trim_rows", "without_forgotten_preimages"]
+__all__ = ["Get", "HistoryBound", "total_before", "trim_rows", "without_forgotten_preimages"]
 
 Get = Callable[[str, bytes], bytes | None]
 

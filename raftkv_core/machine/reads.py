@@ -17,6 +17,7 @@ from raftkv_core.errors import Compacted, InvalidRequest, StorageError
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import COMMAND_KEYS_MAX
 from raftkv_core.machine.authors import name_of
+from raftkv_core.machine.history import Get
 from raftkv_core.machine.leases import ID_BYTES, decode_lease, lease_key
 from raftkv_core.machine.meta import read_meta, read_state
 from raftkv_core.machine.records import (
@@ -26,6 +27,7 @@ from raftkv_core.machine.records import (
     KEYS_END,
     NO_CHANGE,
     RECORD_HEAD,
+    ChangeRow,
     change_key,
     decode_change,
     decode_pointer,
@@ -35,7 +37,7 @@ from raftkv_core.machine.records import (
 )
 from raftkv_core.values import Change, ChangesPage, Lease, Record
 
-__all__ = ["changes", "get", "leases", "newest_rows", "range_rows"]
+__all__ = ["change_of", "changes", "get", "leases", "newest_rows", "range_rows"]
 
 _LOOKED_AT: Final = 1_000
 """Limit on changes examined for one page, unless `limit` is higher."""
@@ -145,21 +147,26 @@ def changes(
         covered = revision
         change = decode_change(row)
         if change.key >= start and (end is None or change.key < end):
-            previous = None if change.preimage is None else decode_record(change.preimage)
-            new = None if change.op == CHANGE_DELETE else _record_made(txn, change.key, revision, sub)
-            found.append(Change(revision, sub, change.key, new, previous))
-            size += sum(len(record.value) for record in (new, previous) if record is not None)
+            found.append(whole := change_of(txn.get, revision, sub, change))
+            size += sum(len(record.value) for record in (whole.record, whole.previous) if record is not None)
     return ChangesPage(found, max(after, state.revision))
 
 
-def _record_made(txn: ReadTransaction, key: bytes, revision: int, sub: int) -> Record:
+def change_of(get_row: Get, revision: int, sub: int, change: ChangeRow) -> Change:
+    """Return the change with its records, given its row in the history."""
+    previous = None if change.preimage is None else decode_record(change.preimage)
+    new = None if change.op == CHANGE_DELETE else _record_made(get_row, change.key, revision, sub)
+    return Change(revision, sub, change.key, new, previous)
+
+
+def _record_made(get_row: Get, key: bytes, revision: int, sub: int) -> Record:
     """Return the record that the change (revision, sub) wrote: the key's newest one, or the one that the key's next
     change replaced."""
-    follower = txn.get("next", change_key(revision, sub))
+    follower = get_row("next", change_key(revision, sub))
     if follower is None:
-        row = txn.get("kv", table_key(key))
+        row = get_row("kv", table_key(key))
     else:
-        following = txn.get("changes", change_key(*decode_pointer(follower)))
+        following = get_row("changes", change_key(*decode_pointer(follower)))
         row = None if following is None else decode_change(following).preimage
     if row is None:
         raise StorageError(f"the store contradicts itself: the record of change {revision}.{sub} is missing")

@@ -38,9 +38,10 @@ from raftkv_core.machine.history import (
 )
 from raftkv_core.machine.meta import ENGINE_KEY, STATE_KEY, Meta, State, read_meta
 from raftkv_core.machine.operations import format_of
-from raftkv_core.machine.records import CHANGE_KEY, changed_key
+from raftkv_core.machine.reads import change_of
+from raftkv_core.machine.records import CHANGE_KEY, change_key, changed_key, decode_change
 from raftkv_core.machine.wide import Steps
-from raftkv_core.values import Entry, EntryKind, Position, new
+from raftkv_core.values import Change, Entry, EntryKind, Position, new
 
 __all__ = ["Applied", "StateMachine"]
 
@@ -183,6 +184,12 @@ class StateMachine(Applier):
             assert row is not None
             changes.append((changed_at, read(row)))
         return changes[::-1]
+
+    def change(self, revision: int, sub: int) -> Change:
+        """Return one of the changes of `changed_since`, with its records."""
+        row = self._buffer.get("changes", change_key(revision, sub))
+        assert row is not None
+        return change_of(self._buffer.get, revision, sub, decode_change(row))
 
     def digests(self) -> Mapping[int, tuple[int, int]]:
         """Return both digests after each of the last 64 multiples of 1,024 indexes that this process applied."""

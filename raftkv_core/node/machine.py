@@ -142,7 +142,7 @@ class NodeMachine:
             return
         self.applied = max(self.applied, machine.applied)
         if watched.ranges and machine.state.revision != revision:
-            watched.changed(machine.changed_since(revision))
+            watched.changed(machine.changed_since(revision), machine.change)
         committer.applied(sum([len(entry.data) for entry in entries]))
         if (
             machine.others != self._others

@@ -41,6 +41,7 @@ from raftkv_core.node_socket.messages import (
     CALLS_PROTOCOL,
     FRAME_BYTES_MAX,
     PROTOCOL,
+    Applied,
     BarrierRequest,
     Call,
     Cancel,
@@ -64,10 +65,10 @@ from raftkv_core.node_socket.messages import (
     from_error,
     pack,
 )
-from raftkv_core.reading.ranges import Stretch
+from raftkv_core.reading.ranges import Range, Stretch
 from raftkv_core.reading.watch import RevisionNews
 from raftkv_core.standstill import boottime
-from raftkv_core.values import Standing
+from raftkv_core.values import ChangesPage, Standing
 
 __all__ = ["NodeServer", "Services"]
 
@@ -366,7 +367,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self.send(News(self._services.news.revision))
 
     def _watch(self, message: Watch) -> None:
-        self._services.watched.subscribe(self, message.begin, message.end)
+        self._services.watched.subscribe(self, message.begin, message.end, message.is_early)
 
     def watching(self, revision: int) -> None:
         """Implement `Watcher`. The worker concludes that it knows all changes up to `revision`, so these go first."""
@@ -384,6 +385,11 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self.send(Changed(*stretch))
         else:
             self._stretch_due = stretch.joined(self._stretch_due)
+
+    def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
+        """Implement `Watcher`. A worker that does not read gets no early pages, and waits for the next commit."""
+        if self.writable:
+            self.send(Applied(wanted, after, page))
 
     def _call(self, message: Call) -> None:
         if self._admit(message.id):

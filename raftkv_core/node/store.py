@@ -73,7 +73,7 @@ class LocalStore(ReadingStore):
         audit: AuditLog,
         timeout_s: float,
     ) -> None:
-        self._feed = Feed(lambda begin, end: watched.subscribe(self._feed, begin, end))
+        self._feed = Feed(lambda *subscription: watched.subscribe(self._feed, *subscription), news.hurry)
         super().__init__(Reading(StorageSnapshots(storage), barrier.reach, news), self._feed, timeout_s=timeout_s)
         self._loop = asyncio.get_running_loop()
         self._admission = admission

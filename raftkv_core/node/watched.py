@@ -1,15 +1,17 @@
 """Tracks the key ranges watched on this node, so that each change notifies only its watchers.
 
 A change to an unwatched key notifies nobody, and storage commits it at its own pace. A change to a watched key is
-committed soon, and its watchers are notified once storage shows it.
+committed soon, and its watchers are notified once storage shows it. A change that all its watchers got early
+(`early.py`) needs no such commit, unless one of them asks for it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
+from raftkv_core.node.early import Early, EarlyWatcher, ReadChange
 from raftkv_core.reading.ranges import Range, Ranges, Stretch
 
 __all__ = ["Watched", "Watcher"]
@@ -18,7 +20,7 @@ QUIET_S: Final = 1.0
 """Least interval between notifications of progress to watchers whose keys did not change."""
 
 
-class Watcher(Protocol):
+class Watcher(EarlyWatcher, Protocol):
     """A process with watches: the node itself, or a worker behind its connection."""
 
     def watching(self, revision: int) -> None:
@@ -42,17 +44,21 @@ class Watched:
         self._watchers: dict[Watcher, list[Stretch]] = {}
         """Changes not yet reported to each watcher."""
         self._telling: asyncio.TimerHandle | None = None
+        self._early = Early()
 
-    def subscribe(self, watcher: Watcher, begin: Sequence[Range], end: Sequence[Range]) -> None:
-        """Add the ranges `begin` to those of `watcher`, and confirm it; remove the ranges `end`."""
+    def subscribe(self, watcher: Watcher, begin: Sequence[Range], end: Sequence[Range], is_early: bool) -> None:
+        """Add the ranges `begin` to those of `watcher`, and confirm it; remove the ranges `end`. With `is_early`, the
+        watcher also gets early pages for the new ranges."""
         for wanted in end:
-            self.ranges.remove(*wanted, watcher)
+            self._remove(watcher, wanted)
         if not begin:
             return
         due = self._watchers.setdefault(watcher, [])
         applied = self._applied()
         for wanted in begin:
             self.ranges.add(*wanted, watcher)
+            if is_early:
+                self._early.add(watcher, wanted, applied)
             if applied > self._shown:  # these changes were not compared with the new range
                 due.append(Stretch(applied, self._shown, *wanted))
                 self._show_soon()
@@ -62,16 +68,20 @@ class Watched:
         """Remove all ranges of a watcher that is gone."""
         if self._watchers.pop(watcher, None) is not None:
             for wanted in list(self.ranges):
-                self.ranges.remove(*wanted, watcher)
+                self._remove(watcher, wanted)
 
-    def changed(self, changes: Iterable[tuple[int, bytes]]) -> None:
+    def _remove(self, watcher: Watcher, wanted: Range) -> None:
+        self.ranges.remove(*wanted, watcher)
+        self._early.remove(watcher, wanted)
+
+    def changed(self, changes: Sequence[tuple[int, bytes]], read: ReadChange) -> None:
         """Note applied changes, given as revision and key in order, which storage does not show yet."""
-        is_watched = False
+        count = 0
         for revision, key in changes:
             for watcher in self.ranges.of(key):
                 self._watchers[watcher].append(Stretch(revision, revision - 1, key, key + b"\0"))
-                is_watched = True
-        if is_watched:
+                count += 1
+        if count > self._early.changed(changes, read):
             self._show_soon()
 
     def changed_widely(self, after: int, revision: int) -> None:

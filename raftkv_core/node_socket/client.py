@@ -31,6 +31,7 @@ from raftkv_core.node_socket.incoming import IncomingStream
 from raftkv_core.node_socket.messages import (
     CALLS_PROTOCOL,
     FRAME_BYTES_TARGET,
+    Applied,
     BarrierRequest,
     Call,
     Cancel,
@@ -40,6 +41,7 @@ from raftkv_core.node_socket.messages import (
     Hello,
     News,
     NodeFrame,
+    NodeMessage,
     Outcomes,
     Propose,
     Reached,
@@ -118,7 +120,7 @@ class NodeClient:
         self.seen = Seen()
         """The node's acknowledged index: a read that sees it is linearizable. With 0, ask for a `barrier`."""
         self.news = RevisionNews(on_watched=self._watched, check=self._check_connected)
-        self.feed = Feed(self._watch, check=self._check_connected)
+        self.feed = Feed(self._watch, self.news.hurry, check=self._check_connected)
         self.node_pid = 0
         self.standing = Standing()
 
@@ -327,8 +329,8 @@ class NodeClient:
     def _watched(self, watched: bool) -> None:
         self.send(Subscribe(watched))
 
-    def _watch(self, begin: Sequence[Range], end: Sequence[Range]) -> None:
-        self.send(Watch([*begin], [*end]))
+    def _watch(self, begin: Sequence[Range], end: Sequence[Range], is_early: bool) -> None:
+        self.send(Watch([*begin], [*end], is_early))
 
     # ---------------------------------------------------------------- in
 
@@ -347,16 +349,22 @@ class NodeClient:
                 request = self._requests.pop(message.id, None)
                 if request is not None and not request[0].done():
                     request[0].set_result(message.index if isinstance(message, Reached) else message.value)
-            elif isinstance(message, Failed):
-                self._refused(message)
-            elif isinstance(message, News):
-                self.news.announce(message.revision)
-            elif isinstance(message, Changed):
-                self.feed.changed(Stretch(message.revision, message.after, message.start, message.end))
-            elif isinstance(message, Watching):
-                self.feed.watching(message.revision)
-            elif isinstance(message, Chunk) and message.id in self._streams:
-                self._streams[message.id].put(message)
+            else:
+                self._other(message)
+
+    def _other(self, message: NodeMessage) -> None:
+        if isinstance(message, Applied):
+            self.feed.applied(message.wanted, message.after, message.page)
+        elif isinstance(message, Changed):
+            self.feed.changed(Stretch(message.revision, message.after, message.start, message.end))
+        elif isinstance(message, Failed):
+            self._refused(message)
+        elif isinstance(message, News):
+            self.news.announce(message.revision)
+        elif isinstance(message, Watching):
+            self.feed.watching(message.revision)
+        elif isinstance(message, Chunk) and message.id in self._streams:
+            self._streams[message.id].put(message)
 
     def _refused(self, message: Failed) -> None:
         for request_id in range(message.first_id, message.first_id + message.count):

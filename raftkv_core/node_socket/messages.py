@@ -23,13 +23,14 @@ from msgspec import Struct
 
 from raftkv_core import errors
 from raftkv_core.errors import Compacted, RequestError, Unavailable
-from raftkv_core.values import Outcome, Standing
+from raftkv_core.values import ChangesPage, Outcome, Standing
 
 __all__ = [
     "CALLS_PROTOCOL",
     "FRAME_BYTES_MAX",
     "FRAME_BYTES_TARGET",
     "PROTOCOL",
+    "Applied",
     "BarrierRequest",
     "Call",
     "Cancel",
@@ -129,6 +130,8 @@ class Watch(Struct, array_like=True, tag=7, frozen=True):
 
     begin: list[tuple[bytes, bytes | None]]
     end: list[tuple[bytes, bytes | None]]
+    is_early: bool = False
+    """Also send `Applied` for the new ranges."""
 
 
 WorkerMessage = Hello | Propose | BarrierRequest | Subscribe | Call | Credit | Cancel | Watch
@@ -215,7 +218,15 @@ class Changed(Struct, array_like=True, tag=9, frozen=True):
     end: bytes | None
 
 
-NodeMessage = Welcome | Refusal | Outcomes | Failed | Reached | Result | News | Chunk | Watching | Changed
+class Applied(Struct, array_like=True, tag=10, frozen=True):
+    """All changes of a watched range above the revision `after`, before storage shows them."""
+
+    wanted: tuple[bytes, bytes | None]
+    after: int
+    page: ChangesPage
+
+
+NodeMessage = Welcome | Refusal | Outcomes | Failed | Reached | Result | News | Chunk | Watching | Changed | Applied
 
 
 class NodeFrame(Struct, array_like=True, frozen=True):

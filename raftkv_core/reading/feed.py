@@ -3,9 +3,10 @@
 The node reports which stretches of the history contain changes watched here (`node.watched`). The feed reads each
 stretch once and passes each change to the watches of its key; other watches are not woken. Watches of the same range
 get the same page object, so a transport can encode it once. A watch reads storage itself until it has caught up, and
-again if it fell too far behind the feed.
+again if it fell too far behind the feed. Early watches also take pages that the node sends ahead of storage
+(`node.early`), and skip those changes when the feed reads them.
 
-    feed = Feed(subscribe)
+    feed = Feed(subscribe, news.hurry)
     feed.changes = store.changes
     async for page in feed.follow(after, b"jobs/", b"jobs0", is_patient=True, heartbeat_s=15.0): ...
 """
@@ -21,7 +22,7 @@ from raftkv_core.errors import Unavailable
 from raftkv_core.reading.ranges import Range, Ranges, Stretch
 from raftkv_core.values import Change, ChangesPage
 
-__all__ = ["Feed"]
+__all__ = ["Feed", "bytes_of"]
 
 PAGE_CHANGES: Final = 100
 """Limit on changes read in one step of a watch; each may hold a value of the largest size."""
@@ -50,9 +51,9 @@ class ReadChanges(Protocol):
 class _Watch:
     """The position of one watch, and the pages it has not taken yet."""
 
-    __slots__ = ("_due", "_loop", "_timer", "after", "is_patient", "pages", "since", "waiter")
+    __slots__ = ("_due", "_loop", "_timer", "after", "is_early", "is_patient", "pages", "since", "waiter")
 
-    def __init__(self, after: int, since: int | None, *, is_patient: bool) -> None:
+    def __init__(self, after: int, since: int | None, *, is_patient: bool, is_early: bool) -> None:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._due = 0.0
@@ -62,6 +63,7 @@ class _Watch:
         """The feed delivers all changes above this revision, and the watch reads those up to it. None until the node
         has confirmed the subscription."""
         self.is_patient = is_patient
+        self.is_early = is_early
         self.pages: deque[tuple[int, ChangesPage]] = deque()
         """Each with the number of bytes that the feed had delivered before it."""
         self.waiter: asyncio.Future[bool] | None = None
@@ -106,12 +108,15 @@ class Feed:
 
     def __init__(
         self,
-        subscribe: Callable[[Sequence[Range], Sequence[Range]], None],
+        subscribe: Callable[[Sequence[Range], Sequence[Range], bool], None],
+        hurry: Callable[[], None],
         check: Callable[[], object] = lambda: None,
     ) -> None:
-        """`subscribe(begin, end)` asks the node to start and stop watching ranges; the node confirms new ones with
-        `watching`. `check` raises Unavailable while the node cannot be reached."""
+        """`subscribe(begin, end, is_early)` asks the node to start and stop watching ranges; the node confirms new
+        ones with `watching`. `hurry` asks for a storage commit, when a watch did not get an early page. `check`
+        raises Unavailable while the node cannot be reached."""
         self._subscribe = subscribe
+        self._hurry = hurry
         self._check = check
         self._watches: dict[Range, dict[_Watch, None]] = {}
         self._ranges: Ranges[Range] = Ranges()
@@ -122,12 +127,16 @@ class Feed:
         self._end: list[Range] = []
         self._asked: deque[list[Range]] = deque()
         """Subscriptions without a confirmation, in order."""
+        self._is_early = False
+        """This process has had an early watch, so new subscriptions ask for early pages."""
         self._resumes = False
         """The next confirmation is the first of a new connection."""
         self._told = 0
         """The node has reported all watched changes up to this revision."""
         self._revision = 0
         """The feed has delivered all changes up to this revision."""
+        self._ahead = 0
+        """The revision of the newest early page."""
         self._due: Stretch | None = None
         self._reading: asyncio.Task[None] | None = None
         self._handed_bytes = 0
@@ -137,10 +146,10 @@ class Feed:
     # ---------------------------------------------------------------- watches
 
     async def follow(
-        self, after: int, start: bytes, end: bytes | None, *, is_patient: bool, heartbeat_s: float
+        self, after: int, start: bytes, end: bytes | None, *, is_patient: bool, heartbeat_s: float, is_early: bool
     ) -> AsyncIterator[ChangesPage]:
         """Yield pages of changes, without end. This is the whole of a watch."""
-        watch = self._join(after, (start, end), is_patient=is_patient)
+        watch = self._join(after, (start, end), is_patient=is_patient, is_early=is_early)
         try:
             while True:
                 since = watch.since
@@ -165,14 +174,17 @@ class Feed:
         finally:
             self._leave(watch, (start, end))
 
-    def _join(self, after: int, wanted: Range, *, is_patient: bool) -> _Watch:
+    def _join(self, after: int, wanted: Range, *, is_patient: bool, is_early: bool) -> _Watch:
+        self._is_early |= is_early
         if wanted not in self._subscribed:
             self._subscribed[wanted] = False
             self._tell_soon()
             self._begin.append(wanted)
-        watch = _Watch(after, self._told if self._subscribed[wanted] else None, is_patient=is_patient)
+        since = self._told if self._subscribed[wanted] else None
+        watch = _Watch(after, since, is_patient=is_patient, is_early=is_early)
         self._ranges.add(*wanted, wanted)
         self._watches.setdefault(wanted, {})[watch] = None
+        self._hurry_for(watch)
         return watch
 
     def _leave(self, watch: _Watch, wanted: Range) -> None:
@@ -215,7 +227,7 @@ class Feed:
         end, self._end = self._end, []
         if begin:
             self._asked.append(begin)
-        self._subscribe(begin, end)
+        self._subscribe(begin, end, self._is_early)
 
     def connected(self) -> None:
         """Subscribe all ranges again, at a node that does not know them yet."""
@@ -224,7 +236,7 @@ class Feed:
             self._resumes = True
             self._subscribed = dict.fromkeys(self._subscribed, False)
             self._asked.append([*self._subscribed])
-            self._subscribe([*self._subscribed], [])
+            self._subscribe([*self._subscribed], [], self._is_early)
 
     def watching(self, revision: int) -> None:
         for wanted in self._asked.popleft():
@@ -250,6 +262,24 @@ class Feed:
             self._revision = stretch.revision
         else:  # also changes that could not be read while the node was down
             self._reading = asyncio.get_running_loop().create_task(self._read())
+
+    def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
+        shared, self._ahead = (self._handed_bytes, page), page.revision
+        for watch in self._watches.get(wanted, ()):
+            reached = watch.pages[-1][1].revision if watch.pages else self._revision
+            if watch.is_early and watch.is_live and after <= max(watch.after, reached):
+                self._untaken[watch] = None
+                watch.pages.append(shared)
+                watch.wake()
+            else:
+                self._hurry_for(watch)
+        self._handed_bytes += sum(map(bytes_of, page.changes))
+        self._let_go(self._told)
+
+    def _hurry_for(self, watch: _Watch) -> None:
+        """Ask for a commit if the watch may lack an early page, because the node does not hurry with those."""
+        if self._ahead > max(watch.after, self._told):
+            self._hurry()
 
     def fail(self, error: Exception, *, also_patient: bool = True) -> None:
         """End all waits with the error."""
@@ -297,7 +327,7 @@ class Feed:
             size = 0
             for change in page.changes:
                 if change.revision <= revision and (ranges := self._ranges.of(change.key)):
-                    size += _bytes_of(change)
+                    size += bytes_of(change)
                     for wanted in ranges:
                         found.setdefault(wanted, []).append(change)
             for wanted, changes in found.items():
@@ -325,12 +355,14 @@ class Feed:
             watch.since = max(watch.since, revision)
         watch.pages.clear()
         self._untaken.pop(watch, None)
+        self._hurry_for(watch)
         watch.wake()
 
 
 _NOTHING: Final = ChangesPage([], -1)
 
 
-def _bytes_of(change: Change) -> int:
+def bytes_of(change: Change) -> int:
+    """Estimate the memory that a change takes."""
     records = (change.record, change.previous)
     return CHANGE_BYTES + len(change.key) + sum(len(record.value) for record in records if record is not None)

@@ -165,8 +165,9 @@ class ReadingStore:
         end: bytes | None = None,
         is_patient: bool = True,
         heartbeat_s: float = 15.0,
+        is_early: bool = False,
     ) -> AsyncIterator[ChangesPage]:
-        return self._feed.follow(after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s)
+        return self._feed.follow(after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s, is_early=is_early)
 
     def _patience(self, timeout_s: float | None) -> float:
         return self._timeout_s if timeout_s is None else timeout_s

@@ -70,6 +70,10 @@ class RevisionNews:
 
         return stop
 
+    def hurry(self) -> None:
+        """Make storage show new revisions soon, for `LINGER_S`, as after a listener."""
+        self.subscribe(lambda _revision: None)()
+
     async def reached(self, revision: int) -> None:
         """Wait until storage shows `revision` or a later one."""
         if self.revision >= revision:

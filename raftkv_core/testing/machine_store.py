@@ -316,6 +316,7 @@ class MachineStore:
         end: bytes | None = None,
         is_patient: bool = True,  # noqa: ARG002 - this store is always available
         heartbeat_s: float = 15.0,
+        is_early: bool = False,  # noqa: ARG002 - this store shows each change at once
     ) -> AsyncIterator[ChangesPage]:
         while True:
             moved = self._moved

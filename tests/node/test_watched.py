@@ -1,4 +1,4 @@
-"""Watches of a node and of its workers: each hears of all that concerns it, and of nothing else."""
+"""Watches of a node and of its workers: each gets all changes of its range, and no others."""
 
 from __future__ import annotations
 
@@ -16,13 +16,14 @@ from raftkv_core.directories.datadir import Layout
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.transport import Change, Store
 from raftkv_core.machine import commands
+from raftkv_core.node import early
 from raftkv_core.reading import feed
 from raftkv_core.reading.ranges import Range
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 KEYS = [b"%c/%d" % (letter, number) for letter in b"abc" for number in range(4)]
 LAST = b"a/0", b"b/0", b"c/0"
-"""One of them is in each range that is watched."""
+"""Each watched range contains one of these keys."""
 
 
 def a_range(random: Random) -> Range:
@@ -32,12 +33,12 @@ def a_range(random: Random) -> Range:
     )
 
 
-async def told(store: Store, wanted: Range, after: int, until: list[int], random: Random) -> list[Change]:
-    """What a watch tells, up to the last revision. It is slow at times, and goes on where it was cut off."""
+async def followed(store: Store, wanted: Range, after: int, until: list[int], random: Random) -> list[Change]:
+    """Collect a watch's changes up to the last revision. The reader is slow at times, and resumes after errors."""
     changes: list[Change] = []
     while True:
         with contextlib.suppress(Unavailable):  # the node went away while it was asked
-            async for page in store.watch(after, start=wanted[0], end=wanted[1]):
+            async for page in store.watch(after, start=wanted[0], end=wanted[1], is_early=random.random() < 0.5):
                 changes += page.changes
                 after = page.revision
                 if until and changes and changes[-1].revision == until[0]:
@@ -48,7 +49,7 @@ async def told(store: Store, wanted: Range, after: int, until: list[int], random
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_every_watch_is_told_all_changes_of_its_range_once(
+def test_every_watch_gets_all_changes_of_its_range_once(
     run: Run, start_node: Any, layout: Layout, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     """In order, wherever it begins, however slow it is, and though its worker loses the node."""
@@ -75,7 +76,7 @@ def test_every_watch_is_told_all_changes_of_its_range_once(
                 if number % 10 == 0:
                     wanted, after = a_range(random), random.randrange(node.parts.machine.revision + 1)
                     at = random.choice((store, store, node.store))
-                    watches.append((wanted, after, asyncio.ensure_future(told(at, wanted, after, until, random))))
+                    watches.append((wanted, after, asyncio.ensure_future(followed(at, wanted, after, until, random))))
                 if number % 100 == 99:
                     for connection in list(node.parts.server.connections):
                         connection.abort()
@@ -143,6 +144,34 @@ def test_storage_commits_soon_only_what_is_watched(run: Run, start_node: Any) ->
             await node.store.propose(commands.put(b"a", b"1"))
             while not (await anext(watch)).changes:
                 pass
+            await watch.aclose()
+
+    run(work())
+
+
+def test_an_early_watch_needs_no_commit(run: Run, connected: Any, eventually: Any) -> None:
+    """It gets whole records from the write buffer. A later watch or a large value still causes a commit."""
+
+    async def work() -> None:
+        async with connected() as (node, store):
+            committer = node.parts.committer
+            watch = store.watch(0, start=b"a", end=b"b", is_early=True)
+            first = asyncio.ensure_future(anext(watch))
+            await eventually(lambda: [each for each in store._client.feed._all() if each.since is not None])
+            committer._delay_s = 3_600.0
+            await node.store.get(b"a")  # commits the pending entries
+            keys = b"elsewhere", b"a", b"a2"
+            await node.store.propose(commands.txn([], [commands.op_put(key, b"1") for key in keys]))
+            await node.store.propose(commands.put(b"a", b"2"))
+            await node.store.propose(commands.delete(b"a"))
+            changes = [*(await first).changes]
+            while len(changes) < 4:
+                changes += (await anext(watch)).changes
+            assert node.parts.machine.visible_revision == 0
+            async with contextlib.aclosing(store.watch(0, start=b"a", end=b"b", heartbeat_s=3_600.0)) as later:
+                assert (await anext(later)).changes == changes
+            await node.store.propose(commands.put(b"a", bytes(early.BYTES_MAX)))
+            assert (await anext(watch)).revision == node.parts.machine.visible_revision == 4
             await watch.aclose()
 
     run(work())

@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from raftkv_core.errors import Unavailable
+from raftkv_core.node import early
 from raftkv_core.node.watched import Watched
 from raftkv_core.reading import feed
 from raftkv_core.reading.ranges import Range, Stretch
@@ -39,6 +40,9 @@ class Link:
     def changed(self, stretch: Stretch) -> None:
         self.send(partial(self._world.feed.changed, stretch))
 
+    def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
+        self.send(partial(self._world.feed.applied, wanted, after, page))
+
 
 class World:
     """A node that applies and commits changes, and one worker that reads them."""
@@ -47,17 +51,27 @@ class World:
         self.random = Random(seed)
         self.history: list[Change] = []
         self.shown = 0
-        self.watched = Watched(0, lambda: len(self.history), lambda: None)
+        self.early_pages = 0
+        self.is_commit_due = False
+        """Storage commits only on request here, so a watch hangs if nobody asks for the commit that it needs."""
+        self.watched = Watched(0, lambda: len(self.history), self._show_soon)
         self.link: Link | None = Link(self)
-        self.feed = feed.Feed(self._subscribe, self._check)
+        self.feed = feed.Feed(self._subscribe, self._hurry, self._check)
         self.feed.changes = self._changes
 
     def delay_s(self) -> float:
         return self.random.choice((0.001, 0.01, 0.1, 1.0)) * self.random.random()
 
-    def _subscribe(self, begin: Sequence[Range], end: Sequence[Range]) -> None:
+    def _subscribe(self, begin: Sequence[Range], end: Sequence[Range], is_early: bool) -> None:
         if self.link is not None:
-            self.link.send(partial(self.watched.subscribe, self.link, begin, end))
+            self.link.send(partial(self.watched.subscribe, self.link, begin, end, is_early))
+
+    def _hurry(self) -> None:
+        if self.link is not None:
+            self.link.send(self._show_soon)
+
+    def _show_soon(self) -> None:
+        self.is_commit_due = True
 
     def _check(self) -> None:
         if self.link is None:
@@ -74,18 +88,27 @@ class World:
         return [each for each in self.history[after:revision] if start <= each.key and (not end or each.key < end)]
 
     async def write(self, count: int) -> None:
-        for revision in range(1, count + 1):
-            self.history.append(Change(revision, 0, self.random.choice(KEYS), None, None))
-            self.watched.changed([(revision, self.history[-1].key)])
+        """Apply some revisions at a time."""
+        keys = self.random.choices(KEYS, k=count)
+        while keys:
+            after, some = len(self.history), self.random.choice((1, 1, 3))
+            self.history += [Change(after + 1 + at, 0, key, None, None) for at, key in enumerate(keys[:some])]
+            del keys[:some]
+            if self.random.random() < 0.1:
+                self.watched.changed_widely(after, len(self.history))
+            else:
+                changes = [(each.revision, each.key) for each in self.history[after:]]
+                self.watched.changed(changes, lambda revision, _sub: self.history[revision - 1])
             await asyncio.sleep(self.delay_s())
 
     async def commit(self) -> None:
         """Show what was applied when the commit began; more is applied meanwhile."""
         while True:
-            revision = len(self.history)
+            revision, is_due, self.is_commit_due = len(self.history), self.is_commit_due, False
             await asyncio.sleep(self.delay_s())
-            self.shown = revision
-            self.watched.shown(revision)
+            if is_due:
+                self.shown = revision
+                self.watched.shown(revision)
 
     async def cut(self, times: int) -> None:
         for _ in range(times):
@@ -100,25 +123,36 @@ class World:
     async def follow(self, wanted: Range, until: int) -> None:
         """Follow a range as long polls and streams do, and compare each page with the history."""
         random, after = self.random, 0
-        while after < until:
-            pages = self.feed.follow(after, *wanted, is_patient=random.random() < 0.5, heartbeat_s=self.delay_s())
+
+        def is_whole() -> bool:
+            return len(self.history) == until and not self.between(after, until, wanted)
+
+        while not is_whole():
+            options = {"is_patient": random.random() < 0.5, "is_early": random.random() < 0.7}
+            pages = self.feed.follow(after, *wanted, heartbeat_s=self.delay_s(), **options)
             with suppress(Unavailable):
                 async with aclosing(pages):
                     async for page in pages:
                         assert page.changes == self.between(after, page.revision, wanted)
+                        is_early = bool(page.changes) and page.revision > self.shown
+                        assert options["is_early"] or not is_early
+                        self.early_pages += is_early
                         after = page.revision
-                        if after == until or random.random() < 0.1:
+                        if is_whole() or random.random() < 0.1:
                             break
                         await asyncio.sleep(self.delay_s())
             await asyncio.sleep(3 * self.delay_s())
 
 
-async def follow_all(seed: int) -> None:
+async def follow_all(seed: int) -> int:
+    """Return the number of pages that arrived before storage showed them."""
     world, count = World(seed), 60
     others = [asyncio.ensure_future(each) for each in (world.write(count), world.commit(), world.cut(8))]
-    await asyncio.gather(*[world.follow(wanted, count) for wanted in world.random.choices(RANGES, k=4)])
+    follows = [world.follow(wanted, count) for wanted in world.random.choices(RANGES, k=4)]
+    await asyncio.wait_for(asyncio.gather(*follows), 600)
     for task in others:
         task.cancel()
+    return world.early_pages
 
 
 @pytest.mark.parametrize("seeds", [range(450, 600), pytest.param(range(5_000), marks=pytest.mark.long)], ids=str)
@@ -126,8 +160,8 @@ def test_no_page_skips_a_change(monkeypatch: pytest.MonkeyPatch, seeds: range) -
     """Each page, also an empty one, has all changes up to its revision, and every watch reaches the last change."""
     monkeypatch.setattr(feed, "HELD_BYTES", 3 * feed.CHANGE_BYTES)
     monkeypatch.setattr(feed, "LINGER_S", 0.1)
-    for seed in seeds:
-        run_virtual(follow_all(seed))
+    monkeypatch.setattr(early, "CHANGES_MAX", 2)
+    assert sum(run_virtual(follow_all(seed)) for seed in seeds) > len(seeds)
 
 
 def test_watches_of_a_range_share_their_pages_and_get_heartbeats_on_time() -> None:
@@ -135,7 +169,9 @@ def test_watches_of_a_range_share_their_pages_and_get_heartbeats_on_time() -> No
 
     async def watch(world: World) -> list[tuple[float, ChangesPage]]:
         clock, got = asyncio.get_running_loop().time, []
-        async with aclosing(world.feed.follow(0, b"", None, is_patient=True, heartbeat_s=100.0)) as pages:
+        async with aclosing(
+            world.feed.follow(0, b"", None, is_patient=True, heartbeat_s=100.0, is_early=False)
+        ) as pages:
             for _ in range(3):
                 page = await anext(pages)
                 got.append((clock(), page))

@@ -113,7 +113,9 @@ class Followers:
     async def _lead(self, store: Store, span: Range, group: _Group) -> None:
         start, end = span
         try:
-            pages = store.watch(group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s)
+            pages = store.watch(
+                group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s, is_early=True
+            )
             async for page in pages:
                 if not group.watches:  # before Python 3.12, a store that waits with a timeout may miss a cancellation
                     return

@@ -124,6 +124,7 @@ class _Stream:
             if all(watch.after >= revision >= watch.skips for watch in watches):
                 self._send(revision, pb.WatchResponse(watch_id=NO_WATCH))
                 return
+            await self._node.local_revision()  # events may be ahead of storage
 
     # ---------------------------------------------------------------- one watch
 
@@ -136,6 +137,7 @@ class _Stream:
                     await self._shared.followers.follow(self._store, watch)
                 if not await self._read(watch):
                     revision = watch.after
+                    await self._node.local_revision()  # its group may be ahead of storage
                 await asyncio.sleep(0)  # reading may never have had to wait
         except Compacted as error:
             self._forget(watch_id)

@@ -1,0 +1,55 @@
+"""etcd's watches on a real node, where events arrive before storage shows them."""
+
+import asyncio
+from contextlib import closing
+
+import pytest
+
+from raftkv_core.addresses import Address
+from raftkv_core.testing.ports import free_ports
+
+pytestmark = pytest.mark.etcd
+
+
+@pytest.mark.parametrize("question", ["serializable read", "progress", "older watch"])
+def test_nothing_goes_back_behind_an_event(run, connected, question):
+    """Storage would not commit by itself for an hour, so each question must ask for the commit."""
+    from raftkv_transport_etcd.plugin import EtcdSettings
+
+    from plugins.transport_etcd.tests.clients import Grpc
+    from plugins.transport_etcd.tests.hosting import Hosted
+
+    settings = EtcdSettings(bind=f"127.0.0.1:{free_ports(1)[0]}")
+
+    def client(machine):
+        with (
+            closing(Grpc(Address.parse(settings.bind))) as etcd,
+            closing(Grpc(Address.parse(settings.bind))) as other,
+        ):
+            stream = etcd.stream("Watch/Watch")
+            for key in b"a", b"quiet":
+                assert next(stream.send(create_request={"key": key})).created
+            while True:  # until the subscription is confirmed, and commits for earlier reads have ended
+                revision = other("KV/Put", key=b"a", value=b"1").header.revision
+                assert next(stream).events[0].kv.mod_revision == revision
+                if machine.visible_revision < revision:
+                    break
+            if question == "serializable read":
+                assert other("KV/Range", key=b"a", serializable=True).kvs[0].mod_revision == revision
+            elif question == "progress":
+                assert next(stream.send(progress_request={})).header.revision == revision
+            else:
+                assert next(stream.send(create_request={"key": b"a", "start_revision": revision})).created
+                assert next(stream).events[0].kv.mod_revision == revision
+
+    async def work():
+        async with connected() as (node, store):
+            node.parts.committer._delay_s = 3_600.0
+            transport = Hosted(store, settings)
+            await transport.start()
+            try:
+                await asyncio.to_thread(client, node.parts.machine)
+            finally:
+                await transport.stop(1.0)
+
+    run(work())
