@@ -6,20 +6,33 @@ from contextlib import closing
 import pytest
 
 from raftkv_core.addresses import Address
+from raftkv_core.machine import commands
 from raftkv_core.testing.ports import free_ports
 
 pytestmark = pytest.mark.etcd
 
 
 @pytest.mark.parametrize("question", ["serializable read", "progress", "older watch"])
-def test_nothing_goes_back_behind_an_event(run, connected, question):
+def test_nothing_goes_back_behind_an_event(run, connected, monkeypatch, question):
     """Storage would not commit by itself for an hour, so each question must ask for the commit."""
     from raftkv_transport_etcd.plugin import EtcdSettings
+    from raftkv_transport_etcd.services.node import Node
 
     from plugins.transport_etcd.tests.clients import Grpc
     from plugins.transport_etcd.tests.hosting import Hosted
 
     settings = EtcdSettings(bind=f"127.0.0.1:{free_ports(1)[0]}")
+    overtaking, read_revision = [], Node.revision
+
+    async def revision_then_write(self):
+        """Let a write overtake the request that reads the revision."""
+        revision = await read_revision(self)
+        if overtaking:
+            await self.store.propose(overtaking.pop())
+            await self.store.status()  # its event has arrived before this answer
+        return revision
+
+    monkeypatch.setattr(Node, "revision", revision_then_write)
 
     def client(machine):
         with (
@@ -37,7 +50,12 @@ def test_nothing_goes_back_behind_an_event(run, connected, question):
             if question == "serializable read":
                 assert other("KV/Range", key=b"a", serializable=True).kvs[0].mod_revision == revision
             elif question == "progress":
-                assert next(stream.send(progress_request={})).header.revision == revision
+                overtaking.append(commands.put(b"a", b"2"))
+                stream.send(progress_request={})
+                first, second = next(stream), next(stream)
+                event, progress = (first, second) if first.events else (second, first)
+                assert event.events[0].kv.mod_revision == revision + 1
+                assert (progress.watch_id, progress.header.revision) == (-1, revision + (event is first))
             else:
                 assert next(stream.send(create_request={"key": b"a", "start_revision": revision})).created
                 assert next(stream).events[0].kv.mod_revision == revision

@@ -25,7 +25,19 @@ __all__ = ["Followers", "Watch"]
 class Watch:
     """One watch of a client."""
 
-    __slots__ = ("after", "call", "left", "name", "quiet_since", "sent", "skips", "span", "taste", "wants_progress")
+    __slots__ = (
+        "after",
+        "call",
+        "is_held",
+        "left",
+        "name",
+        "quiet_since",
+        "sent",
+        "skips",
+        "span",
+        "taste",
+        "wants_progress",
+    )
 
     def __init__(
         self, call: Call[WatchRequest], watch_id: int, request: WatchCreateRequest, span: Range, revision: int
@@ -42,6 +54,8 @@ class Watch:
         self.sent = 0
         """The revision of the last event."""
         self.quiet_since = monotonic()
+        self.is_held = False
+        """It leaves its group instead of taking the next page."""
         self.left: asyncio.Future[None]
         """Done when it has left its group."""
 
@@ -141,7 +155,7 @@ def _keeping_up(group: _Group) -> Iterator[Watch]:
     for watch in group.watches:
         if watch.left.done():
             continue
-        if watch.call.is_congested:
+        if watch.is_held or watch.call.is_congested:
             watch.left.set_result(None)
         else:
             yield watch

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from raftkv_core.errors import Compacted
@@ -62,7 +63,8 @@ class _Stream:
                         case "cancel_request":
                             self._cancel(request.cancel_request.watch_id)
                         case "progress_request":
-                            await self._tell_progress()
+                            with self._holding():
+                                await self._tell_progress()
             if self._watches:  # the client has closed its side and still listens
                 await asyncio.wait([task for _watch, task in self._watches.values()])
         finally:
@@ -110,6 +112,18 @@ class _Stream:
             self._forget(watch_id).cancel()
             self._send(self._node.newest_told, pb.WatchResponse(watch_id=watch_id, canceled=True))
 
+    @contextmanager
+    def _holding(self) -> Iterator[None]:
+        """Keep the watches from getting ahead of storage, where the quiet ones could not follow."""
+        watches = [watch for watch, _task in self._watches.values()]
+        for watch in watches:
+            watch.is_held = True
+        try:
+            yield
+        finally:
+            for watch in watches:
+                watch.is_held = False
+
     async def _tell_progress(self) -> None:
         """Send a revision that all watches have reached and none has passed, because clients resume all of them from
         it. Like etcd, send nothing if there is none; the client asks again."""
@@ -124,7 +138,6 @@ class _Stream:
             if all(watch.after >= revision >= watch.skips for watch in watches):
                 self._send(revision, pb.WatchResponse(watch_id=NO_WATCH))
                 return
-            await self._node.local_revision()  # events may be ahead of storage
 
     # ---------------------------------------------------------------- one watch
 
