@@ -188,13 +188,14 @@ class Reading:
             raise node_stopping()
 
     async def _wait_for(self, revision: int, deadline: float) -> None:
-        try:
-            await asyncio.wait_for(self._news.reached(revision), max(0.001, deadline - self._loop.time()))
-        except asyncio.TimeoutError:
-            raise Unavailable(
+        def too_late(_waiter: asyncio.Future[Any]) -> Unavailable:
+            return Unavailable(
                 f"revision {revision} did not become visible on this node in time; retry later",
                 code="revision_not_reached",
-            ) from None
+            )
+
+        # Not `asyncio.wait_for`: before Python 3.12 it may lose a cancellation, and a cancelled watch would go on.
+        await self._news.reached(revision, lambda waiter: self._deadlines.watch((deadline, waiter, too_late)))
 
     # ---------------------------------------------------------------- rounds
 

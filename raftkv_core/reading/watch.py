@@ -74,18 +74,21 @@ class RevisionNews:
         """Make storage show new revisions soon, for `LINGER_S`, as after a listener."""
         self.subscribe(lambda _revision: None)()
 
-    async def reached(self, revision: int) -> None:
-        """Wait until storage shows `revision` or a later one."""
+    async def reached(
+        self, revision: int, limit: Callable[[asyncio.Future[None]], None] = lambda _wait: None
+    ) -> None:
+        """Wait until storage shows `revision` or a later one. `limit` gets the future, and may fail it."""
         if self.revision >= revision:
             return
         self._check()
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters.append((revision, waiter))
+        limit(waiter)
         self._note()
         try:
             await waiter
         finally:
-            if not waiter.done() or waiter.cancelled():
+            if not waiter.done() or waiter.cancelled() or waiter.exception():
                 self._waiters = [each for each in self._waiters if each[1] is not waiter]
                 self._note()
 

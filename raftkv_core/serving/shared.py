@@ -22,12 +22,15 @@ class SharedRows:
     def of(self, row: int) -> memoryview[int]:
         return self._numbers[row * self._columns : (row + 1) * self._columns]
 
+    def column(self, number: int) -> memoryview[int]:
+        return self._numbers[number :: self._columns]
+
     def totals(self) -> list[int]:
-        return [sum(self._numbers[column :: self._columns]) for column in range(self._columns)]
+        return [sum(self.column(number)) for number in range(self._columns)]
 
 
 class Figures:
-    """Counters by name: `figures["requests_total"] += 1`."""
+    """Counters by name: `figures["requests_total"] += 1`. `totals` leaves out names that begin with `_`."""
 
     def __init__(self, names: Sequence[str], workers: int = 1) -> None:
         self._columns = {name: column for column, name in enumerate(names)}
@@ -44,5 +47,10 @@ class Figures:
     def __setitem__(self, name: str, value: int) -> None:
         self._own[self._columns[name]] = value
 
+    def highest(self, name: str) -> int:
+        """Return the highest value that any worker has."""
+        return max(self._rows.column(self._columns[name]))
+
     def totals(self) -> dict[str, int]:
-        return dict(zip(self._columns, self._rows.totals(), strict=True))
+        totals = zip(self._columns, self._rows.totals(), strict=True)
+        return {name: total for name, total in totals if not name.startswith("_")}

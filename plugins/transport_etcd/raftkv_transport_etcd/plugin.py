@@ -26,7 +26,7 @@ class EtcdSettings(ServingSettings, kw_only=True):
     """The settings in `[transport.etcd]`."""
 
     transport = "etcd"
-    counts = ("connections_dropped_total", "failures_total", "watches")
+    counts = ("connections_dropped_total", "failures_total", "watches", "_revision")
 
     bind: Annotated[str, Meta(description="address for etcd's clients, host:port")] = "127.0.0.1:2379"
     advertise: Annotated[str, Meta(description="address in the list of members, host:port; empty: bind")] = ""

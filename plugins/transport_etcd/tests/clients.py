@@ -66,6 +66,7 @@ class Http2:
         self.token, self.reads = token, reads
         self.answers = defaultdict(Answer)
         self.farewell = None
+        self.ping_replies = []
         self._missing, self._head, self._is_owing = 0, b"", False
         self.h2 = H2Connection()
         self.h2.initiate_connection()
@@ -138,6 +139,8 @@ class Http2:
             answer.is_over = True
         elif isinstance(event, h2.events.StreamReset):
             answer.is_over, answer.reset = True, event.error_code
+        elif isinstance(event, h2.events.PingAckReceived):
+            self.ping_replies.append(event.ping_data)
         elif isinstance(event, h2.events.ConnectionTerminated):
             self.farewell = event
             self.h2.state_machine.state = h2.connection.ConnectionState.CLIENT_OPEN

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from typing import Final, Protocol
 
 from raftkv_core.errors import InvalidRequest, Overloaded, RequestError, node_stopping
-from raftkv_transport_etcd.connections.connection import Connection
+from raftkv_transport_etcd.connections.client_socket import ClientSocket
 from raftkv_transport_etcd.connections.heads import Fields, Head
 
 __all__ = ["BODY_BYTES_MAX", "Exchange", "Route"]
@@ -63,7 +63,7 @@ class Exchange(ABC):
     _arrival: asyncio.Future[None] | None = None
     _drainage: asyncio.Event | None = None
 
-    def __init__(self, connection: Connection, head: Head, route: Route) -> None:
+    def __init__(self, connection: ClientSocket, head: Head, route: Route) -> None:
         self.connection = connection
         self.head = head
         self.worker = connection.worker

@@ -9,7 +9,7 @@ from typing import Final
 
 import httptools
 
-from raftkv_transport_etcd.connections.connection import Connection
+from raftkv_transport_etcd.connections.client_socket import ClientSocket
 from raftkv_transport_etcd.connections.exchange import BODY_BYTES_MAX, Exchange, Route
 from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Fields, Head, head_of
 
@@ -74,7 +74,7 @@ class Request(Exchange):
 class Http1:
     """Reads requests. The methods that begin with `on_` are the parser's callbacks."""
 
-    def __init__(self, route: Callable[[Head], Route], connection: Connection) -> None:
+    def __init__(self, route: Callable[[Head], Route], connection: ClientSocket) -> None:
         self.route = route
         self.connection = connection
         self._parser = httptools.HttpRequestParser(self)

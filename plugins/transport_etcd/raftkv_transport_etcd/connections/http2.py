@@ -9,11 +9,12 @@ or reset. Answers and time earn it back. A connection without credit is closed.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Final
 
 from raftkv_transport_etcd.connections import frames
-from raftkv_transport_etcd.connections.connection import Connection
+from raftkv_transport_etcd.connections.client_socket import ClientSocket
 from raftkv_transport_etcd.connections.exchange import Route
 from raftkv_transport_etcd.connections.frames import (
     ACK,
@@ -48,6 +49,9 @@ CREDIT_MAX: Final = 4 * STREAMS_MAX
 CREDIT_PER_S: Final = 500
 SETTINGS_COST: Final = 100
 """One SETTINGS frame may change the window of every stream."""
+PING_PAUSE_S: Final = 0.05
+"""Least time between two replies to pings. Go's client measures bandwidth with a ping after every answer, unless one
+is open, and each reply would delay its next request."""
 
 _OURS: Final = {
     frames.HEADER_TABLE_SIZE: 0,
@@ -65,7 +69,7 @@ _unpack: Final = FRAME_HEAD.unpack_from
 class Http2(Sender):
     """Reads the frames that follow the client's preface."""
 
-    def __init__(self, route: Callable[[Head], Route], connection: Connection) -> None:
+    def __init__(self, route: Callable[[Head], Route], connection: ClientSocket) -> None:
         super().__init__(connection, CREDIT_MAX)
         self._route = route
         self._blocks = HeaderBlocks()
@@ -75,6 +79,9 @@ class Http2(Sender):
         self._last_id = 0
         self._received_bytes = 0
         self._credited_at = connection.worker.loop.time()
+        self._pause: asyncio.TimerHandle | None = None
+        self._replies = bytearray()
+        """Replies to the pings that arrived during the pause."""
         connection.write(_GREETING)
 
     @property
@@ -124,6 +131,8 @@ class Http2(Sender):
             self.connection.close()
 
     def lost(self) -> None:
+        if self._pause is not None:
+            self._pause.cancel()
         for stream in [*self._streams.values()]:
             stream.close()
 
@@ -208,11 +217,20 @@ class Http2(Sender):
         if kind == frames.WINDOW_UPDATE:
             self._widen(stream_id, NUMBER.unpack(payload)[0] & NUMBER_MAX)
         elif kind == frames.PING and not flags & ACK:
-            self.connection.write(frame(frames.PING, ACK, 0, payload))
+            self._replies += frame(frames.PING, ACK, 0, payload)
+            if self._pause is None:
+                self._reply()
         elif kind == frames.RST_STREAM and (stream := self._stream(stream_id)) is not None:
             stream.close()
         elif kind == frames.SETTINGS and not flags & ACK:
             self._settings(payload)
+
+    def _reply(self) -> None:
+        self._pause = None
+        if self._replies:
+            replies, self._replies = self._replies, bytearray()
+            self._pause = self.connection.worker.loop.call_later(PING_PAUSE_S, self._reply)
+            self.connection.write(bytes(replies))
 
     def _widen(self, stream_id: int, more: int) -> None:
         if not more:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv_core.errors import Unavailable
-from raftkv_transport_etcd.connections.connection import Connection
+from raftkv_transport_etcd.connections.client_socket import ClientSocket
 from raftkv_transport_etcd.connections.exchange import BODY_BYTES_MAX, Exchange, Route
 from raftkv_transport_etcd.connections.frames import (
     DATA,
@@ -38,7 +38,7 @@ _pack: Final = FRAME_HEAD.pack
 class Sender:
     """What the streams of one connection share."""
 
-    def __init__(self, connection: Connection, credit: int) -> None:
+    def __init__(self, connection: ClientSocket, credit: int) -> None:
         self.connection = connection
         self.window = self.first_window = FIRST_WINDOW
         self.credit = credit

@@ -12,6 +12,7 @@ import xxhash
 from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.machine import commands
+from raftkv_core.serving.shared import Figures
 from raftkv_core.values import carried_out
 from raftkv_transport_etcd.generated.etcd_pb2 import ResponseHeader
 
@@ -32,14 +33,20 @@ def id_of(node_id: str) -> int:
 class Node:
     """It uses the store without any client's rights."""
 
-    def __init__(self, store: Store, node_id: str) -> None:
+    def __init__(self, store: Store, node_id: str, figures: Figures) -> None:
         self.store = store
         self.member_id = id_of(node_id)
-        self.newest_told = 0
-        """The newest revision in any response. etcd's serializable reads never go back behind it."""
+        self._figures = figures
+        self._revision = figures["_revision"]
+        """The newest revision in this worker's responses."""
         self._history_id = b""
         self._cluster_id = 0
         self._need_leader: set[Callable[[Exception], None]] = set()
+
+    @property
+    def newest_told(self) -> int:
+        """The newest revision in any response of this node's workers. Serializable reads never go back behind it."""
+        return self._figures.highest("_revision")
 
     def header(self, revision: int) -> ResponseHeader:
         """Make a response's header. The cluster's id follows the history, because terms start again with a new one,
@@ -47,8 +54,8 @@ class Node:
         term, history_id, _compacted = self.store.standing()
         if history_id != self._history_id:
             self._history_id, self._cluster_id = history_id, xxhash.xxh3_64_intdigest(history_id)
-        if revision > self.newest_told:  # noqa: PLR1730 - each response passes here, and `max` is slower
-            self.newest_told = revision
+        if revision > self._revision:
+            self._revision = self._figures["_revision"] = revision
         return ResponseHeader(
             cluster_id=self._cluster_id, member_id=self.member_id, revision=revision, raft_term=term
         )

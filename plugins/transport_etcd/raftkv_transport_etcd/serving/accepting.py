@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv_core.serving.sockets import allow_files
-from raftkv_transport_etcd.connections.connection import Connection, Worker
+from raftkv_transport_etcd.connections.client_socket import ClientSocket, Worker
 
 __all__ = ["NOTICE_S", "Acceptor"]
 
@@ -28,7 +28,7 @@ _logger = logging.getLogger("raftkv.transport")
 
 
 class Acceptor:
-    def __init__(self, worker: Worker, connect: Callable[[], Connection]) -> None:
+    def __init__(self, worker: Worker, connect: Callable[[], ClientSocket]) -> None:
         """Raises ConfigError for unusable certificates."""
         self._worker = worker
         self._connect = connect

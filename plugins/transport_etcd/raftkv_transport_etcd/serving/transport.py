@@ -15,7 +15,7 @@ from raftkv_core.serving.shared import Figures
 from raftkv_core.serving.sockets import listen
 from raftkv_core.worker import resolved_config
 from raftkv_transport_etcd.calls.router import Router
-from raftkv_transport_etcd.connections.connection import Connection, Worker
+from raftkv_transport_etcd.connections.client_socket import ClientSocket, Worker
 from raftkv_transport_etcd.connections.http1 import Http1
 from raftkv_transport_etcd.connections.http2 import Http2
 from raftkv_transport_etcd.plugin import EtcdSettings
@@ -42,18 +42,18 @@ class EtcdTransport(InProcessTransport):
         self._store = store
         self._settings: EtcdSettings = settings
         self.figures = Figures(settings.figures())
-        self._node = Node(store, self.node_id or resolved_config().node.id)
         self._access = Access(store)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        settings, node = self._settings, self._node
+        settings = self._settings
+        node = Node(self._store, self.node_id or resolved_config().node.id, self.figures)
         door = self._access.door(token_file=settings.token_file, names=settings.access == "names")
         if self.listener is None:
             (self.listener,) = listen("transport.etcd.bind", settings.bind)
         router = Router(methods_of(node, door, settings, self.figures), node, door)
         self._worker = Worker(settings, self.figures)
-        connect = partial(Connection, self._worker, partial(Http1, router.route), partial(Http2, router.route))
+        connect = partial(ClientSocket, self._worker, partial(Http1, router.route), partial(Http2, router.route))
         self.figures["connections"] = self.figures["watches"] = 0  # a killed worker left its own
         await self._access.start()
         chores = Acceptor(self._worker, connect).run(self.listener), self._look(), self._tell(), node.watch_leader()

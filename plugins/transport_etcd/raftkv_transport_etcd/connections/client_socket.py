@@ -12,7 +12,7 @@ from raftkv_core.serving.shared import Figures
 from raftkv_transport_etcd.connections.frames import PREFACE
 from raftkv_transport_etcd.plugin import EtcdSettings
 
-__all__ = ["Connection", "Version", "Worker"]
+__all__ = ["ClientSocket", "Version", "Worker"]
 
 GATHERED_BYTES: Final = 32 << 10
 
@@ -26,7 +26,7 @@ class Worker:
         self.settings = settings
         self.figures = figures
         self.loop = asyncio.get_running_loop()
-        self.connections: set[Connection] = set()
+        self.connections: set[ClientSocket] = set()
         self.running: dict[object, asyncio.Task[None]] = {}
         """Exchanges whose route runs. A write stays here after its client has left."""
         self.open_count = 0
@@ -63,13 +63,13 @@ class Version(Protocol):
         """Close all exchanges."""
 
 
-class Connection(asyncio.Protocol):
+class ClientSocket(asyncio.Protocol):
     """While the socket is full, nothing is read from it, so a client that does not read cannot ask for more."""
 
     write: Callable[[bytes], None]
 
     def __init__(
-        self, worker: Worker, http1: Callable[[Connection], Version], http2: Callable[[Connection], Version]
+        self, worker: Worker, http1: Callable[[ClientSocket], Version], http2: Callable[[ClientSocket], Version]
     ) -> None:
         self.worker = worker
         self._http1, self._http2 = http1, http2

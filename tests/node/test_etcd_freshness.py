@@ -1,12 +1,14 @@
-"""etcd's watches on a real node, where events arrive before storage shows them."""
+"""etcd's transport on a real node, where answers and events arrive before storage shows them."""
 
 import asyncio
 from contextlib import closing
+from copy import copy
 
 import pytest
 
 from raftkv_core.addresses import Address
 from raftkv_core.machine import commands
+from raftkv_core.serving.shared import Figures
 from raftkv_core.testing.ports import free_ports
 
 pytestmark = pytest.mark.etcd
@@ -69,5 +71,26 @@ def test_nothing_goes_back_behind_an_event(run, connected, monkeypatch, question
                 await asyncio.to_thread(client, node.parts.machine)
             finally:
                 await transport.stop(1.0)
+
+    run(work())
+
+
+def test_a_serializable_read_sees_what_another_worker_answered(run, connected):
+    """A client with several connections reads its own writes, and the changes that its watch has reported."""
+    from raftkv_transport_etcd.generated import etcd_pb2 as pb
+    from raftkv_transport_etcd.services.keys import Keys
+    from raftkv_transport_etcd.services.node import Node
+
+    async def work():
+        async with connected() as (node, store):
+            node.parts.committer._delay_s = 3_600.0
+            figures = Figures(["_revision"], 2)
+            other = copy(figures)
+            other.enter(1)
+            writer, reader = (Keys(Node(store, "node1", each), 1 << 20) for each in (figures, other))
+            for value in b"1", b"2":
+                await writer.put(store, pb.PutRequest(key=b"a", value=value))
+                assert (await reader.range(store, pb.RangeRequest(key=b"a", serializable=True))).kvs[0].value == value
+            assert figures.totals() == {}
 
     run(work())

@@ -1,0 +1,18 @@
+"""Pings get their replies, but not so often that requests wait behind them."""
+
+import pytest
+from raftkv_transport_etcd.connections import http2
+
+
+@pytest.mark.parametrize("pause_s", [0.001, 3_600])
+def test_the_first_ping_is_answered_at_once_and_others_after_the_pause(etcd, monkeypatch, pause_s):
+    """Requests are answered meanwhile, and no reply is lost."""
+    monkeypatch.setattr(http2, "PING_PAUSE_S", pause_s)
+    pings = [b"%8d" % number for number in range(3)]
+    for ping in pings:
+        etcd.h2.ping(ping)
+        etcd("KV/Range", key=b"a")
+    expected = pings if pause_s < 1 else pings[:1]
+    while len(etcd.ping_replies) < len(expected):
+        etcd.read()
+    assert etcd.ping_replies == expected
