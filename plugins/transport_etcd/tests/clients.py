@@ -6,6 +6,7 @@ import json
 import socket
 import struct
 from collections import defaultdict, deque
+from contextlib import suppress
 from http.client import HTTPConnection, HTTPException
 from urllib.parse import unquote
 
@@ -35,6 +36,15 @@ def kinds_of(method):
 def framed(message):
     serialized = message.SerializeToString()
     return struct.pack(">BL", 0, len(serialized)) + serialized
+
+
+def read_all(connection):
+    """Return what arrives until the server closes the connection, or resets it because of unread input."""
+    received = bytearray()
+    with suppress(ConnectionError):
+        while part := connection.recv(1 << 20):
+            received += part
+    return bytes(received)
 
 
 class Failed(Exception):

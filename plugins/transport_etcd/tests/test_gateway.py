@@ -9,6 +9,7 @@ from google.protobuf import json_format
 from raftkv_transport_etcd.calls.documents import document_of, message_of
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
+from plugins.transport_etcd.tests.clients import read_all
 from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_core.testing.transport import open_socket
 from raftkv_core.testing.transport_kit import eventually
@@ -23,15 +24,10 @@ def ask(server, verb, path, body=None, **headers):
 
 
 def until_closed(server, sent):
-    with open_socket(server.address) as connection, connection.makefile("rb") as file:
+    with open_socket(server.address) as connection:
         with suppress(ConnectionError):
             connection.sendall(sent)
-        return file.read1() + b"".join(_rest(file))
-
-
-def _rest(file):
-    with suppress(ConnectionError):
-        yield from iter(file.read1, b"")
+        return read_all(connection)
 
 
 def filled(descriptor, depth=0):
@@ -196,7 +192,9 @@ def test_a_client_cannot_pile_up_requests(server):
     """It loses its connection, and the requests that waited are not carried out."""
     server.call(server.store.hold)
     assert until_closed(server, PUT * 2_000) == b""
-    assert len(server.store.commands) == 1
+    server.call(server.store.release)
+    eventually(lambda: not server.call(server.in_use), "the end of the first request")
+    assert (len(server.store.commands), server.worker.figures["connections_dropped_total"]) == (1, 1)
 
 
 def test_a_slow_reader_of_a_watch_loses_nothing_and_holds_little(server):

@@ -1,7 +1,6 @@
 """Clients that break HTTP/2 or ask for too much lose their stream or connection, and others are still served."""
 
 import random
-import socket
 import struct
 from contextlib import suppress
 
@@ -28,11 +27,13 @@ from raftkv_transport_etcd.connections.frames import (
 )
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
-from plugins.transport_etcd.tests.clients import Failed, framed, path_of
+from plugins.transport_etcd.tests.clients import Failed, framed, path_of, read_all
 from raftkv_core.testing.transport import open_socket
 from raftkv_core.testing.transport_kit import eventually
+from raftkv_core.testing.transport_sockets import end_sending
 
-MANY = http2.CREDIT_MAX + 10
+MANY = http2.CREDIT_MAX + 1
+"""A flood ends with the frame that exceeds the credit. More would reset the connection, and could cost its GOAWAY."""
 CALM, PROTOCOL = Code.ENHANCE_YOUR_CALM, Code.PROTOCOL_ERROR
 
 
@@ -101,11 +102,7 @@ FAULTS = {
 
 def frames_until_closed(connection):
     """Return type and payload of each frame."""
-    data, found = b"", []
-    with suppress(ConnectionError):
-        while more := connection.recv(1 << 20):
-            data += more
-    at = 0
+    data, found, at = read_all(connection), [], 0
     while at < len(data):
         end = at + 9 + int.from_bytes(data[at : at + 3], "big")
         found.append((data[at + 3], data[at + 9 : end]))
@@ -159,8 +156,8 @@ def test_random_frames_find_no_defect(server, caplog):
             connection.sendall(
                 PREFACE + frame(HEADERS, END_HEADERS, 1, chance.choice(payloads[5:7])) + b"".join(frames)
             )
-            connection.shutdown(socket.SHUT_WR)
-            frames_until_closed(connection)
+            end_sending(connection)
+            read_all(connection)
     assert [record.message for record in caplog.records if record.levelname != "DEBUG"] == []
 
 

@@ -252,7 +252,7 @@ def test_a_withdrawn_right_ends_what_depends_on_it(teams):
 def test_a_node_that_is_cut_off_refuses_names(teams):
     """It cannot know whether they were removed. The token file goes on working."""
     row = Row("KV/Range", READER, {"key": b"app/a", "serializable": True})
-    teams.server.store.is_cut_off = True
+    teams.server.call(lambda: setattr(teams.server.store, "is_cut_off", True))
     owner = teams.client("owner")
     assert eventually(lambda: refusal(owner, row), "a refusal")[0] == 14
     assert refusal(teams.client("token file"), row) is None
