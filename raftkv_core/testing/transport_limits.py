@@ -35,17 +35,20 @@ class LimitsContract(TransportKit):
 
     @needs("limits")
     @pytest.mark.parametrize("part", [0.0, 0.5], ids=["nothing", "half a request"])
-    def test_who_says_no_more_is_hung_up_on(self, tmp_path: Path, part: float) -> None:
+    def test_who_says_no_more_is_hung_up_on(self, served: Served, tmp_path: Path, part: float) -> None:
         """The server closes connections that send no complete request."""
-        with self.serving(tmp_path, **self.limit(seconds=IDLE_S)) as served:
-            request = served.put_on_the_wire()
-            with served.connect() as connection, suppress(ConnectionError):
-                connection.sendall(request[: int(len(request) * part)])
-                try:
-                    while connection.recv(65_536):
-                        pass
-                except TimeoutError:
-                    raise AssertionError(f"a client that is silent for {IDLE_S} s must be hung up on") from None
+        request = served.put_on_the_wire()  # under the short limit, a slow machine could not complete this one
+        with (
+            self.serving(tmp_path, **self.limit(seconds=IDLE_S)) as impatient,
+            impatient.connect() as connection,
+            suppress(ConnectionError),
+        ):
+            connection.sendall(request[: int(len(request) * part)])
+            try:
+                while connection.recv(65_536):
+                    pass
+            except TimeoutError:
+                raise AssertionError(f"a client that is silent for {IDLE_S} s must be hung up on") from None
 
     @needs("limits")
     def test_no_request_is_endless(self, served: Served) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv_client import Client, Unavailable, addresses
+from raftkv_client import Client, Unavailable, addresses, attempts
 from tests.client.test_diagnosis import ask, ask_from_asyncio, ask_from_uvloop
 
 pytestmark = pytest.mark.http
@@ -51,11 +51,18 @@ def test_the_next_address_is_tried_in_time(
     assert served.store.asked
 
 
-@pytest.mark.parametrize(("is_silent", "why"), [(True, "timed out"), (False, "refused")])
-def test_the_error_says_why_no_address_worked(
-    silent: int, resolve: Callable[..., None], is_silent: bool, why: str
-) -> None:
+def test_the_error_says_that_an_address_was_silent(silent: int, resolve: Callable[..., None]) -> None:
     """The write was certainly not applied."""
-    resolve(silent if is_silent else REFUSING, REFUSING)
-    with pytest.raises(Unavailable, match=why):
+    resolve(silent, REFUSING)
+    with pytest.raises(Unavailable, match="timed out"):
         Client("http://localhost:1").put("a", "1", timeout=0.05)
+
+
+def test_the_error_says_that_all_addresses_refused(
+    resolve: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The call does not wait for its timeout."""
+    monkeypatch.setattr(attempts, "REFUSED_S", 0.0)
+    resolve(REFUSING, REFUSING)
+    with pytest.raises(Unavailable, match="refused"):
+        ask("http://localhost:1")

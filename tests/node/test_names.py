@@ -19,6 +19,13 @@ from raftkv_core.rights import Access, Administration, Forbidden, Unauthorized
 from tests.integration.recovering import make_config, running
 
 
+@pytest.fixture(autouse=True)
+def patient_names(monkeypatch):
+    """Extend the short waits after which the product goes on without a report or a confirmation."""
+    for wait in ("access.START_S", "administration.ADD_S", "administration.REPORTS_S"):
+        monkeypatch.setattr(f"raftkv_core.rights.{wait}", 60.0)
+
+
 @pytest.fixture
 def no_reconnect(monkeypatch):
     monkeypatch.setattr(names_module, "RECONNECT_S", 0.0)

@@ -36,6 +36,13 @@ class Teams:
             await asyncio.sleep(0.001)
 
 
+@pytest.fixture(autouse=True)
+def patient_names(monkeypatch):
+    """Extend the short waits after which the product goes on without the newest names."""
+    for wait in ("access.START_S", "administration.ADD_S", "limited.NEWS_S"):
+        monkeypatch.setattr(f"raftkv_core.rights.{wait}", 60.0)
+
+
 @pytest.fixture
 def teams():
     return Teams()

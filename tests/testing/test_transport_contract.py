@@ -51,10 +51,13 @@ def _contract(transport: type[InProcessTransport]) -> ReferenceContract:
 
 def _run(contract: TransportContract, test: str, folder: Path, arguments: Mapping[str, Any]) -> None:
     run = getattr(contract, test)
-    if "tmp_path" in inspect.signature(run).parameters:
-        run(tmp_path=folder, **arguments)
+    wanted = inspect.signature(run).parameters
+    if "tmp_path" in wanted:
+        arguments = {**arguments, "tmp_path": folder}
+    if "served" not in wanted:
+        run(**arguments)
         return
-    with contract.serving(folder) as served:
+    with contract.serving(folder / "served") as served:
         run(served=served, **arguments)
 
 
