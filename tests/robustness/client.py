@@ -13,11 +13,11 @@ import random
 import uuid
 from collections import Counter
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from raftkv_core.testing.deployment import Deployment
 
-__all__ = ["Lost", "NotApplied", "NotSent", "Reply", "Session", "Unanswered"]
+__all__ = ["Changed", "Client", "Lost", "NotApplied", "NotSent", "Reply", "Row", "Session", "Unanswered"]
 
 ADMIN_TOKEN = "of-the-rig"
 """All clients send it. Only clusters with names ask for it."""
@@ -59,6 +59,31 @@ class Reply(NamedTuple):
         return json.loads(self.body)
 
 
+class Row(NamedTuple):
+    value: str
+    revision: int
+
+
+class Changed(NamedTuple):
+    ok: bool
+    """Whether the condition held."""
+    revision: int
+    """The revision that the write made; 0 if it changed nothing."""
+
+
+class Client(Protocol):
+    """What the workload needs, over HTTP (`Session`) or through etcd's client. Reads raise Unanswered."""
+
+    async def get(self, key: str, level: str) -> Row | None: ...
+
+    async def range(self, prefix: str, level: str) -> dict[str, Row]: ...
+
+    async def change(self, writes: Mapping[str, str | None], unchanged: Mapping[str, int]) -> Changed | None:
+        """Put several keys, or put or delete (None) one, if each key of `unchanged` is at that revision (0: absent).
+
+        Returns None if the outcome is unknown. Raises NotApplied."""
+
+
 class Session:
     """One client of `nodes`, whichever they are at the moment. `refused` counts by status and code, and is shared."""
 
@@ -70,6 +95,44 @@ class Session:
         self._refused = refused
         self._node = choice.choice(list(nodes.values()))
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
+
+    async def get(self, key: str, level: str) -> Row | None:
+        reply = await self.read(f"/v1/kv/{key}?level={level}")
+        return Row(reply.body.decode(), int(reply.headers["etag"].strip('"'))) if reply.status == 200 else None
+
+    async def range(self, prefix: str, level: str) -> dict[str, Row]:
+        page = (await self.read(f"/v1/kv?prefix={prefix}&limit=1000&level={level}")).json()
+        assert not page["more"], f"{prefix} has more rows than a page"
+        return {row["key"]: Row(row["value"], row["mod_revision"]) for row in page["rows"]}
+
+    async def change(self, writes: Mapping[str, str | None], unchanged: Mapping[str, int]) -> Changed | None:
+        if len(writes) > 1:
+            return await self._transact(writes, unchanged)
+        ((key, value),) = writes.items()
+        condition = {}
+        if unchanged:
+            condition = {"If-Match": f'"{unchanged[key]}"'} if unchanged[key] else {"If-None-Match": "*"}
+        method, body = ("DELETE", b"") if value is None else ("PUT", value.encode())
+        reply = await self.write(method, f"/v1/kv/{key}", body, condition)
+        if reply is None:
+            return None
+        if reply.status == 412:
+            return Changed(False, 0)
+        if value is None:
+            return Changed(True, int(reply.headers["raftkv-revision"]) if int(reply.headers["raftkv-deleted"]) else 0)
+        return Changed(True, int(reply.headers["etag"].strip('"')))
+
+    async def _transact(self, writes: Mapping[str, str | None], unchanged: Mapping[str, int]) -> Changed | None:
+        compares = [
+            {"key": key, "target": "mod_revision" if revision else "version", "operator": "=", "value": revision}
+            for key, revision in unchanged.items()
+        ]
+        puts = [{"op": "put", "key": key, "value": value} for key, value in writes.items()]
+        body = json.dumps({"compare": compares, "then": puts, "else": []}).encode()
+        reply = await self.write("POST", "/v1/txn", body, {"Content-Type": "application/json"})
+        if reply is None:
+            return None
+        return Changed(True, reply.json()["revision"]) if reply.json()["succeeded"] else Changed(False, 0)
 
     async def read(self, path: str, timeout_s: float = REQUEST_S) -> Reply:
         """200 or 404. Raises Unanswered."""

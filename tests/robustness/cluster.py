@@ -30,7 +30,7 @@ from raftkv_core.testing.ports import free_ports
 from tests.robustness.client import ADMIN_TOKEN, AS_ADMIN
 from tests.robustness.examine import rivals, rows, unsound
 
-__all__ = ["NAMES", "Cluster", "last_words"]
+__all__ = ["NAMES", "Cluster", "Node", "last_words"]
 
 NAMES = ("node1", "node2", "node3")
 CLUSTER_ID = "c1" * 16
@@ -53,7 +53,15 @@ CUT_OFF_S = 5.0
 ResultT = TypeVar("ResultT")
 
 
-class _Node(Deployment):
+class Node(Deployment):
+    etcd_address = ""
+
+    def serve_etcd(self) -> None:
+        """Add the transport to its configuration. Frequent progress reports let watchers resume from one."""
+        self.etcd_address = f"127.0.0.1:{free_ports(1)[0]}"
+        both = self.config.read_text().replace('use = ["http"]', 'use = ["http", "etcd"]')
+        self.config.write_text(f'{both}[transport.etcd]\nbind = "{self.etcd_address}"\nworkers = 1\nprogress_s = 1\n')
+
     def request(self, method, path, body=None, headers=None, **options) -> Answer:
         return super().request(method, path, body, {**AS_ADMIN, **(headers or {})}, **options)
 
@@ -78,9 +86,11 @@ class Cluster:
         environ: Mapping[str, str] | None = None,
         enter: tuple[str, ...] = (),
         names: bool = False,
+        etcd: bool = False,
     ) -> None:
         """`extra` is TOML for all; a fault's own `environ` (planted/sitecustomize.py) goes to their processes, and
-        `enter` before their commands. With `names`, the listeners ask for a token."""
+        `enter` before their commands. With `names`, the listeners ask for a token. With `etcd`, the nodes also
+        serve etcd's clients."""
         self.engine = engine
         self.network = network
         self._folder = folder
@@ -88,6 +98,7 @@ class Cluster:
         self._environ = environ
         self._enter = enter
         self._storage = storage
+        self._etcd = etcd
         self._lives = 1
         secret = folder / "secret"
         folder.mkdir(parents=True, exist_ok=True)
@@ -99,6 +110,8 @@ class Cluster:
                 "RAFTKV_TRANSPORT__HTTP__TOKEN_FILE": str(folder / "tokens"),
                 "RAFTKV_SECURITY__CUT_OFF_S": str(CUT_OFF_S),
             }
+            if etcd:
+                self._environ["RAFTKV_TRANSPORT__ETCD__TOKEN_FILE"] = str(folder / "tokens")
         self._cluster = f'[cluster]\nsecret_file = "{secret}"\n'
         self._common = f"[consensus.{engine}]\n{extra}"
         self.disks: dict[str, Image] = {}
@@ -111,8 +124,8 @@ class Cluster:
         self.nodes = {name: self._make(name, name, addresses[name], named) for name in NAMES}
         """By machine."""
 
-    def _make(self, machine: str, node_id: str, address: str, named: str) -> Deployment:
-        made = _Node(
+    def _make(self, machine: str, node_id: str, address: str, named: str) -> Node:
+        made = Node(
             self._folder / node_id,
             storage=self._storage,
             extra=self._cluster + named + self._common,
@@ -126,6 +139,8 @@ class Cluster:
             environ=self._environ,
         )
         made.enter += self._enter
+        if self._etcd:
+            made.serve_etcd()
         return made
 
     def _addresses(self) -> dict[str, str]:

@@ -179,17 +179,18 @@ def restart_one_by_one(run: Run) -> None:
 
 def kill_a_worker(run: Run) -> None:
     """One of the processes that answer clients."""
-    _kill_front_end(run.one(), "worker")
+    _kill_front_end(run, "worker")
 
 
 def kill_a_master(run: Run) -> None:
-    """The front end's first process; its workers go with it, and the supervisor starts others."""
-    _kill_front_end(run.one(), "master")
+    """A front end's first process; its workers go with it, and the supervisor starts others."""
+    _kill_front_end(run, "master")
 
 
-def _kill_front_end(node: Deployment, who: Who) -> None:
+def _kill_front_end(run: Run, who: Who) -> None:
     """There may be none at the moment: a worker whose master was killed still says that the node is ready."""
-    pid = wait_for(lambda: node.pids(who), f"a {who}", PATIENCE_S)[0]
+    node = run.one()
+    pid = run.choice.choice(wait_for(lambda: node.pids(who), f"a {who}", PATIENCE_S))
     with suppress(ProcessLookupError):  # it was such a worker
         os.kill(pid, signal.SIGKILL)
 

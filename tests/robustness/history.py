@@ -12,17 +12,26 @@ from __future__ import annotations
 import itertools
 import json
 import time
+import zlib
 from collections import Counter
+from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, NamedTuple
 
-__all__ = ["History", "called"]
+__all__ = ["Change", "History", "called"]
 
 
 def called(level: str) -> int:
     """When a read of that level counts as called, if it is called now."""
     return 0 if level == "stale" else time.monotonic_ns()
+
+
+class Change(NamedTuple):
+    revision: int
+    key: str
+    checksum: int | None
+    """CRC-32 of the value; None for a delete."""
 
 
 class History:
@@ -36,6 +45,8 @@ class History:
         self.unknown = 0
         self.acknowledged: list[int] = []
         """When each write that was acknowledged ended."""
+        self.changes: list[Change] = []
+        """What these writes changed; watchers must see all of it."""
 
     def __enter__(self) -> History:
         return self
@@ -60,6 +71,10 @@ class History:
             if ok and op != "read":
                 self.acknowledged.append(line["return"])
         self._file.write(json.dumps(line) + "\n")
+
+    def add_changes(self, revision: int, writes: Mapping[str, str | None]) -> None:
+        for key, value in writes.items():
+            self.changes.append(Change(revision, key, None if value is None else zlib.crc32(value.encode())))
 
     def longest_pause_s(self, begin: int, end: int) -> float:
         """Between two acknowledged writes in that time."""

@@ -7,21 +7,20 @@ saw. Each step is an operation or two, recorded with what the client was told.
 from __future__ import annotations
 
 import itertools
-import json
 import random
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from tests.robustness.client import NotApplied, Reply, Session
+from tests.robustness.client import Changed, Client, NotApplied, Row
 from tests.robustness.history import History, called
 
 __all__ = ["KINDS", "Thing"]
 
 ACCOUNTS = 4
 OPENING = 100
-ABSENT = {"If-None-Match": "*"}
+ABSENT = Row("", 0)
 _numbers = itertools.count(1)
 
 
@@ -41,11 +40,11 @@ class Thing(ABC):
         """What was added and must be there for ever."""
 
     @abstractmethod
-    async def step(self, session: Session, client: int, choice: random.Random, level: str) -> None:
+    async def step(self, session: Client, client: int, choice: random.Random, level: str) -> None:
         """Raises Unanswered."""
 
     @abstractmethod
-    async def read(self, session: Session, client: int, level: str) -> None:
+    async def read(self, session: Client, client: int, level: str) -> None:
         """Record what is there. Raises Unanswered."""
 
     def lost(self) -> set[str]:
@@ -57,41 +56,39 @@ class Thing(ABC):
 
     async def _write(
         self,
-        session: Session,
+        session: Client,
         client: int,
         op: str,
-        request: tuple[str, str, bytes, Mapping[str, str]],
+        writes: Mapping[str, str | None],
+        unchanged: Mapping[str, int],
         **values: Any,
-    ) -> Reply | None:
-        """The reply, if the write took place."""
+    ) -> Changed | None:
+        """The answer, if the write took place."""
         call = time.monotonic_ns()
         try:
-            reply = await session.write(*request)
+            changed = await session.change(writes, unchanged)
         except NotApplied:
             return None
-        ok = None if reply is None else _took_place(reply)
+        ok = None if changed is None else changed.ok
         self.opened += ok is None
         if ok is not False or op not in ("transfer", "write"):
             self._add(client, op, call, ok, **values)
-        return reply if ok else None
-
-
-def _took_place(reply: Reply) -> bool:
-    return bool(reply.json()["succeeded"]) if reply.status == 200 and reply.body else reply.status < 300
+        if changed and changed.revision:
+            self._history.add_changes(changed.revision, writes)
+        return changed if ok else None
 
 
 class Register(Thing):
-    """A key that is set, removed, and compared and set by its ETag."""
+    """A key that is set, removed, and compared and set by its revision."""
 
     model = "register"
 
     def __init__(self, key: str, history: History) -> None:
         super().__init__(key, history)
-        self.path = f"/v1/kv/{key}"
-        self.last: dict[int, tuple[str, str]] = {}
-        """Value and ETag that each client saw last; ("", "") stands for no value."""
+        self.last: dict[int, Row] = {}
+        """What each client saw last."""
 
-    async def step(self, session: Session, client: int, choice: random.Random, level: str) -> None:
+    async def step(self, session: Client, client: int, choice: random.Random, level: str) -> None:
         what = choice.random()
         if what < 0.45 or client not in self.last:
             await self.read(session, client, level)
@@ -99,28 +96,23 @@ class Register(Thing):
             await self._compare_and_set(session, client, "cas")
         elif what < 0.95:
             value = str(next(_numbers))
-            await self._write(session, client, "write", ("PUT", self.path, value.encode(), {}), value=value)
+            await self._write(session, client, "write", {self.key: value}, {}, value=value)
         else:
-            await self._write(session, client, "write", ("DELETE", self.path, b"", {}), value="")
+            await self._write(session, client, "write", {self.key: None}, {}, value="")
 
-    async def read(self, session: Session, client: int, level: str) -> None:
+    async def read(self, session: Client, client: int, level: str) -> None:
         call = called(level)
-        reply = await session.read(f"{self.path}?level={level}")
-        value, tag = (reply.body.decode(), reply.headers["etag"]) if reply.status == 200 else ("", "")
-        self.last[client] = value, tag
-        self._add(client, "read", call, True, value=value)
+        self.last[client] = await session.get(self.key, level) or ABSENT
+        self._add(client, "read", call, True, value=self.last[client].value)
 
-    async def _compare_and_set(self, session: Session, client: int, op: str) -> None:
-        seen, tag = self.last[client]
+    async def _compare_and_set(self, session: Client, client: int, op: str) -> None:
+        seen, revision = self.last[client]
         value = str(next(_numbers))
         after = self._after(seen, value)
-        condition = {"If-Match": tag} if seen else ABSENT
-        done = await self._write(
-            session, client, op, ("PUT", self.path, after.encode(), condition), seen=seen, value=value
-        )
+        done = await self._write(session, client, op, {self.key: after}, {self.key: revision}, seen=seen, value=value)
         if done is not None:
             self.acknowledged.add(value)
-            self.last[client] = after, done.headers["etag"]
+            self.last[client] = Row(after, done.revision)
 
     def _after(self, _seen: str, value: str) -> str:
         return value
@@ -132,15 +124,15 @@ class List(Register):
     model = "append"
     steps_max = 120
 
-    async def step(self, session: Session, client: int, choice: random.Random, level: str) -> None:
+    async def step(self, session: Client, client: int, choice: random.Random, level: str) -> None:
         if choice.random() < 0.5 or client not in self.last:
             await self.read(session, client, level)
         else:
             await self._compare_and_set(session, client, "append")
 
-    async def read(self, session: Session, client: int, level: str) -> None:
+    async def read(self, session: Client, client: int, level: str) -> None:
         await super().read(session, client, level)
-        self._read_last = self.last[client][0]
+        self._read_last = self.last[client].value
 
     def _after(self, seen: str, value: str) -> str:
         return f"{seen},{value}".lstrip(",")
@@ -155,18 +147,18 @@ class Set(Thing):
     model = "set"
     steps_max = 100
 
-    async def step(self, session: Session, client: int, choice: random.Random, level: str) -> None:
+    async def step(self, session: Client, client: int, choice: random.Random, level: str) -> None:
         if choice.random() < 0.5:
             await self.read(session, client, level)
             return
         value = str(next(_numbers))
-        if await self._write(session, client, "add", ("PUT", f"/v1/kv/{self.key}/{value}", b"", {}), value=value):
+        if await self._write(session, client, "add", {f"{self.key}/{value}": ""}, {}, value=value):
             self.acknowledged.add(value)
 
-    async def read(self, session: Session, client: int, level: str) -> None:
+    async def read(self, session: Client, client: int, level: str) -> None:
         call = called(level)
-        found = await _range(session, f"{self.key}/", level)
-        self._read_last = sorted(key for key in found)
+        found = await session.range(f"{self.key}/", level)
+        self._read_last = sorted(key.removeprefix(f"{self.key}/") for key in found)
         self._add(client, "read", call, True, values=self._read_last)
 
     def lost(self) -> set[str]:
@@ -183,7 +175,7 @@ class Bank(Thing):
         self.last: dict[int, list[tuple[int, int]]] = {}
         """Balance and revision of each account, as each client saw them last."""
 
-    async def step(self, session: Session, client: int, choice: random.Random, level: str) -> None:
+    async def step(self, session: Client, client: int, choice: random.Random, level: str) -> None:
         accounts = self.last.get(client)
         if accounts is None or choice.random() < 0.4:
             await self.read(session, client, level)
@@ -194,52 +186,31 @@ class Bank(Thing):
             await self._transfer(session, client, accounts, choice)
             del self.last[client]
 
-    async def read(self, session: Session, client: int, level: str) -> None:
+    async def read(self, session: Client, client: int, level: str) -> None:
         call = called(level)
-        found = await _range(session, f"{self.key}/", level)
-        accounts = [(int(row["value"]), row["mod_revision"]) for _key, row in sorted(found.items())]
+        found = await session.range(f"{self.key}/", level)
+        accounts = [(int(row.value), row.revision) for _key, row in sorted(found.items())]
         self.last[client] = accounts
         self._add(client, "read", call, True, value=",".join(str(balance) for balance, _revision in accounts))
 
-    async def _open(self, session: Session, client: int) -> None:
+    async def _open(self, session: Client, client: int) -> None:
         keys = [f"{self.key}/{number}" for number in range(ACCOUNTS)]
-        compares = [{"key": keys[0], "target": "version", "operator": "=", "value": 0}]
-        puts = [{"op": "put", "key": key, "value": str(OPENING)} for key in keys]
-        await self._write(
-            session, client, "open", _transaction(compares, puts), value=",".join([str(OPENING)] * ACCOUNTS)
-        )
+        puts = dict.fromkeys(keys, str(OPENING))
+        await self._write(session, client, "open", puts, {keys[0]: 0}, value=",".join(puts.values()))
 
     async def _transfer(
-        self, session: Session, client: int, accounts: list[tuple[int, int]], choice: random.Random
+        self, session: Client, client: int, accounts: list[tuple[int, int]], choice: random.Random
     ) -> None:
         giver, taker = choice.sample(range(ACCOUNTS), 2)
         balances = [accounts[number][0] for number in (giver, taker)]
         amount = choice.randint(0, min(10, balances[0]))
         keys = [f"{self.key}/{number}" for number in (giver, taker)]
-        compares = [
-            {"key": key, "target": "mod_revision", "operator": "=", "value": accounts[number][1]}
-            for key, number in zip(keys, (giver, taker), strict=True)
-        ]
+        unchanged = {key: accounts[number][1] for key, number in zip(keys, (giver, taker), strict=True)}
         after = (balances[0] - amount, balances[1] + amount)
-        puts = [{"op": "put", "key": key, "value": str(value)} for key, value in zip(keys, after, strict=True)]
+        puts = dict(zip(keys, map(str, after), strict=True))
         seen = ",".join(map(str, balances))
         values = {"from": giver, "to": taker, "amount": amount, "seen": seen}
-        await self._write(session, client, "transfer", _transaction(compares, puts), **values)
-
-
-def _transaction(
-    compares: list[dict[str, Any]], puts: list[dict[str, Any]]
-) -> tuple[str, str, bytes, Mapping[str, str]]:
-    body = json.dumps({"compare": compares, "then": puts, "else": []}).encode()
-    return "POST", "/v1/txn", body, {"Content-Type": "application/json"}
-
-
-async def _range(session: Session, prefix: str, level: str) -> dict[str, dict[str, Any]]:
-    """The rows below a prefix, by the rest of their keys."""
-    reply = await session.read(f"/v1/kv?prefix={prefix}&limit=1000&level={level}")
-    page = reply.json()
-    assert not page["more"], f"{prefix} has more rows than a page"
-    return {row["key"].removeprefix(prefix): row for row in page["rows"]}
+        await self._write(session, client, "transfer", puts, unchanged, **values)
 
 
 KINDS: tuple[type[Thing], ...] = (Register, List, Set, Bank)

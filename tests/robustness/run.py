@@ -58,6 +58,8 @@ class Outcome:
     """Older values that undid newer ones of the same client."""
     breaches: list[str] | None
     """Reads and writes beyond a name's rights."""
+    etcd_faults: list[str] | None
+    """Of watches through etcd's client, and work that it never did."""
     differences: list[str] | None
     rivals: list[str]
     verdict: Verdict
@@ -66,6 +68,7 @@ class Outcome:
     written: Counter[str]
     tried: Counter[str]
     """What came of requests with names."""
+    through_etcd: Counter[str]
     history: Path
     notes: list[str] = field(default_factory=list)
     broken_off: list[str] = field(default_factory=list)
@@ -82,6 +85,7 @@ class Outcome:
             *(self.unkept or ()),
             *(self.returned or ()),
             *(self.breaches or ()),
+            *(self.etcd_faults or ()),
             *(self.differences or ()),
             *self.rivals,
             *verdict,
@@ -100,6 +104,7 @@ class Outcome:
             f"locks, leases and counters: {_counted(self.held)}; promises not kept: {_found(self.unkept)}",
             f"the Python client: {_counted(self.written)}; older values that came back: {_found(self.returned)}",
             f"names: {_counted(self.tried) or 'none'}; requests beyond their rights: {_found(self.breaches)}",
+            f"through etcd's client: {_counted(self.through_etcd) or 'nothing'}; faults: {_found(self.etcd_faults)}",
             f"differences between the nodes: {_found(self.differences)}",
             f"terms with two leaders: {_found(self.rivals)}",
             f"verdict: {verdict} ({verdict.keys} keys, at most {verdict.longest} operations each)",
@@ -118,9 +123,11 @@ def run(
     stretch_s: float = 3.0,
     overlap: float = 0.0,
     patience_s: float = PATIENCE_S,
+    etcd: bool = True,
     **options: Any,
 ) -> Outcome:
     """`schedule` does the faults; `options` are the cluster's; `patience_s` is for the nodes to agree at the end.
+    With `etcd`, some clients and watchers use etcd's client.
 
     Whatever ends `schedule`, an interrupt too, what happened until then is judged, and the outcome names the end."""
     began = time.monotonic()
@@ -135,7 +142,7 @@ def run(
             broken_off.append(f"then: {error!r}" if broken_off else traceback.format_exc())
             return None
 
-    cluster = Cluster(folder / "cluster", engine=engine, **options)
+    cluster = Cluster(folder / "cluster", engine=engine, etcd=etcd, **options)
     with cluster.started(), History(folder / "history.jsonl") as history:
         capabilities = cluster.capabilities()
         levels = ["stale", *(level for capability, level in LEVELS.items() if capability in capabilities)]
@@ -160,6 +167,7 @@ def run(
             unkept = unless_broken(lambda: holders.finish(last_reads_s)) if holders else []
             returned = unless_broken(lambda: writers.finish(last_reads_s)) if writers else []
             lost = unless_broken(lambda: workload.finish(last_reads_s))
+            etcd_faults = None if lost is None else workload.etcd_faults()
         differences = unless_broken(lambda: cluster.differences(patience_s))
         if broken_off:  # it may not stop when it is asked to
             cluster.each(Deployment.kill_all)
@@ -176,6 +184,8 @@ def run(
             returned=returned,
             breaches=breaches,
             tried=tenants.happened if tenants else Counter(),
+            etcd_faults=etcd_faults,
+            through_etcd=workload.through_etcd,
             differences=differences,
             rivals=cluster.rivals(),
             verdict=check(history.path, drawing=folder / "not-linearizable.html"),

@@ -11,8 +11,9 @@ import pytest
 
 from tests.robustness.checker import Verdict, check
 from tests.robustness.examine import rivals
-from tests.robustness.history import called
+from tests.robustness.history import Change, called
 from tests.robustness.run import slow_restarts
+from tests.robustness.watchers import Event, differences, flaws
 
 Operation = dict[str, Any]
 
@@ -154,3 +155,28 @@ def test_two_leaders_of_a_term_are_noticed() -> None:
         "term 3 was led by node1 and by node2"
     ]
     assert rivals([log("node1", "role=follower term=2 leader=None")])
+
+
+EVENTS = [Event(2, "a", 7, 1), Event(3, "a", 8, 2), Event(3, "b", 9, 0), Event(4, "a", None, 3), Event(5, "b", 6, 3)]
+
+
+@pytest.mark.parametrize(
+    ("order", "acknowledged", "flaw"),
+    [
+        ("01234", [Change(1, "a", 5), Change(3, "b", 9), Change(4, "a", None)], None),
+        ("0124", [], "revision 5 follows 3"),
+        ("01243", [], "revision 4 follows 5"),
+        ("0134", [], "does not follow the last event of its key"),
+        ("012234", [], "does not follow the last event of its key"),
+        ("012334", [], "does not follow the last event of its key"),
+        ("0123", [], "end at revision 4 of 5"),
+        ("01234", [Change(3, "b", 1)], "no event for the acknowledged"),
+        ("01234", [Change(6, "b", 6)], "no event for the acknowledged"),
+    ],
+)
+def test_events_must_be_complete_and_in_order(order: str, acknowledged: list[Change], flaw: str | None) -> None:
+    """A gap, a repeat or a swap is found, also within a revision, and so is an acknowledged change without event."""
+    events = [EVENTS[int(place)] for place in order]
+    found = "; ".join(flaws(events, acknowledged, 5))
+    assert flaw in found if flaw else not found
+    assert bool([*differences(events, EVENTS)]) == (events != EVENTS)

@@ -19,7 +19,7 @@ IN_THE_NODE = [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj)]
 APART = [pytest.param("sidecar", marks=pytest.mark.sidecar)]
 """With a process of its own."""
 ALL = [*IN_THE_NODE, *APART]
-pytestmark = [pytest.mark.lmdb, pytest.mark.http, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.lmdb, pytest.mark.http, pytest.mark.etcd, pytest.mark.timeout(600)]
 each_engine = pytest.mark.parametrize("engine", ALL)
 Report = Callable[[Outcome], None]
 
@@ -34,9 +34,10 @@ def each_of(names: dict[str, Callable[[Run], None]]) -> Callable[[Run], None]:
 
 @pytest.mark.parametrize("engine", IN_THE_NODE)
 def test_the_leader_is_killed_and_then_all(tmp_path: Path, engine: str, report: Report) -> None:
-    """The shortest of these runs: the one that every change goes through."""
+    """The shortest of these runs: the one that every change goes through. It leaves out etcd's client, which takes
+    a minute to build."""
     names = ("kill the leader", "kill all")
-    outcome = run(tmp_path, each_of({name: PROCESSES[name] for name in names}), engine=engine)
+    outcome = run(tmp_path, each_of({name: PROCESSES[name] for name in names}), engine=engine, etcd=False)
     report(outcome)
     assert outcome.faults == []
     assert outcome.happened == dict.fromkeys(names, 1)

@@ -28,7 +28,7 @@ from tests.robustness.run import Outcome, run, slow_restarts
 from tests.robustness.test_cluster import ALL, APART
 from tools.needs import missing
 
-pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.etcd, pytest.mark.timeout(600)]
 
 SHORT_MINUTES = 0.2
 SHORT_KILLS = 3

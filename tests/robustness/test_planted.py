@@ -21,6 +21,7 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.lmdb,
     pytest.mark.http,
+    pytest.mark.etcd,
     pytest.mark.timeout(300),
     pytest.mark.parametrize("engine", ALL),
 ]
@@ -28,6 +29,7 @@ PLANTED = Path(__file__).parent / "planted"
 UNSYNCED = replace(PROGRAM, overlay={"internal/logstore/disk.go": PLANTED / "no_sync.go"})
 """The sidecar with its log's file replaced."""
 ENOUGH_WRITES = 200
+ENOUGH_WATCHES = 16
 LARGE_VALUE = bytes(1 << 20)
 SEGMENTS_BYTES = 48 << 20
 """Three segments of a log on a small disk (cluster.py)."""
@@ -49,6 +51,19 @@ def test_local_reads_are_caught(tmp_path: Path, engine: str, report: Callable[[O
     outcome = run(tmp_path, schedule, engine=engine, environ=planted("local_reads"))
     report(outcome)
     assert outcome.verdict.illegal
+
+
+def test_faults_of_etcds_transport_are_caught(tmp_path: Path, engine: str, report: Callable[[Outcome], None]) -> None:
+    """Its stale reads fit no order, and its resumed watches miss events. The HTTP API is sound."""
+
+    def schedule(run: Run) -> None:
+        run.workload.wait_for(ENOUGH_WRITES)
+        wait_for(lambda: run.workload.through_etcd["watch"] >= ENOUGH_WATCHES, "resumed watches")
+
+    outcome = run(tmp_path, schedule, engine=engine, environ=planted("careless_etcd"))
+    report(outcome)
+    assert outcome.verdict.illegal
+    assert any(fault.startswith("watcher all-moving: got") for fault in outcome.faults)
 
 
 def test_rights_that_outlive_their_removal_are_caught(tmp_path: Path, engine: str) -> None:

@@ -178,7 +178,8 @@ def test_one_node_of_today_leads_released_ones(tmp_path: Path, report: Report) -
         restart(run, run.cluster.followers()[0], (), new)
         ask_for_what_is_new(run, new)
 
-    outcome = run(tmp_path, upgrade, engine="pysyncobj", enter=released("code-3", tmp_path / "released", "pysyncobj"))
+    then = released("code-3", tmp_path / "released", "pysyncobj")
+    outcome = run(tmp_path, upgrade, engine="pysyncobj", enter=then, etcd=False)
     report(outcome)
     assert outcome.faults == []
 
@@ -214,6 +215,6 @@ def test_a_cluster_is_upgraded_node_by_node(
         restart(run, first, (), new)
         ask_for_what_is_new(run, new)
 
-    outcome = run(tmp_path, upgrade, engine=engine, storage=storage, enter=then)
+    outcome = run(tmp_path, upgrade, engine=engine, storage=storage, enter=then, etcd=False)
     report(outcome)
     assert outcome.faults == []

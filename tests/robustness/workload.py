@@ -5,7 +5,8 @@
         ... faults ...
         lost = workload.finish()            # the last reads are recorded too
 
-The clients run on an event loop in a thread of their own.
+The clients run on an event loop in a thread of their own. If the nodes serve etcd's clients, more clients work on the
+same objects through one of those, and watchers follow all changes through it.
 """
 
 from __future__ import annotations
@@ -15,18 +16,25 @@ import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import closing, suppress
+from functools import partial
 from types import TracebackType
+from typing import TypeVar
 
-from raftkv_core.testing.deployment import Deployment, wait_for
-from tests.robustness.client import Session, Unanswered
+from raftkv_core.testing.deployment import wait_for
+from tests.robustness.client import Client, Session, Unanswered
+from tests.robustness.cluster import Node
+from tests.robustness.etcd_client import RELAY, EtcdSession, relay
 from tests.robustness.history import History
 from tests.robustness.objects import KINDS, Thing
+from tests.robustness.watchers import Watchers
+from tools.go_programs import build
 
 __all__ = ["Workload"]
 
-CLIENTS_A_KIND = 4
+HTTP_CLIENTS = 4 * len(KINDS)
+ETCD_CLIENTS = 2 * len(KINDS)
 THINK_S = 0.02
 """Between two steps of a client, on average: the nodes are to be busy, and the machine not full."""
 OPEN_MAX = 8
@@ -34,6 +42,7 @@ OPEN_MAX = 8
 FINAL_S = 60.0
 SHARES = {"linearizable": 6, "lease": 2, "stale": 1}
 """Of reads, by level, where the engine has it."""
+ResultT = TypeVar("ResultT")
 
 
 class Workload:
@@ -41,7 +50,7 @@ class Workload:
 
     def __init__(
         self,
-        nodes: Mapping[str, Deployment],
+        nodes: Mapping[str, Node],
         history: History,
         *,
         seed: int,
@@ -49,6 +58,12 @@ class Workload:
     ) -> None:
         self.history = history
         self.refused: Counter[tuple[int, str]] = Counter()
+        self.through_etcd: Counter[str] = Counter()
+        """What etcd's client did and got."""
+        self._watchers = None
+        if all(node.etcd_address for node in nodes.values()):
+            self._relay = build(RELAY)
+            self._watchers = Watchers(nodes, self._relay, history.path.parent, self.through_etcd)
         self._nodes = nodes
         self._seed = seed
         self._levels = levels
@@ -90,6 +105,15 @@ class Workload:
         assert self._lost is not None
         return self._lost
 
+    def etcd_faults(self) -> list[str]:
+        """After `finish`, say what etcd's watchers got wrong, and what never went through etcd's client."""
+        if self._watchers is None:
+            return []
+        done = self.through_etcd
+        needed = {"read": done["read"], "write": done["put"] + done["compare-and-swap"], "event": done["event"]}
+        idle = [f"no {what} went through etcd's client" for what, count in needed.items() if not count]
+        return [*idle, *self._watchers.faults(self.history.changes)]
+
     def _go_on(self) -> bool:
         if self._failure is not None:
             raise AssertionError("a client met what it did not expect") from self._failure
@@ -102,30 +126,36 @@ class Workload:
             self._failure = error
 
     async def _clients(self) -> None:
-        work = [
-            asyncio.ensure_future(self._client(number, KINDS[number % len(KINDS)]))
-            for number in range(CLIENTS_A_KIND * len(KINDS))
-        ]
-        try:
-            await asyncio.gather(*work)
-        finally:
-            for each in work:
-                each.cancel()
-        self._lost = await self._last_reads()
+        """After a failure, `asyncio.run` cancels the others."""
+        watching = [self._watchers.watch(self._seed)] if self._watchers else []
+        await asyncio.gather(self._work_and_read(), *watching)
 
-    async def _client(self, number: int, kind: type[Thing]) -> None:
+    async def _work_and_read(self) -> None:
+        clients = HTTP_CLIENTS + (ETCD_CLIENTS if self._watchers else 0)
+        await asyncio.gather(*map(self._client, range(clients)))
+        with closing(Session(self._nodes, random.Random(self._seed), self.refused)) as session:
+            self._lost = await self._last_reads(session, clients)
+            if self._watchers:
+                reply = await self._patiently(partial(session.read, "/v1/kv?limit=1"))
+                self._watchers.stop_at(int(reply.headers["raftkv-revision"]), self._patience_s)
+
+    async def _client(self, number: int) -> None:
         choice = random.Random(f"{self._seed} {number}")
-        session = Session(self._nodes, choice, self.refused)
-        try:
-            while not self._stopping:
-                (level,) = choice.choices(self._levels, [SHARES[level] for level in self._levels])
-                thing = self._current(kind)
-                thing.steps += 1
-                with suppress(Unanswered):
-                    await thing.step(session, number, choice, level)
-                await asyncio.sleep(choice.uniform(0, 2 * THINK_S))
-        finally:
-            session.close()
+        if number < HTTP_CLIENTS:
+            with closing(Session(self._nodes, choice, self.refused)) as session:
+                await self._work(session, number, choice)
+        else:
+            async with relay(self._relay) as through:
+                await self._work(EtcdSession(self._nodes, choice, through, self.through_etcd), number, choice)
+
+    async def _work(self, session: Client, number: int, choice: random.Random) -> None:
+        while not self._stopping:
+            (level,) = choice.choices(self._levels, [SHARES[level] for level in self._levels])
+            thing = self._current(KINDS[number % len(KINDS)])
+            thing.steps += 1
+            with suppress(Unanswered):
+                await thing.step(session, number, choice, level)
+            await asyncio.sleep(choice.uniform(0, 2 * THINK_S))
 
     def _current(self, kind: type[Thing]) -> Thing:
         """The object that all clients of a kind work on; a new one when it is worn."""
@@ -134,27 +164,21 @@ class Workload:
             made.append(kind(f"{kind.model}{len(made) + 1}", self.history))
         return made[-1]
 
-    async def _last_reads(self) -> list[str]:
+    async def _last_reads(self, session: Session, number: int) -> list[str]:
         """Of everything, at whatever node."""
-        session = Session(self._nodes, random.Random(self._seed), self.refused)
         found = []
-        try:
-            for thing in (thing for made in self._things.values() for thing in made):
-                await self._last_read(session, thing)
-                if lost := thing.lost():
-                    found.append(f"{thing.key}: acknowledged and not there: {sorted(lost)[:5]}")
-        finally:
-            session.close()
+        for thing in (thing for made in self._things.values() for thing in made):
+            await self._patiently(partial(thing.read, session, number, "linearizable"))
+            if lost := thing.lost():
+                found.append(f"{thing.key}: acknowledged and not there: {sorted(lost)[:5]}")
         return found
 
-    async def _last_read(self, session: Session, thing: Thing) -> None:
+    async def _patiently(self, read: Callable[[], Awaitable[ResultT]]) -> ResultT:
         end = time.monotonic() + self._patience_s
         while True:
             try:
-                await thing.read(session, len(KINDS) * CLIENTS_A_KIND, "linearizable")
+                return await read()
             except Unanswered:
                 if time.monotonic() > end:
                     raise
                 await asyncio.sleep(0.05)
-            else:
-                return

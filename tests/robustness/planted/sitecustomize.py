@@ -122,7 +122,26 @@ def rights_for_ever() -> None:
     LimitedStore.look_up = planted  # type: ignore[method-assign]
 
 
+def careless_etcd() -> None:
+    """etcd's transport serves every range as a serializable one, and begins a resumed watch one revision late."""
+    from raftkv_transport_etcd.services.keys import Keys
+    from raftkv_transport_etcd.services.watches import _Stream
+
+    read, create = Keys.range, _Stream._create
+
+    async def stale(self: Keys, store: Any, request: Any) -> Any:
+        request.serializable = True
+        return await read(self, store, request)
+
+    async def late(self: _Stream, request: Any) -> None:
+        request.start_revision += request.start_revision > 2
+        await create(self, request)
+
+    Keys.range = stale  # type: ignore[method-assign]
+    _Stream._create = late  # type: ignore[method-assign]
+
+
 SOME_COMMITS = 20
-BUGS = (local_reads, no_sync, same_disk, half_an_entry, trimmed_too_far, rights_for_ever)
+BUGS = (local_reads, no_sync, same_disk, half_an_entry, trimmed_too_far, rights_for_ever, careless_etcd)
 if planted := os.environ.get("PLANTED"):
     next(bug for bug in BUGS if bug.__name__ == planted)()
