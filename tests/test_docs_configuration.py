@@ -20,7 +20,7 @@ from raftkv_core.testing.deployment import Deployment, wait_for
 from raftkv_core.testing.ports import free_ports
 from raftkv_core.testing.registry import registry_of
 from tools.configuration_reference import COMBINATIONS, COMMON, DOCS, PLUGIN_TABLES
-from tools.generated_docs import ROOT, outdated
+from tools.generated_docs import ROOT, built, outdated
 
 TEXT = (ROOT / DOCS).read_text("utf-8")
 ENGINES = ("pysyncobj", "sidecar")
@@ -59,9 +59,10 @@ def test_what_can_be_generated_here_is_current() -> None:
 
 @pytest.mark.parametrize("section", [*SECTIONS, *PLUGIN_SECTIONS])
 def test_every_option_is_documented(section: str) -> None:
-    """The core's options are there, whatever is installed, and the page's rule gives their variables."""
+    """The built page has the core's options, whatever is installed, and its rule gives their variables."""
+    text = built(TEXT)
     for path, field in leaves({**SECTIONS, **PLUGIN_SECTIONS}[section], (section,)):
-        assert re.search(rf"^\| `{re.escape('.'.join(path))}` \| ", TEXT, re.MULTILINE), path
+        assert re.search(rf"^\| `{re.escape('.'.join(path))}` \| ", text, re.MULTILINE), path
         assert variable(path) == f"RAFTKV_{'__'.join(path)}".upper().replace("-", "_")
         assert field.description, f"{'.'.join(path)} has no description"
 
@@ -197,3 +198,21 @@ def test_the_tables_of_the_real_plugins_are_described() -> None:
         kind, _, plugin = name.partition(".")
         for path, field in leaves(registry.plugin(kind, plugin).settings, (kind, plugin)):
             assert field.description, ".".join(path)
+
+
+@pytest.mark.lmdb
+@pytest.mark.http
+@pytest.mark.pysyncobj
+@pytest.mark.sidecar
+def test_a_reader_without_the_site_finds_every_option() -> None:
+    """Each option of the built page is on the plain page too, or in a file that the page links."""
+    linked = "".join(path.read_text("utf-8") for path in map(ROOT.joinpath, re.findall(r"\.\./(config/.+?)\)", TEXT)))
+    in_files = {
+        f"{table}.{key}"
+        for table, body in re.findall(r"^\[([\w.]+)\]\n((?:(?!\[).*\n)*)", linked, re.MULTILINE)
+        for key in re.findall(r"^(?:# )?(\w+) = ", body, re.MULTILINE)
+    }
+    row = re.compile(r"^\| `(\w+\.[\w.]+)` \| `", re.MULTILINE)
+    only_built = set(row.findall(built(TEXT))) - set(row.findall(TEXT))
+    assert len(only_built) > 50
+    assert only_built - in_files == set()

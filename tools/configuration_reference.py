@@ -3,7 +3,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import textwrap
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -14,10 +15,11 @@ from raftkv_core.machine.settings import SETTINGS
 from raftkv_core.registry import Registry
 from raftkv_core.schema import hint, leaves
 
-__all__ = ["COMBINATIONS", "COMMON", "DOCS", "PLUGIN_TABLES", "Combination", "files", "table"]
+__all__ = ["COMBINATIONS", "COMMON", "DOCS", "PLUGIN_TABLES", "Combination", "files", "reference", "table"]
 
 DOCS = "docs/configuration.md"
 PLUGIN_TABLES = ("storage.lmdb", "consensus.pysyncobj", "consensus.sidecar", "transport.http", "transport.etcd")
+_ETCD = "transport.etcd."
 
 COMMON = (
     *(f"cluster.{key}" for key in ("name", "id", "members", "secret_file", "settings")),
@@ -145,18 +147,38 @@ def files(registry: Registry) -> Iterator[tuple[str, str]]:
 
 
 def table(name: str, registry: Registry) -> str | None:
-    """`common`, `other` or `settings`; None while a plugin whose options belong into it is not installed."""
+    """Return the table `common`, `etcd` or `settings`; None unless all of our plugins are installed."""
     if name == "settings":
         return "\n".join(_settings_table())
     options = dict(_options(registry))
     if not all(any(key.startswith(f"{plugin}.") for key in options) for plugin in PLUGIN_TABLES):
         return None
-    shown = COMMON if name == "common" else [key for key in options if key not in COMMON]
-    return "\n".join(["| option | default | meaning |", "|---|---|---|", *(options[key] for key in shown)])
+    return _options_table(options, COMMON) if name == "common" else _etcd_table(options)
+
+
+def reference() -> str:
+    """Return the built site's table of the options that the page does not list itself."""
+    options = dict(_options(Registry.discover()))
+    return _options_table(options, (key for key in options if key not in COMMON and not key.startswith(_ETCD)))
+
+
+def _etcd_table(options: Mapping[str, str]) -> str:
+    """List the options that no file under config/ has. Those that equal the HTTP transport's are only named."""
+    keys = [key for key in options if key.startswith(_ETCD)]
+    same = [key for key in keys if options[key] == options.get(key.replace(_ETCD, "transport.http."))]
+    names = ", ".join(f"`{key.removeprefix(_ETCD)}`" for key in same)
+    sentence = textwrap.fill(f"`[transport.etcd]` also has these options of `[transport.http]`: {names}.", 120)
+    return f"{_options_table(options, (key for key in keys if key not in same))}\n\n{sentence}"
+
+
+def _options_table(options: Mapping[str, str], keys: Iterable[str]) -> str:
+    return "\n".join(
+        ["| option | default | meaning |", "|---|---|---|", *(f"| `{key}` | {options[key]} |" for key in keys)]
+    )
 
 
 def _options(registry: Registry) -> Iterator[tuple[str, str]]:
-    """Each option with its row, in the order of the files under config/."""
+    """Yield each option with the cells of its default and meaning, in the order of the files under config/."""
     schemas: list[tuple[tuple[str, ...], type[msgspec.Struct]]] = [
         ((name,), schema) for name, schema in {**SECTIONS, **PLUGIN_SECTIONS}.items()
     ]
@@ -168,7 +190,7 @@ def _options(registry: Registry) -> Iterator[tuple[str, str]]:
             key = ".".join(full)
             default = "required" if field.default is msgspec.NODEFAULT else f"`{toml_value(default_of(field))}`"
             meaning = f"{field.description} {f'({hint(field)})' if hint(field) else ''}".strip().replace("|", "\\|")
-            yield key, f"| `{key}` | {default} | {meaning} |"
+            yield key, f"{default} | {meaning}"
 
 
 def _settings_table() -> Iterator[str]:

@@ -33,7 +33,12 @@ ROOT = Path(__file__).resolve().parent.parent
 _PLACE = re.compile(r"(<!-- (?P<kind>table|http): (?P<name>\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 _BUILT = re.compile(r"<!-- built: (?P<name>\w+) -->\n.*?<!-- end -->", re.DOTALL)
-_REFERENCES = {"commands": command_line_reference.reference, "interfaces": interface_reference.reference}
+_REFERENCES = {
+    "commands": command_line_reference.reference,
+    "interfaces": interface_reference.reference,
+    "options": configuration_reference.reference,
+    "routes": http_reference.reference,
+}
 
 
 def built(text: str) -> str:
@@ -57,7 +62,7 @@ def _if_changed(path: Path, text: str) -> Iterator[tuple[Path, str]]:
 
 def _fill(match: re.Match[str], registry: Registry) -> str:
     name = match["name"]
-    text = configuration_reference.table(name, registry) if match["kind"] == "table" else http_reference.table(name)
+    text = configuration_reference.table(name, registry) if match["kind"] == "table" else http_reference.errors()
     return match[0] if text is None else f"{match[1]}{text}\n{match[4]}"
 
 
