@@ -15,7 +15,7 @@ ELSEWHERE = {"docs/plugins.md": "tests/test_outside_plugin.py"}
 """Pages that install things, and who follows them."""
 
 LONG = (
-    *("tutorial.md", "index.md", "operations.md", "http-api.md"),
+    *("tutorial.md", "operations.md", "http-api.md"),
     *("coordination.md", "command-line.md", "client.md", "etcd.md", "security.md"),
 )
 """They start nodes as README.md does."""

@@ -89,8 +89,9 @@ def test_the_page_links_the_source_of_each_module(module: str) -> None:
 
 
 def test_an_author_finds_every_hook_without_the_site() -> None:
-    """The short page names them all."""
-    assert [name for name in HOOKS if f"`{name}`" not in PAGE] == []
+    """The guide names them all, the HTTP transport's too."""
+    guide = (ROOT / "docs/plugins.md").read_text("utf-8")
+    assert [name for name in [*HOOKS, "raftkv_register_http_routes"] if f"`{name}`" not in guide] == []
 
 
 @pytest.mark.parametrize("name", [name for name in errors.__all__ if name != "RequestOutcome"])

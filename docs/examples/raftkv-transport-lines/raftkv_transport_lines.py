@@ -1,10 +1,10 @@
-"""A request is a line, and so is its answer. What is not plain text in a key or a value is written as in a URL.
+"""A request is a line, and so is its answer. Keys and values are percent-encoded, as in a URL.
 
 put hello good%20day   ->  ok 1
 get hello              ->  ok 1 good%20day
 get nothing            ->  none 1
 
-Where tokens are asked for, `token SECRET` comes first. An empty line hangs up.
+If the listener requires a token, `token SECRET` comes first. An empty line hangs up.
 """
 
 from urllib.parse import quote_from_bytes, unquote_to_bytes

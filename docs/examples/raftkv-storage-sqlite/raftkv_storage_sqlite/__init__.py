@@ -1,1 +1,1 @@
-"""SQLite storage for RaftKV: `plugin` says what there is, `sqlite_storage` does the work."""
+"""SQLite storage for RaftKV: `plugin` registers the engine, `sqlite_storage` implements it."""

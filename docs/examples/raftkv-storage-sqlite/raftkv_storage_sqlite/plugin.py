@@ -1,4 +1,4 @@
-"""What RaftKV sees of the engine before it is chosen. Every `raftkv` command imports it, so keep it small."""
+"""Registers the engine. Every `raftkv` command imports this module, so keep it small."""
 
 from typing import Annotated
 

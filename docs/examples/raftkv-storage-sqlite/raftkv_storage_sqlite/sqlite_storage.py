@@ -1,4 +1,4 @@
-"""All tables are one table of SQLite, whose blobs compare byte by byte, as RaftKV's order asks."""
+"""All tables are one table of SQLite, whose blobs compare byte by byte, as RaftKV requires."""
 
 import os
 import sqlite3
@@ -18,7 +18,7 @@ from raftkv_storage_sqlite.plugin import SqliteSettings
 
 @contextmanager
 def errors() -> Iterator[None]:
-    """SQLite's errors leave as RaftKV's."""
+    """Turn SQLite's errors into RaftKV's."""
     try:
         yield
     except sqlite3.Error as error:
@@ -28,14 +28,14 @@ def errors() -> Iterator[None]:
 
 
 def create(folder: Path) -> None:
-    """A new database. With a write-ahead log (WAL), readers and the writer never wait for each other."""
+    """Create a database. With a write-ahead log (WAL), readers and the writer never wait for each other."""
     with errors(), closing(sqlite3.connect(folder / "rows.db")) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("CREATE TABLE rows (tab TEXT, key BLOB, value BLOB, PRIMARY KEY (tab, key)) WITHOUT ROWID")
 
 
 class Database:
-    """Where transactions begin. One connection is kept, since SQLite removes the log when the last one closes."""
+    """One database file. It keeps a connection open, since SQLite removes the log when the last one closes."""
 
     def __init__(self, folder: Path, settings: SqliteSettings, mode: str = "rw") -> None:
         self.uri = f"{(folder / 'rows.db').absolute().as_uri()}?mode={mode}"
@@ -54,7 +54,7 @@ class Database:
         return connection
 
     def move_to(self, other: "Database") -> None:
-        """Transactions begin in the other's file from now on; those that are open stay where they are."""
+        """Begin new transactions in the other database's file; open ones stay in the old file."""
         with self.lock:
             old, self.uri, self.kept = self.kept, other.uri, other.kept
         old.close()
@@ -77,7 +77,7 @@ class Read(interface.ReadTransaction):
             self.run("SELECT 1 FROM rows LIMIT 1")  # the snapshot is taken by the first read, not by BEGIN
 
     def run(self, sql: str, *values: object) -> sqlite3.Cursor:
-        """The first error ends the transaction: SQLite may have rolled back, and what follows would be half of it."""
+        """The first error ends the transaction: SQLite may have rolled back, so later writes would be partial."""
         if self.ended or self.database.closed:
             raise StorageError("sqlite: this transaction has ended, or its storage was closed: begin another")
         try:
@@ -112,9 +112,9 @@ class Read(interface.ReadTransaction):
 
     def close(self) -> None:
         self.ended = True
-        for cursor in list(self.scans):  # one that is not at its end would keep the snapshot
+        for cursor in list(self.scans):  # an unfinished scan would keep the snapshot
             cursor.close()
-        self.connection.close()  # which rolls back what was not committed
+        self.connection.close()  # which rolls back uncommitted writes
 
 
 class Write(Read, interface.WriteTransaction):
@@ -149,7 +149,7 @@ def known(table: str) -> str:
 
 
 class SqliteStorage(interface.Storage):
-    """What the node opens. `Generations` looks after the folders, of which one is valid at any time."""
+    """The engine that the node opens. `Generations` manages its folders; one is valid at any time."""
 
     commits_at_risk = 0
 
