@@ -57,7 +57,7 @@ def test_a_store_keeps_its_format_until_a_name_is_made(begun):
 
 
 def test_names_travel_in_streams_and_count_in_the_digest(begun, storages):
-    """With the owners of leases, and the longest idempotency keys of the longest name."""
+    """A stream carries names, the owners of leases, and the longest idempotency key of the longest name."""
     before = begun.machine.digest_local
     long = head_of(author_of("n" * 64, 3))
     begun.do(*TEAMS, c.name_add("n" * 64, write=["*"]))
@@ -79,7 +79,7 @@ def test_names_travel_in_streams_and_count_in_the_digest(begun, storages):
 
 
 def test_a_full_list_of_names_can_still_shrink(begun, monkeypatch):
-    """And a name's rules are limited."""
+    """At the size limit, additions are refused and removals succeed. The rules of one name are limited too."""
     begun.do(*TEAMS)
     assert begun.do(c.name_add("red", read=[f"{n}" for n in range(256)]))[0].status == Status.TOO_LARGE
     monkeypatch.setattr(names, "NAMES_BYTES_MAX", 10)

@@ -68,7 +68,7 @@ def test_a_compare_of_a_range_holds_for_every_key(
 
 
 def test_a_put_keeps_value_or_lease(filled: Node) -> None:
-    """And it is refused, with everything before it, if the key is missing."""
+    """A put keeps the old value or lease. If the key is missing, the whole transaction is refused."""
     filled.do(commands.lease_grant(7, 10_000))
     keep = commands.op_put_keeping
     steps = [keep(b"a", None, lease=7), keep(b"a", b"x", lease=None, want_previous=True), op_range(b"a")]
@@ -124,7 +124,7 @@ def test_the_documented_number_of_keys_is_deleted_and_no_more(filled: Node) -> N
 
 
 def test_only_wide_transactions_need_format_4(filled: Node) -> None:
-    """Also in a client's turn. Other transactions stay readable for older members, and leave the store's format."""
+    """Other transactions stay readable for older members and keep the store's format, with or without a turn."""
     for key in (None, b"me;turn=1"):
         plain, wide = (txn([], [each(b"a")], idempotency_key=key) for each in (commands.op_get, op_range))
         assert filled.entry([plain]).data[0] == (3 if key else 2)
@@ -161,5 +161,5 @@ def test_nesting_and_size_are_limited(filled: Node) -> None:
     ],
 )
 def test_the_weight_covers_what_may_stay_in_memory(operation: Any, weight: int) -> None:
-    """So an entry holds few large transactions, but many small ones."""
+    """An entry holds few large transactions, but many small ones."""
     assert command_weight(decode_command(txn([], [operation]))) == weight

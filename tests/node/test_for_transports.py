@@ -77,7 +77,7 @@ def test_client_urls_wait_for_older_members_and_end_with_their_transport(
 
 
 def test_a_transport_can_take_a_backup(run: Run, connected: Any) -> None:
-    """In a worker and in the node."""
+    """A backup works both in a worker and in the node process."""
 
     async def work() -> None:
         async with connected() as (node, store):
@@ -110,7 +110,7 @@ def test_the_longest_key_can_be_watched_from_the_past(run: Run, connected: Any) 
 
 
 def test_the_puts_of_the_compacted_revision_survive(run: Run, connected: Any) -> None:
-    """With the values that they had then, across pages, and without older keys."""
+    """The puts come back with their values at that revision, across pages, and without older keys."""
 
     async def work() -> None:
         async with connected() as (_node, store):

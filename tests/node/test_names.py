@@ -47,7 +47,7 @@ def watch_of(machine, tape, **options):
 
 
 def test_a_change_is_confirmed_when_all_workers_of_all_members_have_it(virtual, machine, tape):
-    """A worker that stands still holds it up until it is taken for dead; one that ended does not."""
+    """A stalled worker delays the confirmation until it counts as dead, and a worker that has exited does not."""
 
     async def work():
         watch, apply = watch_of(machine, tape)
@@ -80,7 +80,7 @@ def test_a_change_is_confirmed_when_all_workers_of_all_members_have_it(virtual, 
     ("confirmed_at", "cut_off_s", "until"), [(None, 30, -inf), (5.0, 30, 35.0), (5.0, 0, inf), (None, 0, inf)]
 )
 def test_trust_counts_from_the_last_contact_with_a_leader(virtual, machine, tape, confirmed_at, cut_off_s, until):
-    """Not from the worker's question."""
+    """A worker's request does not extend the time for which it may trust its names."""
 
     async def work():
         watch, _apply = watch_of(machine, tape, confirmed_at=lambda: confirmed_at, cut_off_s=cut_off_s)
@@ -90,7 +90,7 @@ def test_trust_counts_from_the_last_contact_with_a_leader(virtual, machine, tape
 
 
 def test_a_worker_enforces_names_that_were_made_through_the_socket(run, connected, layout):
-    """When `add` and `remove` return, it already does."""
+    """The worker enforces a change by the time `add` or `remove` returns."""
 
     async def work():
         async with connected() as (_node, store):
@@ -116,7 +116,7 @@ def test_a_worker_enforces_names_that_were_made_through_the_socket(run, connecte
 
 
 def test_admission_looks_at_the_command_behind_the_name(run, start_node, eventually):
-    """A name opens no operation of nodes; and no name is made while a member runs an older release."""
+    """A name cannot send a node's internal commands, and no name is created while a member runs an older release."""
 
     async def work():
         async with start_node() as node:
@@ -139,7 +139,7 @@ def test_admission_looks_at_the_command_behind_the_name(run, start_node, eventua
 
 @pytest.mark.usefixtures("no_reconnect")
 def test_names_survive_a_restart_and_a_restore(run, tmp_path):
-    """With the same tokens."""
+    """The same token works after both, and the backup does not contain it."""
     first, second = (make_config(tmp_path / name, "solo") for name in ("first", "second"))
 
     async def name_at(config, token):
@@ -164,7 +164,7 @@ def test_names_survive_a_restart_and_a_restore(run, tmp_path):
 
 
 def test_the_audit_log_says_who_changed_what(run, start_node, tmp_path):
-    """Once, although a crash replays the log; without values and tokens; with users' text escaped."""
+    """Each change is logged once despite a replay, without values or tokens, and with users' text escaped."""
     file = tmp_path / "audit"
     security = SecuritySettings(audit_file=str(file), audit_prefixes=["red/x"])
 
@@ -211,7 +211,7 @@ def test_the_audit_log_says_who_changed_what(run, start_node, tmp_path):
 
 
 def test_an_audit_log_that_cannot_be_written(run, start_node, tmp_path, logger):
-    """The node does not start without it; later, it goes on, and says so."""
+    """The node refuses to start without the file. If it fails later, the node logs that and keeps serving."""
     security = SecuritySettings(audit_file=str(tmp_path / "logs" / "audit"))
 
     async def work():

@@ -1,4 +1,4 @@
-"""Who gets in, and what happens to callers whose credentials or rights are withdrawn."""
+"""Which callers are admitted, and what happens when their credentials or rights are withdrawn."""
 
 import asyncio
 
@@ -21,7 +21,7 @@ def token_file(tmp_path, monkeypatch):
 
 
 async def test_an_open_listener_ignores_credentials(teams):
-    """As released: everybody is an admin, and commands carry no name."""
+    """Every caller is an admin, and commands carry no name."""
     store = teams.access.door().enter(teams.tokens["red"])
     store.require("admin")
     await store.propose(commands.put(b"blue/a", b""))
@@ -29,7 +29,7 @@ async def test_an_open_listener_ignores_credentials(teams):
 
 
 async def test_a_token_file_gives_admins_and_admits_names(token_file, teams):
-    """A store that is kept, and its watch, end when the token leaves the file."""
+    """When a token leaves the file, its caller's store and running watch raise Unauthorized."""
     door = teams.access.door(token_file=str(token_file))
     assert door.enter(teams.tokens["red"]).name == "red"
     admin = door.enter(b"old")
@@ -45,7 +45,7 @@ async def test_a_token_file_gives_admins_and_admits_names(token_file, teams):
 
 
 async def test_a_certificate_counts_only_without_a_token(teams):
-    """A subject leads to one name; a wrong token is not saved by it."""
+    """A subject belongs to one name, and a wrong token is refused even with a valid certificate."""
     await teams.names.add("red", subject="red.example", token=False)
     subject = subject_of({"subject": ((("organizationName", "x"),), (("commonName", "red.example"),))})
     assert teams.door.enter(b"", subject).name == "red"
@@ -62,7 +62,7 @@ async def test_a_certificate_counts_only_without_a_token(teams):
 
 
 async def test_tokens_rotate_without_a_failed_request(teams):
-    """A write of the new token that meets the removal of the old one is applied once."""
+    """A write with the new token is applied once, even if the old token is removed while it is in flight."""
     old = (await teams.names.list())["names"][1]["tokens"][0]["id"]
     new = await teams.add("red")
     teams.store.hold()
@@ -100,7 +100,7 @@ async def test_requests_on_their_way_do_not_outlive_the_right(teams, what, error
 
 
 async def test_a_name_that_is_made_again_does_not_revive_old_tokens(teams):
-    """Nor stores that were kept."""
+    """The old token and the old store both stay unauthorized."""
     old_store, old_token = teams.red, teams.tokens["red"]
     await teams.names.remove("red")
     await teams.add("red", write=["*"])
@@ -111,7 +111,7 @@ async def test_a_name_that_is_made_again_does_not_revive_old_tokens(teams):
 
 
 async def test_watches_and_waits_end_with_their_right(teams):
-    """With an error, at once. The waiter's claim is removed, and other watches go on."""
+    """They raise Forbidden at once. The waiter's claim is removed, and other watches continue."""
     locks = teams.red.claims(b"locks")
     holder = await locks.claim("red-job", Who(), ttl_ms=600_000)
     waiter = asyncio.ensure_future(locks.claim("red-job", Who(), ttl_ms=600_000, wait_s=600))
@@ -131,7 +131,7 @@ async def test_watches_and_waits_end_with_their_right(teams):
 
 
 async def test_a_slow_watcher_gets_nothing_after_its_right(teams):
-    """It was not waiting when the right went."""
+    """A watcher that was busy when its right was withdrawn gets an error instead of the next page."""
     teams.store.put(b"config/a", b"")
     pages = teams.red.watch(0, start=b"config/", end=b"config0")
     await anext(pages)
@@ -142,7 +142,7 @@ async def test_a_slow_watcher_gets_nothing_after_its_right(teams):
 
 
 async def test_a_node_that_is_cut_off_refuses_names(token_file, teams):
-    """Also for stale reads and running watches. Token files and monitoring go on; names return with the leader."""
+    """Even stale reads and running watches fail until a leader is back. Token files and monitors still work."""
     door = teams.access.door(token_file=str(token_file))
     watching = asyncio.ensure_future(anext(teams.red.watch(0, start=b"red/", end=b"red0", heartbeat_s=600)))
     await teams.add("monitor", metrics=True)
@@ -164,7 +164,7 @@ async def test_a_node_that_is_cut_off_refuses_names(token_file, teams):
 
 
 async def test_refusals_cannot_flood_the_audit_log(teams, monkeypatch):
-    """The next line counts those left out, none has the token, and the refusals of names are still logged."""
+    """The next line counts the omitted refusals, no line has the token, and refusals of names are still logged."""
     for second, count in ((1.0, 25), (2.0, 1)):
         monkeypatch.setattr(following, "boottime", lambda second=second: second)
         for _ in range(count):

@@ -44,7 +44,7 @@ def test_every_method_of_a_store_has_a_decision():
 
 @pytest.mark.parametrize("method", REFUSED)
 async def test_requests_beyond_the_rights_never_reach_the_store(teams, method):
-    """And the audit log hears of each."""
+    """Each request raises Forbidden, and the audit log records it."""
     with pytest.raises(Forbidden, match=r"^red "):
         await REFUSED[method](teams.red)
     assert teams.store.asked == []
@@ -90,14 +90,14 @@ async def test_every_part_of_a_command_is_checked(teams, command, right, rule):
 
 @pytest.mark.parametrize("command", [b"", b"\x97\x01", b"\x92\x03\xc0", b"\x93\x19\xc4\x01a\x90", b"\x91" * 5000])
 async def test_malformed_commands_are_refused(teams, command):
-    """Among them one that brings its own author."""
+    """Invalid bytes never reach the store, nor does a command that names its own author."""
     with pytest.raises(InvalidRequest):
         await teams.red.propose(command)
     assert teams.store.commands == []
 
 
 async def test_refusals_say_what_is_missing(teams):
-    """For a transaction the operation, and for a range what may be listed."""
+    """The error names the refused operation of a transaction, or the ranges that the caller may read."""
     with pytest.raises(Forbidden, match=r"^red may not write 'a\\n' \(else\[1\] of the transaction\)$"):
         await teams.red.propose(c.txn([], [], [c.op_get(b"red/a"), c.op_delete(b"a\n")]))
     with pytest.raises(Forbidden, match=r"not read all of '\*'; it may read 'config/\*', 'locks/red\*', 'red/\*'$"):
@@ -156,14 +156,14 @@ async def test_a_lease_needs_the_right_to_its_keys(teams):
 
 
 async def test_a_reader_has_no_leases(teams):
-    """They would let it fill the store."""
+    """A read-only name cannot create leases, which would let it fill the store."""
     reader = await teams.add("reader", read=["*"])
     with pytest.raises(Forbidden, match="cannot have leases"):
         await reader.propose(c.lease_grant(1, 1))
 
 
 async def test_locks_need_their_keys(teams):
-    """Also to look at one, or to wait for its holder to change."""
+    """Taking, releasing, inspecting and watching a lock all need a right on its keys."""
     mine = await teams.red.claims(b"locks").claim("red-job", Who(), ttl_ms=9_000)
     locks = teams.blue.claims(b"locks")
     for request in (
@@ -191,7 +191,7 @@ async def test_idempotency_keys_are_per_name(teams, key):
 
 
 async def test_one_name_cannot_use_up_the_idempotency_keys(teams):
-    """It may hold as many as are still free; nothing is forgotten early, and expired ones make room."""
+    """A name may hold as many keys as are still free. No key is forgotten early, and expired keys make room."""
     teams.store.apply(c.settings({"dedupe_keys": 8, "dedupe_ttl_ms": 1_000}))
 
     async def statuses(store, count):
@@ -207,7 +207,7 @@ async def test_one_name_cannot_use_up_the_idempotency_keys(teams):
 
 
 async def test_figures_and_the_digest_need_their_rights(teams):
-    """`metrics` opens no key."""
+    """Figures need `metrics`, the digest needs `admin`, and `metrics` gives no access to keys."""
     teams.store.facts["digest"] = "abc"
     watcher, boss = await teams.add("watcher", metrics=True), await teams.add("boss", admin=True)
     seen = await asyncio.gather(*(store.status() for store in (teams.red, watcher, boss)))

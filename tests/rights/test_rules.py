@@ -28,7 +28,7 @@ def between(start, end):
 
 @given(RULES, BOUNDS, st.none() | BOUNDS)
 def test_rules_agree_with_their_plain_reading(rules, start, end):
-    """For keys and for ranges, also empty ones."""
+    """Rules agree with a simple model for keys and for ranges, including empty ones."""
     made = Rules(rules)
     assert [key for key in KEYS if key in made] == [key for key in KEYS if allows(rules, key)]
     assert made.cover(start, end) == all(allows(rules, key) for key in between(start, end))
@@ -63,7 +63,7 @@ def test_invalid_rules_are_refused(rule):
 @pytest.mark.parametrize("idempotency_key", [None, b"red/x", b"me;turn=3", b"\xc4" * 128])
 @pytest.mark.parametrize("key", [b"k", b"\xc4\x01", b"k" * 255, b"k" * 256])
 def test_the_quick_check_reads_the_real_key(key, idempotency_key):
-    """Or it leaves the command to the full check; it never takes the idempotency key or the value for the key."""
+    """The quick check finds the key or defers to the full check, and never mistakes another field for the key."""
     command = commands.put(key, b"red/value", idempotency_key=idempotency_key)
     assert key_of_put(command) == (key if len(key) < 256 else b"")
     assert key_of_put(commands.delete(key, b"", idempotency_key=idempotency_key)) == b""

@@ -38,7 +38,7 @@ class Aware(Unaware):
 
 @pytest.mark.parametrize(("kind", "own"), [(Unaware, b"forbidden\n"), (Aware, b"1\n")])
 async def test_only_admins_enter_unless_the_transport_limits_callers(teams, kind, own):
-    """Either way, no name reads another's key."""
+    """With either kind of transport, a name cannot read another name's key."""
     teams.store.set_up(**{"red/a": b"1", "blue/a": b"2"})
     await teams.add("boss", admin=True)
     (port,) = free_ports(1)
@@ -55,7 +55,7 @@ async def test_only_admins_enter_unless_the_transport_limits_callers(teams, kind
 
 
 def test_a_transport_that_only_knows_token_files_cannot_be_left_open_by_names():
-    """It would take "no tokens" for "everybody"."""
+    """Its settings raise an error, because it would treat an empty list of tokens as open access."""
     with pytest.raises(ConfigError, match="lines knows no names"):
         Settings(bind="127.0.0.1:1", access="names").tokens()
 
@@ -63,7 +63,7 @@ def test_a_transport_that_only_knows_token_files_cannot_be_left_open_by_names():
 @pytest.mark.http
 @pytest.mark.etcd
 def test_one_open_transport_would_undo_the_names_of_another():
-    """So the configuration is refused."""
+    """A configuration is refused if one transport requires names and another is open."""
     options = {"transport.use": ["http", "etcd"], "transport.http.access": "names"}
     with pytest.raises(ConfigError, match=r"transport\.etcd lets everybody in"):
         load_config(None, environ={}, options=options, registry=Registry.discover())

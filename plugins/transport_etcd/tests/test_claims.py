@@ -25,7 +25,7 @@ def wait(server, etcd, lease, method="Lock/Lock", name=b"locks/x", **more):
 
 
 def test_a_lock_goes_to_its_waiters_in_order(server, etcd):
-    """By an unlock, or by the end of the holder's lease."""
+    """The next waiter gets the lock after an unlock, or when the holder's lease ends."""
     first = etcd("Lock/Lock", name=b"locks/x", lease=1)
     third, second = wait(server, etcd, 3), wait(server, etcd, 2)
     assert etcd("Lock/Lock", name=b"locks/x", lease=1).key == first.key == b"locks/x/1"
@@ -36,7 +36,7 @@ def test_a_lock_goes_to_its_waiters_in_order(server, etcd):
 
 
 def test_etcds_locks_and_ours_exclude_each_other(server, etcd):
-    """In both directions."""
+    """Each kind of lock blocks the other."""
     ours, run = Claims(server.store, b"locks"), server.host.loop.run
     claim = run(ours.claim("x", Who(), ttl_ms=60_000))
     waiting = wait(server, etcd, 1)
@@ -47,7 +47,7 @@ def test_etcds_locks_and_ours_exclude_each_other(server, etcd):
 
 
 def test_a_waiter_that_leaves_gives_up_its_place(server, etcd):
-    """The next one then waits for the holder, and does not take the lock."""
+    """The waiter behind it keeps waiting until the holder unlocks."""
     etcd("Lock/Lock", name=b"locks/x", lease=1)
     leaving, staying = wait(server, etcd, 2), wait(server, etcd, 3)
     leaving.cancel()
@@ -57,7 +57,7 @@ def test_a_waiter_that_leaves_gives_up_its_place(server, etcd):
 
 
 def test_a_retry_keeps_the_claim_that_its_first_call_gives_up(server, etcd):
-    """Otherwise the first call could remove a claim that holds the lock by then."""
+    """Cancelling the first call does not remove the claim that its retry depends on."""
     etcd("Lock/Lock", name=b"locks/x", lease=1)
     first, again = wait(server, etcd, 2), wait(server, etcd, 2)
     eventually(lambda: server.store.record(b"locks/x/2").version == 2, "the second put")
@@ -92,7 +92,7 @@ def test_a_stop_does_not_wait_for_a_lock(server, etcd):
 
 
 def test_an_election_from_campaign_to_resignation(server, etcd):
-    """Observers see each leader and each of its values, and nothing of those who wait."""
+    """Observers see each leader and each of its values, but no waiting candidates."""
     with pytest.raises(Failed, match="election: no leader"):
         etcd("Election/Leader", name=b"e")
     first = etcd("Election/Campaign", name=b"e", lease=2, value=b"one").leader

@@ -44,13 +44,13 @@ def test_members_have_the_urls_that_they_published(server, etcd, three):
     ],
 )
 def test_the_published_url_is_one_that_clients_can_use(monkeypatch, settings, url):
-    """Patroni connects to it."""
+    """The URL never has a wildcard address, because Patroni connects to it."""
     monkeypatch.setattr("socket.gethostname", lambda: "machine")
     assert EtcdSettings(**settings).client_url == url
 
 
 def test_a_new_history_is_a_new_cluster(server, etcd):
-    """Its terms start again, and Patroni refuses a lower term from the same cluster."""
+    """The cluster id changes when terms start again, because Patroni refuses a lower term from the same cluster."""
     before = etcd("KV/Put", key=b"a").header
     server.store.standing = lambda: Standing(1, b"n" * 16, 0)
     after = etcd("KV/Put", key=b"a").header
@@ -59,7 +59,7 @@ def test_a_new_history_is_a_new_cluster(server, etcd):
 
 
 def test_leadership_moves_to_the_member_with_that_id(server, etcd, three):
-    """Moving it to the leader does nothing."""
+    """An unknown id is refused, and a transfer to the current leader does nothing."""
     etcd("Maintenance/MoveLeader", targetID=id_of("node1"))
     with pytest.raises(Failed, match="9: etcdserver: bad leader transferee"):
         etcd("Maintenance/MoveLeader", targetID=5)
@@ -79,7 +79,7 @@ def test_alarms_are_the_nodes_own(server, etcd):
 
 
 def test_the_hash_of_a_revision_stays_while_clients_write(server, etcd):
-    """So nodes can be compared at any time."""
+    """Later writes do not change a revision's hash, so operators can compare nodes at any time."""
     server.put(b"a", b"b")
     then = etcd("Maintenance/HashKV")
     server.put(b"a")

@@ -42,7 +42,7 @@ def filled(descriptor, depth=0):
 
 
 def test_every_message_is_converted_as_protobuf_does_it():
-    """Both ways, and with either spelling of names."""
+    """Encoding and decoding agree with protobuf's converter, for both spellings of field names."""
     for name, descriptor in pb.DESCRIPTOR.message_types_by_name.items():
         message = getattr(pb, name)(**filled(descriptor))
         document = json_format.MessageToDict(message, preserving_proto_field_name=True)
@@ -69,13 +69,13 @@ def test_every_message_is_converted_as_protobuf_does_it():
     ],
 )
 def test_nothing_is_guessed(document, said):
-    """A value of the wrong kind is refused by its name."""
+    """A value of the wrong type is refused, and the error names its field."""
     with pytest.raises(InvalidRequest, match=said):
         message_of(pb.TxnRequest, document)
 
 
 def test_what_clients_really_send_is_understood():
-    """Numbers as numbers, null, unknown members, and base64 that is URL-safe or has line breaks."""
+    """The gateway accepts unquoted numbers, null, unknown fields, and base64 that is URL-safe or has line breaks."""
     document = {"key": "-_8=", "value": "YW\nJj\n", "lease": 5, "prev_kv": None, "newer": 1}
     assert message_of(pb.PutRequest, document) == pb.PutRequest(key=b"\xfb\xff", value=b"abc", lease=5)
 
@@ -85,7 +85,7 @@ def test_what_clients_really_send_is_understood():
     "body", [b"{", b"[" * 100_000, b'{"key": "\xff"}x', b"1"], ids=["cut", "deep", "bytes", "number"]
 )
 def test_a_body_that_is_no_request_is_refused(server, path, body):
-    """With etcd's form of an error."""
+    """The error has etcd's format."""
     response = ask(server, "POST", path, body)
     text = response.read().splitlines()[-1]
     assert b"raftkv: " in text
@@ -93,7 +93,7 @@ def test_a_body_that_is_no_request_is_refused(server, path, body):
 
 
 def test_an_error_has_etcds_document_and_our_headers(server):
-    """Patroni compares the text."""
+    """The error text is exactly etcd's, because Patroni compares it."""
     response = ask(server, "POST", "/v3beta/kv/lease/revoke?x=1", b'{"ID": 5}')
     text = "etcdserver: requested lease not found"
     assert (response.status, json.load(response)) == (404, {"error": text, "message": text, "code": 5})
@@ -101,7 +101,7 @@ def test_an_error_has_etcds_document_and_our_headers(server):
 
 
 def test_version_and_health_need_no_token(serve):
-    """Health follows whether the node can read."""
+    """Both answer without a token, and the health check fails when the node cannot read."""
     server = serve(access="names")
     assert json.load(ask(server, "GET", "/version")) == {"etcdserver": "3.4.23", "etcdcluster": "3.4.0"}
     assert json.load(ask(server, "GET", "/health")) == {"health": "true"}
@@ -112,7 +112,7 @@ def test_version_and_health_need_no_token(serve):
 
 @pytest.mark.parametrize("headers", [{}, {"Authorization": "anything"}])
 def test_a_web_page_cannot_write_to_an_open_listener(server, headers):
-    """A browser sends such a POST for any page, also to loopback."""
+    """Any web page can make a browser send a POST to loopback, so the gateway refuses it."""
     assert ask(server, "POST", "/v3/kv/put", b'{"key":"YQ=="}', Origin="http://page.example", **headers).status == 403
     assert not server.store.commands
 
@@ -131,7 +131,7 @@ def test_a_stream_takes_documents_as_they_arrive(server):
 
 
 def test_json_is_also_served_over_http2(server, etcd):
-    """Calls and streams, on the connection that also carries gRPC."""
+    """One connection carries JSON calls, JSON streams and gRPC."""
     put, watch = (etcd.begin(path, kind="application/json") for path in ("/v3/kv/put", "/v3/watch"))
     etcd.send(put, b'{"key":"YQ=="}', end=True)
     assert json.loads(etcd.whole(put).body)["header"]["revision"] == "1"
@@ -143,7 +143,7 @@ def test_json_is_also_served_over_http2(server, etcd):
 
 
 def test_pipelined_requests_are_answered_in_order(server):
-    """Also when some are refused before their body is read."""
+    """Answers keep their order even if a request is refused before its body is read."""
     unknown = b"POST /nothing HTTP/1.1\r\nContent-Length: 2\r\n\r\n{}"
     last = b"HEAD /version HTTP/1.1\r\nConnection: close\r\n\r\n"
     answers = until_closed(server, PUT + unknown + PUT + last).split(b"HTTP/1.1 ")[1:]
@@ -153,7 +153,7 @@ def test_pipelined_requests_are_answered_in_order(server):
 
 
 def test_old_and_careful_clients_are_served(server):
-    """HTTP/1.0 knows no chunks, and curl asks before it sends a large body."""
+    """An HTTP/1.0 client gets a stream without chunks, and `Expect: 100-continue` is answered."""
     answer = until_closed(server, b'POST /v3/lease/keepalive HTTP/1.0\r\nContent-Length: 8\r\n\r\n{"ID":1}')
     assert json.loads(answer.partition(b"\r\n\r\n")[2])["result"]["ID"] == "1"
     connection = server.keep(open_socket(server.address))
@@ -172,13 +172,13 @@ def test_old_and_careful_clients_are_served(server):
     ids=["long header", "long path", "two lengths", "upgrade"],
 )
 def test_a_bad_request_ends_its_connection_with_the_reason(server, sent, status):
-    """Nothing of it is carried out."""
+    """The client gets a status, and nothing is proposed."""
     assert until_closed(server, sent).startswith(b"HTTP/1.1 %d " % status)
     assert not server.store.commands
 
 
 def test_unfinished_headers_time_out(server):
-    """Sooner than an idle connection does."""
+    """Incomplete headers get a 408 long before the keep-alive timeout."""
     connection = server.keep(open_socket(server.address))
     connection.sendall(PUT + b"GET /version HTTP/1.1\r\n")
     response = server.keep(HTTPResponse(connection))
@@ -189,7 +189,7 @@ def test_unfinished_headers_time_out(server):
 
 
 def test_a_client_cannot_pile_up_requests(server):
-    """It loses its connection, and the requests that waited are not carried out."""
+    """The server closes the connection, and discards the queued requests."""
     server.call(server.store.hold)
     assert until_closed(server, PUT * 2_000) == b""
     server.call(server.store.release)
@@ -198,7 +198,7 @@ def test_a_client_cannot_pile_up_requests(server):
 
 
 def test_a_slow_reader_of_a_watch_loses_nothing_and_holds_little(server):
-    """What the socket does not take stays in the history."""
+    """The worker buffers little for a slow client, and reads the rest from the history later."""
     watch = server.json().responses("Watch/Watch", create_request={"key": b"a"})
     next(watch)
     server.put(*[b"a"] * 40, value=bytes(500_000))

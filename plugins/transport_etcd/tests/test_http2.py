@@ -38,7 +38,7 @@ def test_a_window_may_be_opened_by_a_setting(server, etcd):
 
 
 def test_a_request_may_arrive_in_any_pieces(server, etcd):
-    """With padding, priority, continued headers and trailers, cut at each byte near the frames' borders."""
+    """The server reads a request byte by byte, with padding, a priority, continued headers and trailers."""
     pseudo = [(":method", "POST"), (":scheme", "http"), (":path", path_of("KV/Put")), (":authority", "x")]
     etcd.h2.max_outbound_frame_size = 20
     etcd.h2.send_headers(1, [*pseudo, ("content-type", "application/grpc"), ("other", "x" * 50)])
@@ -62,7 +62,7 @@ def test_a_stream_may_send_more_than_its_window(etcd):
 
 @pytest.mark.parametrize("huffman", [True, False])
 def test_repeated_headers_are_decoded_once(serve, tmp_path, monkeypatch, huffman):
-    """Whatever their timeout is; and a known block is not mistaken for one with another token."""
+    """A different timeout still hits the cache of header blocks, and a different token does not."""
     (tmp_path / "tokens").write_text("secret")
     etcd = serve(token_file=str(tmp_path / "tokens")).grpc(token="secret")
     encode, decode, decoded = etcd.h2.encoder.encode, header_blocks.HeaderBlocks._headers, []
@@ -83,7 +83,7 @@ def test_repeated_headers_are_decoded_once(serve, tmp_path, monkeypatch, huffman
 
 
 def test_a_client_may_go_without_a_header_table(etcd):
-    """The server's blocks never need one."""
+    """The server's header blocks do not use the dynamic table."""
     etcd.h2.update_settings({Setting.HEADER_TABLE_SIZE: 0})
     assert [etcd("KV/Put", key=b"a").header.revision for _ in range(2)] == [1, 2]
 
@@ -113,7 +113,7 @@ def test_a_cancelled_read_stops_and_a_cancelled_write_runs_on(server, etcd):
     ids=["no message", "half a message", "two messages", "not protobuf", "compressed"],
 )
 def test_a_bad_message_ends_only_its_call(server, etcd, body, status, code):
-    """It is told why, and nothing is proposed."""
+    """The client gets the reason, and nothing is proposed."""
     stream = etcd.begin(path_of("KV/Put"))
     etcd.send(stream, body, end=True)
     said = etcd.whole(stream).headers
@@ -127,7 +127,7 @@ def test_a_bad_message_ends_only_its_call(server, etcd, body, status, code):
     ids=["half", "huge"],
 )
 def test_a_bad_message_ends_a_stream(etcd, body, code):
-    """The stream does not just end, as if all was well."""
+    """The client gets an error instead of a normal end of the stream."""
     stream = etcd.begin(path_of("Watch/Watch"))
     etcd.send(stream, body, end=True)
     assert etcd.whole(stream).headers["raftkv-code"] == code
@@ -143,14 +143,14 @@ def test_a_bad_message_ends_a_stream(etcd, body, code):
     ],
 )
 def test_what_is_left_out_names_the_remedy(etcd, method, remedy):
-    """At once, without waiting for a request."""
+    """The server refuses an unsupported method without waiting for its request."""
     said = etcd.whole(etcd.begin(path_of(method))).headers
     assert said["grpc-status"] == "12"
     assert remedy in said["grpc-message"]
 
 
 def test_a_stop_tells_streams_to_go_elsewhere(server, etcd):
-    """With Unavailable, but not with the text after which Go's client gives a watch up."""
+    """Streams end with Unavailable, and with a text that lets Go's client resume its watches."""
     watch = etcd.responses("Watch/Watch", create_request={"key": b"a"})
     next(watch)
     server.host.stop(10.0)

@@ -126,7 +126,7 @@ def test_a_fault_ends_its_connection_with_the_reason(server, etcd, monkeypatch, 
 
 
 def test_answers_earn_the_credit_for_pings(server, monkeypatch):
-    """Go's client sends a ping and a window update for each answer, for ever."""
+    """Go's client sends a ping and a window update for each answer, which must not count as a flood."""
     monkeypatch.setattr(http2, "CREDIT_PER_S", 0)
     monkeypatch.setattr(http2, "CREDIT_MAX", 200)
     etcd = server.grpc()
@@ -162,7 +162,7 @@ def test_random_frames_find_no_defect(server, caplog):
 
 
 def test_thousands_of_idle_streams_meet_the_workers_limit(serve):
-    """Each connection has its own limit. What is beyond the worker's is told to retry, and can once others leave."""
+    """Requests beyond the worker's limit are told to retry, and succeed once other streams have ended."""
     server = serve(streams_max=2 * http2.STREAMS_MAX)
     idle = [server.keep(open_socket(server.address)) for _ in range(2)]
     for connection in idle:
@@ -179,7 +179,7 @@ def test_thousands_of_idle_streams_meet_the_workers_limit(serve):
 
 
 def test_writes_that_were_reset_still_count(serve):
-    """Otherwise a client could pile up any number of them."""
+    """Cancelled writes count towards the limit, so a client cannot pile them up."""
     server = serve(streams_max=3)
     etcd = server.grpc()
     server.call(server.store.hold)
@@ -190,7 +190,7 @@ def test_writes_that_were_reset_still_count(serve):
 
 
 def test_an_unfinished_request_times_out_and_a_quiet_watch_does_not(server, etcd):
-    """Both share a connection."""
+    """On one connection, an incomplete request times out while a watch without events stays open."""
     watch = etcd.responses("Watch/Watch", create_request={"key": b"a"})
     next(watch)
     unfinished = etcd.stream("KV/Put").send(key=b"a")
@@ -203,7 +203,7 @@ def test_an_unfinished_request_times_out_and_a_quiet_watch_does_not(server, etcd
 
 
 def test_a_window_that_never_opens_ends_the_stream_with_a_reason(server):
-    """Trailers need no window."""
+    """The client gets the reason in the trailers, which flow control does not hold back."""
     etcd = server.grpc(reads=False)
     watch = etcd.responses("Watch/Watch", create_request={"key": b"a"})
     next(watch)
@@ -218,7 +218,7 @@ def test_a_window_that_never_opens_ends_the_stream_with_a_reason(server):
 
 
 def test_a_socket_that_is_never_read_is_closed(server):
-    """Also if its windows are wide open."""
+    """The server drops a client that opens its windows but never reads its socket."""
     server.put(b"a", value=bytes(1 << 20))
     wide = frame(SETTINGS, 0, 0, b"\0\4" + number(1 << 30)) + frame(WINDOW_UPDATE, 0, 0, number(1 << 30))
     ask, get = block("KV/Range"), framed(pb.RangeRequest(key=b"a"))
@@ -235,7 +235,7 @@ def test_a_socket_that_is_never_read_is_closed(server):
 
 
 def test_a_client_that_sends_nothing_is_closed_as_idle(server):
-    """It does not count as dropped."""
+    """The server closes a silent connection without counting it as dropped."""
     connection = server.keep(open_socket(server.address))
     eventually(lambda: server.worker.connections, "the connection")
     server.let_pass(31)
@@ -244,7 +244,7 @@ def test_a_client_that_sends_nothing_is_closed_as_idle(server):
 
 
 def test_the_client_with_the_most_unread_answers_is_dropped(serve):
-    """One that is only a little behind keeps its answer."""
+    """A client that is only a little behind keeps its answer."""
     server = serve(answers_bytes_max=4 << 20)
     server.put(b"a", value=bytes(1 << 20))
     modest, greedy = server.grpc(), server.grpc()
@@ -258,7 +258,7 @@ def test_the_client_with_the_most_unread_answers_is_dropped(serve):
 
 
 def test_large_requests_share_a_limit_that_spares_small_ones(serve):
-    """A client that never completes its requests keeps nobody from taking a lock."""
+    """Small requests still succeed while incomplete large ones use up the limit on bodies."""
     server = serve(bodies_bytes_max=4 << 20)
     hoarder, etcd = server.grpc(), server.grpc()
     for _ in range(2):
@@ -273,7 +273,7 @@ def test_large_requests_share_a_limit_that_spares_small_ones(serve):
 
 
 def test_a_stranger_cannot_use_up_that_limit(serve):
-    """Its token is checked before a large body is kept."""
+    """The server checks the token before it buffers a large body."""
     etcd = serve(access="names").grpc()
     stream = etcd.begin(path_of("KV/Put"))
     etcd.send(stream, bytes(10_000))

@@ -37,7 +37,7 @@ def expected(kvs, asked):
 
 
 def test_any_range_agrees_with_a_model(server, etcd, monkeypatch):
-    """Across pages, and inside a transaction too."""
+    """Random ranges match the model, across pages and inside a transaction."""
     monkeypatch.setattr(paging, "FIRST_ROWS", 2)
     monkeypatch.setattr(paging, "ROWS_MAX", 3)
     chance = random.Random(1)
@@ -72,7 +72,7 @@ def test_any_range_agrees_with_a_model(server, etcd, monkeypatch):
 
 
 def test_the_pages_of_a_range_are_of_one_revision(server, etcd, monkeypatch):
-    """Whatever is written between them."""
+    """A write between two pages does not change the result."""
     monkeypatch.setattr(paging, "FIRST_ROWS", 1)
     server.put(b"a", b"b", b"c")
     go_past = paging.Pages._go_past
@@ -98,7 +98,7 @@ def test_a_page_that_the_node_cannot_send_is_read_in_smaller_ones(server):
 
 
 def test_a_range_that_is_too_large_names_the_remedy(serve):
-    """The remedy works."""
+    """The error suggests a limit, and the same range succeeds with one."""
     server = serve(answers_bytes_max=4 << 20)
     server.put(b"a", b"b", b"c", value=bytes(1 << 20))
     with pytest.raises(Failed, match=r"3: raftkv: the range has more than 2097152 bytes; .* limit"):
@@ -125,7 +125,7 @@ def test_bounds_of_any_length_select_the_right_keys():
     ("method", "fields"), [("KV/Range", {"key": b"a"}), ("KV/Range", {**ALL, "serializable": True}), ("KV/Txn", {})]
 )
 def test_an_empty_store_reports_revision_one(server, etcd, method, fields):
-    """A watch from there gets the first write, and nothing of the key that made the revision."""
+    """A watch from revision 1 gets the first write, but not the internal key that created that revision."""
     assert etcd(method, **fields).header.revision == 1
     assert etcd("KV/Range", **ALL).count == 0
     watch = etcd.responses("Watch/Watch", create_request={**ALL, "start_revision": 1})
@@ -150,14 +150,14 @@ def test_a_compaction_is_visible_when_it_is_answered(server, etcd):
 
 
 def test_clients_that_come_together_make_one_first_revision(server, etcd):
-    """All of them find the store empty."""
+    """Concurrent reads of an empty store all report revision 1."""
     streams = [etcd.stream("KV/Range") for _ in range(5)]
     server.call(lambda: [stream.send(key=b"a", end=True) for stream in streams])
     assert [next(stream).header.revision for stream in streams] == [1] * 5
 
 
 def test_a_serializable_read_sees_this_clients_write(server, etcd):
-    """It asks for no quorum, but for the revision that the client was told."""
+    """The read needs no quorum, but waits for the revision that the client has seen."""
     revision = etcd("KV/Put", key=b"a").header.revision
     etcd("KV/Range", key=b"a", serializable=True)
     _name, options = server.store.asked[-1]
@@ -165,7 +165,7 @@ def test_a_serializable_read_sees_this_clients_write(server, etcd):
 
 
 def test_a_put_can_keep_the_value_or_the_lease(etcd):
-    """It returns the previous record if asked."""
+    """`ignore_value` and `ignore_lease` keep that part, and `prev_kv` returns the previous record."""
     lease = etcd("Lease/LeaseGrant", TTL=60).ID
     etcd("KV/Put", key=b"a", value=b"1")
     assert etcd("KV/Put", key=b"a", lease=lease, ignore_value=True, prev_kv=True).prev_kv.value == b"1"
@@ -195,7 +195,7 @@ TOO_LARGE = 3, "etcdserver: request is too large"
 
 
 def test_errors_have_etcds_status_and_text(server, etcd):
-    """Clients compare both. Nothing is changed."""
+    """Clients compare the status and the text, so both match etcd's. A refused request changes nothing."""
     server.put(b"a", b"a", b"a")
     assert etcd("KV/Compact", revision=2).header.revision == 3
     server.store.facts["compacted_revision"] = 2
@@ -226,6 +226,6 @@ def test_errors_have_etcds_status_and_text(server, etcd):
 
 
 def test_our_own_limit_is_named(etcd):
-    """etcd has no such error."""
+    """A key that is too long gets an error with our limit, because etcd has no such error."""
     with pytest.raises(Failed, match=r"3: raftkv: .*481 bytes.* 480"):
         etcd("KV/Put", key=LONGEST + b"k")

@@ -10,7 +10,7 @@ from raftkv_core.machine import commands
 
 
 def test_a_lease_takes_its_keys_with_it(server, etcd):
-    """Afterwards each method says in its own way that it is gone."""
+    """A revocation deletes the lease's keys, and each method then reports the missing lease as etcd does."""
     lease = etcd("Lease/LeaseGrant", TTL=60).ID
     etcd("KV/Put", key=b"a", lease=lease)
     found = etcd("Lease/LeaseTimeToLive", ID=lease, keys=True)
@@ -26,7 +26,7 @@ def test_a_lease_takes_its_keys_with_it(server, etcd):
 
 
 def test_the_response_tells_the_time_that_was_granted(etcd):
-    """It may differ from the one that was asked for."""
+    """The server raises a short TTL to its minimum, and lowers a long one to its maximum."""
     granted = [etcd("Lease/LeaseGrant", TTL=ttl).TTL for ttl in (-5, 1, 3, 8_000_000_000)]
     assert granted == [2, 2, 3, LEASE_TTL_MS_MAX // 1_000]
     with pytest.raises(Failed, match="11: etcdserver: too large lease TTL"):
@@ -37,7 +37,7 @@ def test_the_response_tells_the_time_that_was_granted(etcd):
 
 
 def test_keep_alives_that_arrive_together_are_one_command(server, etcd):
-    """Each gets its own response, in order. A lease below a second does not look as if it had ended."""
+    """Each keep-alive gets its own response, in order. A TTL below a second is reported as 1, not as expired."""
     server.apply(commands.lease_grant(1, 5_000))
     server.apply(commands.lease_grant(2, 900))
     stream = etcd.stream("Lease/LeaseKeepAlive")
@@ -47,7 +47,7 @@ def test_keep_alives_that_arrive_together_are_one_command(server, etcd):
 
 
 def test_all_leases_are_listed(server, etcd, monkeypatch):
-    """Across pages, up to the largest id."""
+    """The list spans pages and includes the largest id."""
     monkeypatch.setattr(leases, "PAGE_LEASES", 2)
     ids = [1, 2, 5, leases.ID_MAX]
     for lease in ids:

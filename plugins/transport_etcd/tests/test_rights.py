@@ -14,7 +14,7 @@ from raftkv_core.rights import Administration
 from raftkv_core.testing.transport_kit import eventually
 
 EVERYBODY, ANY_NAME, READER, WRITER, OWNER, ADMIN = range(6)
-"""Whoever may do one of these may do those before it."""
+"""Each level includes the levels before it."""
 
 CALLERS = {
     "no token": (EVERYBODY, (3, "etcdserver: user name is empty")),
@@ -157,7 +157,7 @@ def test_every_method_has_a_row():
 @pytest.mark.parametrize("way", ["grpc", pytest.param("json", marks=pytest.mark.long)])
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.method)
 def test_each_caller_is_served_or_refused(shared_teams, row, way):
-    """Those who are refused change nothing. The first who is served may use up what the row needs."""
+    """Refused callers change nothing. After a write, later callers may fail, but not for lack of a right."""
     teams, store = shared_teams, shared_teams.server.store
     teams.start_over()
     before = store.revision, store.record(b"app/e/5")
@@ -173,7 +173,7 @@ def test_each_caller_is_served_or_refused(shared_teams, row, way):
 
 
 def test_other_spellings_of_a_route_are_not_served(teams):
-    """So none of them can pass a check by."""
+    """No other method or spelling of a path bypasses the check of rights."""
     client = teams.client("no token")
     for path in ROUTES.values():
         spellings = [
@@ -212,7 +212,7 @@ def test_only_a_failed_login_is_a_refusal_in_the_audit_log(teams):
 
 
 def test_callers_see_only_their_own(teams):
-    """Strangers get no addresses of peers, and names no leases of others. A refusal says what is lacking."""
+    """Anonymous callers see no peer addresses, and a name sees only its leases. A refusal names the missing right."""
     peers = [teams.client(each)("Cluster/MemberList").members[0].peerURLs for each in ("no token", "reader")]
     assert peers == [[], ["http://127.0.0.1:8088"]]
     assert [len(teams.client(each)("Lease/LeaseLeases").leases) for each in ("colleague", "owner", "admin")] == [
@@ -250,7 +250,7 @@ def test_a_withdrawn_right_ends_what_depends_on_it(teams):
 
 
 def test_a_node_that_is_cut_off_refuses_names(teams):
-    """It cannot know whether they were removed. The token file goes on working."""
+    """The node cannot know whether a name was removed, so it only accepts the token file."""
     row = Row("KV/Range", READER, {"key": b"app/a", "serializable": True})
     teams.server.call(lambda: setattr(teams.server.store, "is_cut_off", True))
     owner = teams.client("owner")

@@ -41,7 +41,7 @@ def test_all_three_ways_are_served(serve):
 
 
 def test_a_certificate_leads_to_its_name(serve):
-    """A client without one is not served at all."""
+    """A client certificate gives the rights of its name, and a client without one is refused."""
     server = serve(**TLS, tls_client_ca_file=CLIENTS, access="names")
     server.host.loop.run(Administration(server.store).add("app", write=["app/*"], subject="app.example", token=False))
     with pytest.raises(OSError):  # noqa: PT011 - an alert or a reset
@@ -55,7 +55,7 @@ def test_a_certificate_leads_to_its_name(serve):
 
 
 def test_a_handshake_counts_as_a_connection_and_times_out(serve):
-    """Otherwise silent clients could hold any number of sockets."""
+    """Clients that never finish the handshake cannot hold unlimited sockets."""
     server = serve(**TLS, connections_max=1, request_timeout_s=1.0)
     silent = server.keep(open_socket(server.address))
     eventually(
@@ -79,7 +79,7 @@ with grpc.secure_channel(sys.argv[1], trust, [("grpc.enable_http_proxy", 0)]) as
 
 @pytest.mark.long
 def test_grpcs_own_library_is_served(serve):
-    """With more calls at once than a connection has streams."""
+    """grpcio can send more calls at once than a connection has streams."""
     server = serve(**TLS)
     command = [sys.executable, "-c", GRPCIO, f"127.0.0.1:{server.address.port}", CERTIFICATE]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

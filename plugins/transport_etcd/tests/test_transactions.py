@@ -23,7 +23,7 @@ def nested(**parts):
 
 
 def test_compares_follow_etcds_rules(server, etcd):
-    """For keys, missing keys, ranges, empty ranges and negative numbers."""
+    """Compares give etcd's result for keys, missing keys, ranges, empty ranges and negative numbers."""
     server.put(b"a", b"b", b"b")
     for compare, holds in [
         ({"key": b"a", "target": "VALUE", "value": b"v"}, True),
@@ -43,7 +43,7 @@ def test_compares_follow_etcds_rules(server, etcd):
 
 
 def test_nested_branches_are_one_command_and_one_revision(server, etcd):
-    """Compares see the state before it, and reads see earlier operations."""
+    """Compares see the state before the transaction, and reads see its earlier operations."""
     server.put(b"a")
     inner = nested(compare=[Compare(key=b"b", version=1)], success=[put(b"no")], failure=[put(b"c"), get(b"b")])
     done = etcd("KV/Txn", success=[put(b"b", value=b"new"), inner, delete(b"a", prev_kv=True)])
@@ -56,7 +56,7 @@ def test_nested_branches_are_one_command_and_one_revision(server, etcd):
 
 
 def test_each_operation_reports_the_revision_that_it_saw(server, etcd):
-    """Before the first change it is the old one. python-etcd3's locks read that of their put."""
+    """Operations before the first change report the old revision. python-etcd3's locks use their put's revision."""
     server.put(b"a")
     done = etcd("KV/Txn", success=[get(b"a"), delete(b"x"), put(b"a", prev_kv=True), get(b"a"), delete(b"y")])
     assert [getattr(each, each.WhichOneof("response")).header.revision for each in done.responses] == [1, 1, 2, 2, 2]
@@ -76,7 +76,7 @@ def test_a_range_inside_reads_at_its_revision(server, etcd, more):
 
 
 def test_what_etcd_refuses_is_not_proposed(server, etcd):
-    """Also in a branch that would not run."""
+    """An invalid operation is refused even in a branch that would not run."""
     many = [get(b"a")] * 64
     for parts, said in [
         ({"failure": [put(b"a"), put(b"a")]}, "duplicate key"),

@@ -157,7 +157,7 @@ class TestRights:
             HttpRoute("/open", plain, "open")
 
     def test_a_stream_ends_with_the_right(self, served: Any, install: Any) -> None:
-        """Also if the route reads from its own store."""
+        """The stream ends even if the route does not use the caller's store."""
         install(plugin("p", ("/secrets/{key}", f"{__name__}:Secrets")))
         token = served.add_name("leaving", admin=True)["Authorization"]
         with served.connect() as connection:

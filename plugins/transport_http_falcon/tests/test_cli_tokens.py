@@ -69,7 +69,7 @@ def test_a_token_is_added_rotated_and_removed(cluster: Cluster) -> None:
 
 
 def test_can_answers_by_its_exit_code(cluster: Cluster) -> None:
-    """It also names the rule."""
+    """`token can` exits with 0 or 1, and names the rule that allows the access."""
     cluster.add("deploy", "--write", "app/*", "--metrics")
     assert cluster.run("token", "can", "deploy", "read", "app/a") == (0, "yes, by the rule 'app/*'\n", "")
     assert cluster.run("token", "can", "deploy", "read", "other") == (1, "no\n", "")
@@ -79,7 +79,7 @@ def test_can_answers_by_its_exit_code(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("option", ["--id", "--read", "--write"])
 def test_an_empty_variable_does_not_remove_the_name(cluster: Cluster, option: str) -> None:
-    """Without the option, the command would remove all its tokens."""
+    """An empty option is refused, because without it the command would remove the whole name."""
     cluster.add("deploy", "--admin")
     assert cluster.run("token", "remove", "deploy", option, "")[0] == ExitCode.CONFIGURATION
     assert cluster.run("token", "can", "deploy", "admin")[0] == 0
@@ -108,7 +108,7 @@ def test_a_removal_that_a_member_has_not_confirmed(cluster: Cluster, monkeypatch
     ],
 )
 def test_a_refusal_has_the_line_that_allows_it(cluster: Cluster, words: tuple[str, ...]) -> None:
-    """An admin can run it as it stands, whatever the key is, and it makes no new token."""
+    """An admin can run the suggested command unchanged for any key, and it creates no token."""
     cluster.add("deploy", "--write", "app/*")
     status, _out, said = cluster.run(*words, caller="deploy")
     assert status == ExitCode.CONFIGURATION
@@ -119,7 +119,7 @@ def test_a_refusal_has_the_line_that_allows_it(cluster: Cluster, words: tuple[st
 
 
 def test_a_star_in_a_key_is_not_offered_as_a_prefix(cluster: Cluster) -> None:
-    """The line would give more than the caller asked for."""
+    """The error suggests no command, because that rule would allow more than the one key."""
     cluster.add("deploy")
     assert "token add" not in cluster.run("put", "a*", "1", caller="deploy")[2]
 

@@ -113,12 +113,12 @@ OFFER = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings:
 def test_early_refusals_keep_their_status(
     served: Any, query: bytes, offer: bytes, header: bytes, status: int, code: str
 ) -> None:
-    """Also if the request is parsed twice, because it offers an upgrade or has UTF-8 in its query."""
+    """The status is the same if an upgrade offer or UTF-8 in the query makes the server parse the request twice."""
     assert_refused(served.raw(b"PUT /v1/kv/a%b HTTP/1.1\r\n%b\r\n" % (query, HOST + header + offer)), status, code)
 
 
 def test_many_pipelined_offers_of_an_upgrade(served: Any) -> None:
-    """Each is parsed twice, which must not nest."""
+    """The server parses each request twice, without recursion."""
     taken: list[Any] = []
     reader = Reader(SimpleNamespace(take=lambda scope, *_, **__: taken.append(scope)), served.hub, served.loop, {})
     reader.feed((b"GET /livez HTTP/1.1\r\n" + HOST + OFFER + b"\r\n") * 1_000)
@@ -490,7 +490,7 @@ class TestConnections:
     def test_a_steady_reader_is_not_cut_off(
         self, serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tls: dict[str, str]
     ) -> None:
-        """It reads 256 KiB per timeout, far less than the kernel's buffer holds, up to the last byte."""
+        """A client gets the whole answer although it reads far less per timeout than the kernel's buffer holds."""
         monkeypatch.setattr(Hub, "_sweep", lambda *_: None)  # the test decides when a timeout is over
 
         def end_timeouts() -> None:

@@ -82,7 +82,7 @@ def test_a_wrong_grant_makes_no_name(served: Any, name: str, body: Any) -> None:
 
 
 def test_a_refusal_says_name_right_and_key(served: Any) -> None:
-    """In words and as members; an import also says its line, and writes the lines before it."""
+    """The problem has them in its text and as fields. An import also names the line, and writes those before it."""
     deploy = served.add_name("deploy", write=["app/*"], read=["config/*"])
     refused = served.request("PUT", "/v1/kv/config/port", b"1", deploy)
     problem = refused.assert_problem(403, "forbidden", "not_applied", "name", "right", "rule")

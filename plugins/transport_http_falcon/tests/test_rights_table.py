@@ -85,7 +85,7 @@ def test_the_right_is_enough(fresh: Teams, name: str) -> None:
 
 @pytest.mark.parametrize("header", [None, "Bearer rkv_guessed", "Bearer ", "Basic cmVkOg=="])
 def test_no_token(teams: Teams, header: str | None) -> None:
-    """Or one that never existed."""
+    """Every guarded route answers 401 to a missing, unknown or malformed token."""
     for name, row in rows(*GUARDED):
         answer = teams.ask(name, row, {} if header is None else {"Authorization": header})
         assert_refused(answer, 401, about=name)
@@ -93,7 +93,7 @@ def test_no_token(teams: Teams, header: str | None) -> None:
 
 
 def test_expired(teams: Teams) -> None:
-    """An admin's token that was used and then removed. Tokens do not expire by time."""
+    """Every guarded route refuses an admin's token after its removal. Tokens do not expire by time."""
     former = teams.served.add_name("former", admin=True)
     for endpoint in (teams.served, teams.served.management):
         assert endpoint.get("/v1/members", **former).status == 200
@@ -129,7 +129,7 @@ def test_wrong_name(teams: Teams, caller: str, needs: tuple[str, ...]) -> None:
 
 
 def test_other_prefix(teams: Teams) -> None:
-    """One team asks for the things of the other. A list of leases has only its own."""
+    """A team cannot reach the other team's keys, claims or leases, and lists only its own leases."""
     red = teams.tokens["red"]
     for name, row in rows(*OF_A_TEAM):
         assert_forbidden(teams.ask(name, row, red, "blue"), "red", name)
@@ -141,7 +141,7 @@ def test_other_prefix(teams: Teams) -> None:
 
 
 def test_trailing_slash(teams: Teams) -> None:
-    """It makes another key or an unknown path, never a way around a check."""
+    """A trailing slash leads to another key or an unknown path, and never bypasses a check."""
     for name, row in rows(*OF_A_TEAM, "metrics", "admin"):
         path, mark, query = row.target.partition("?")
         slashed = row._replace(target=f"{path}/{mark}{query}")
@@ -150,7 +150,7 @@ def test_trailing_slash(teams: Teams) -> None:
 
 
 def test_head(teams: Teams) -> None:
-    """Headers would reveal that a key exists, its size and its revision."""
+    """HEAD needs the same right as GET, because headers reveal a key's existence, size and revision."""
     for name, row in rows(*OF_A_TEAM, "metrics", "admin"):
         if " GET " in name:
             statuses = (403,) if name in WITH_HEAD else (404, 405)
@@ -177,7 +177,7 @@ RANGES = ("prefix=red", "prefix=", "start=red/", "end=red0", "start=red/&end=red
 
 
 def test_range_over_the_border(teams: Teams) -> None:
-    """It is refused, not filtered, even if the page that is asked for lies within the caller's keys."""
+    """A range beyond the caller's keys is refused, not filtered, even if the requested page lies within them."""
     of_ranges = [(name, row) for name, row in ROWS.items() if "prefix" in DESCRIBED[name].limits]
     assert len(of_ranges) >= 5
     for name, row in of_ranges:

@@ -118,7 +118,7 @@ def test_an_unknown_field_is_refused_with_those_there_are(served: Any) -> None:
 
 
 def test_the_range_of_a_time_to_live_is_in_plain_digits(served: Any) -> None:
-    """Both in a query and in a transaction."""
+    """The error shows the range without an exponent, for a query and for a transaction."""
     in_query = served.request("PUT", "/v1/kv/a?ttl_s=0", b"1")
     in_body = send(served, {"then": [{"op": "put", "key": "a", "value": "1", "ttl_s": 0}]})
     for answer in (in_query, in_body):
