@@ -72,11 +72,14 @@ def test_a_stream_may_arrive_in_a_pause(
         source.apply(*entries[:streamed])
         chunks = await source.stream()
         source.apply(*entries)
+        has_arrived = asyncio.Event()
+        check = bench.machine._check_stream
+        monkeypatch.setattr(bench.machine, "_check_stream", lambda meta: check(meta) or has_arrived.set())
         with monkeypatch.context() as slow:
             slow.setattr(bench.state, "resume", lambda: None)
             bench.apply(*entries[:4])
             restoring = asyncio.ensure_future(bench.machine.restore(feed(chunks)))
-            await asyncio.wait([restoring], timeout=None if streamed == 5 else 0)
+            await (restoring if streamed == 5 else has_arrived.wait())  # an older stream waits for the backlog
         assert (await restoring).index == max(4, streamed)
         bench.apply(*entries)
         await bench.machine.wait_for_room()
