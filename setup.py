@@ -41,7 +41,7 @@ class Product(Distribution):
         return faults(PLUGIN / PACKAGE / "bin" / "raftkv-sidecar", PLUGIN / "sidecar", self.get_version())
 
     def has_ext_modules(self) -> bool:
-        """A program depends on the machine just like a compiled module."""
+        """Return whether the wheel has the program, which ties it to a platform as a compiled module would."""
         return not self.missing()
 
     def iter_distribution_names(self) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""The client of RaftKV.
+"""The Python client for RaftKV.
 
     db = Client("http://node1:8080,http://node2:8080")
     db.put("config/theme", "dark", ttl=30)

@@ -1,7 +1,8 @@
 """Connects to a host with several addresses, some of which may be silent, as RFC 8305 describes.
 
-The next address is tried when the last one has failed or has not answered for a moment. Earlier attempts stay open,
-and the first connection wins. The standard library gives each address the whole timeout, and uvloop cannot race them.
+The next address is tried when the previous one has failed or has not answered for a moment. Earlier attempts stay
+open, and the first connection wins. The standard library gives each address the whole timeout, and uvloop cannot race
+them.
 """
 
 from __future__ import annotations
@@ -21,12 +22,15 @@ NEXT_S: Final = 0.25
 """How long an address may be silent before the next one is tried too."""
 
 Addresses = Sequence[tuple[Any, Any, int, str, Any]]
-"""As `getaddrinfo` returns them."""
+"""Addresses in the form that `getaddrinfo` returns."""
 
 
 class Race:
-    """The attempts at one host. The caller waits until one of `pending` is writable, for as long as `advance` says,
-    and then asks for the `winner`. The end of the `with` block closes all other sockets."""
+    """Connection attempts to one host.
+
+    The caller waits until one of `pending` is writable, for as long as `advance` says, and then asks for the
+    `winner`. Leaving the `with` block closes all other sockets.
+    """
 
     def __init__(self, addresses: Addresses, timeout: float) -> None:
         self.pending: dict[int, socket.socket] = {}

@@ -197,7 +197,7 @@ class AsyncClient:
     ) -> AsyncStream[Change]:
         """Iterate over every change in a range: in order, each once, without end. See `Client.watch`.
 
-        Without `after`, it begins when `begin()` is awaited, or else its first change.
+        Without `after`, the watch starts when `begin()` or its first change is awaited.
         """
         source = batches.watch(
             self._operations, prefix, key=key, start=start, end=end, after=after, catch_up=catch_up
@@ -218,14 +218,14 @@ class AsyncClient:
         return AsyncLock(self._waiting, self._keepers, hold)
 
     def elect(self, name: str, holder: str, *, ttl: float = 10.0, wait: float | None = None) -> AsyncLock:
-        """A lock for leaders: the program inside its `async with` block leads. See `Client.elect`."""
+        """Join an election: the program inside the `async with` block is the leader. See `Client.elect`."""
         hold = Claim(self._operations, "elections", name, holder=holder, ttl=ttl, wait=wait)
         return AsyncLock(self._waiting, self._keepers, hold)
 
     def semaphore(
         self, name: str, holders: int, *, ttl: float = 10.0, wait: float | None = None, holder: str | None = None
     ) -> AsyncLease:
-        """A lock for several: up to `holders` programs at a time are inside. See `Client.semaphore`."""
+        """Make a semaphore: up to `holders` programs at a time are inside its block. See `Client.semaphore`."""
         hold = Claim(self._operations, "semaphores", name, ttl=ttl, wait=wait, holder=holder, holders=holders)
         return AsyncLease(self._waiting, self._keepers, hold)
 

@@ -54,10 +54,10 @@ class AsyncStream(Generic[T]):
 
 
 class AsyncFlag(Raised[asyncio.Event]):
-    """True once the lease or lock is no longer held."""
+    """A flag that becomes true once the lease or lock is no longer held."""
 
     async def wait(self) -> None:
-        """Wait until it is lost."""
+        """Wait until the lease or lock is lost."""
         await self._event.wait()
 
 

@@ -5,11 +5,11 @@ an OSError: `sockets.py` does that for threads, `async_pool.py` for asyncio. So 
 
 - After a failure, the next node is asked. Once all have failed, there is a pause, longer each time and partly random.
 - A request that was certainly not applied is sent again if the server says that it may succeed.
-- So is one that may have been applied: its turn (`turns.py`) or its nature prevents that it is applied twice.
+- So is one that may have been applied: it is idempotent, by nature or by its turn (`turns.py`).
 - The call's timeout ends all of that, and the last failure is raised.
 
-A write that the client gave up may still arrive, from the buffers of a node that hangs, and would undo the next
-write. So the next write first *settles* those given up: see `settle`.
+An abandoned write may still arrive, from the buffers of a hung node, and would undo the next write. So the next write
+first *settles* the abandoned ones: see `settle`.
 """
 
 from __future__ import annotations
@@ -39,14 +39,15 @@ ATTEMPT_MOST_S: Final = 1_000_000.0
 PAUSE_S: Final = 0.05
 PAUSE_MOST_S: Final = 1.0
 REFUSED_S: Final = 2.0
-"""A call without a `timeout` of its own ends after this if no node ever accepted a connection: most often the address
-is wrong, or no node runs."""
+"""A call without its own `timeout` fails after this long if no node has ever accepted a connection. Most often the
+address is wrong, or no node runs.
+"""
 FIRST_TURN_S: Final = 300.0
 """How long the first write under a name may be retried. The store forgets names after ten minutes, unless configured
 otherwise, and would then apply the write twice."""
 
 clock: Final[Callable[[], float]] = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-"""Seconds. It keeps running while the machine is suspended, if the system has such a clock."""
+"""A clock in seconds. It keeps running while the machine is suspended, if the system supports that."""
 
 
 class Pause(NamedTuple):
@@ -160,7 +161,7 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
 
 
 def settle(nodes: Nodes, timeout: float, clock: Callable[[], float] = clock) -> Steps[None]:
-    """Make sure that no abandoned write is applied any more. If it raises RequestError, the new write was not sent.
+    """Make sure that no abandoned write is applied later. If this raises RequestError, the new write was not sent.
 
     An empty transaction takes over the turn of each. Afterwards the store either refuses the abandoned write, or
     reports that it has already applied it. Threads may do this concurrently.

@@ -26,7 +26,7 @@ class Batches(Protocol[T]):
     """The parts of a range or of a watch."""
 
     revision: int
-    """The revision of a range, once its first part has arrived. For a watch, the last one returned completely."""
+    """The revision of a range, once its first part has arrived. For a watch, the last one that was fully returned."""
     has_begun: bool
     """Whether `revision` is known."""
 

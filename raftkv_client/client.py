@@ -264,14 +264,14 @@ class Client:
         return Lock(self._sockets, self._keepers, hold)
 
     def elect(self, name: str, holder: str, *, ttl: float = 10.0, wait: float | None = None) -> Lock:
-        """A lock for leaders: the program inside its `with` block leads, and `leader` returns its name, `holder`."""
+        """Join an election: the program inside the `with` block is the leader, and `leader` returns its `holder`."""
         hold = Claim(self._operations, "elections", name, holder=holder, ttl=ttl, wait=wait)
         return Lock(self._sockets, self._keepers, hold)
 
     def semaphore(
         self, name: str, holders: int, *, ttl: float = 10.0, wait: float | None = None, holder: str | None = None
     ) -> Lease:
-        """A lock for several: up to `holders` programs at a time are inside. All must give the same number."""
+        """Make a semaphore: up to `holders` programs at a time are inside. All must give the same number."""
         hold = Claim(self._operations, "semaphores", name, ttl=ttl, wait=wait, holder=holder, holders=holders)
         return Lease(self._sockets, self._keepers, hold)
 

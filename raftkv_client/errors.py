@@ -1,19 +1,12 @@
-"""Errors of the client. A RequestError also says what became of the requested change.
+"""Errors of the client. A RequestError also says whether the requested change was applied.
 
-ClientError                     base class
-├── RequestError                a call failed: `code`, `outcome`, `retryable`
-│   ├── InvalidRequest          the request itself is wrong
-│   │   ├── Unauthorized        the token is missing or unknown
-│   │   └── Forbidden           the caller lacks a right: `name`, `right`, `key`
-│   ├── PreconditionFailed      the key is not at the expected revision
-│   ├── Held                    the lock did not become free within the time to wait
-│   ├── Conflict                the stored data does not allow it: not a number, no such lease, a sealed store, …
-│   ├── Compacted               that revision is no longer kept
-│   ├── Unavailable             no node could answer, or none can now
-│   │   ├── Overloaded          too many requests at once
-│   │   └── NoSpace             a member is low on disk space
-│   └── OutcomeUnknown          the change may have been applied, or may still be
-└── Lost                        a lock or a lease ended while it was in use
+ClientError base class ├── RequestError a call failed: `code`, `outcome`, `retryable` │ ├── InvalidRequest the request
+itself is wrong │ │ ├── Unauthorized the token is missing or unknown │ │ └── Forbidden the caller lacks a right:
+`name`, `right`, `key` │ ├── PreconditionFailed the key is not at the expected revision │ ├── Held the lock did not
+become free within the time to wait │ ├── Conflict the stored data does not allow it: not a number, no such lease, a
+sealed store, … │ ├── Compacted that revision is no longer kept │ ├── Unavailable no node answered, or none can serve
+the request now │ │ ├── Overloaded too many requests at once │ │ └── NoSpace a member is low on disk space │ └──
+OutcomeUnknown the change may have been applied, or may still be └── Lost a lock or a lease ended while it was in use
 """
 
 from __future__ import annotations
@@ -80,11 +73,11 @@ class Unauthorized(InvalidRequest):
 
 
 class Forbidden(InvalidRequest):
-    """The server knows the caller, who lacks a right."""
+    """The caller is authenticated, but lacks a right."""
 
     @property
     def name(self) -> str:
-        """The name that the caller's token or certificate leads to."""
+        """The name that the caller's token or certificate belongs to."""
         return str(self.details.get("name", ""))
 
     @property
@@ -115,7 +108,7 @@ class Compacted(RequestError):
 
 
 class Unavailable(RequestError):
-    """No node could answer, or none can now."""
+    """No node answered, or none can serve the request now."""
 
 
 class Overloaded(Unavailable):

@@ -93,10 +93,10 @@ class Watch(Stream[T]):
 
 
 class Flag(Raised[threading.Event]):
-    """True once the lease or lock is no longer held."""
+    """A flag that becomes true once the lease or lock is no longer held."""
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until it is lost, at most `timeout` seconds. Return whether it is lost."""
+        """Wait up to `timeout` seconds until the lease or lock is lost. Return whether it is."""
         return self._event.wait(timeout) or bool(self)
 
 
@@ -128,7 +128,7 @@ class Lease(Handle):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Release it. Raises Lost if it was lost meanwhile, unless the block itself raised an exception."""
-        if self._process != os.getpid():  # it is the parent's
+        if self._process != os.getpid():  # the parent process holds it
             return
         was_lost = bool(self.lost)
         was_there = self._give_back()

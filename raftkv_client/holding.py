@@ -1,8 +1,8 @@
 """Leases, locks, semaphores and elections: the protocol of a holder, as steps without threads or tasks.
 
-This module and `keeping.py` make sure that a holder notices in time when others may take over. It renews once
-before it begins, and then three times within the time to live. It counts that time from when the last successful
-renewal was *sent*, on a clock that keeps running while the machine is suspended.
+This module and `keeping.py` make sure that a holder notices in time when others may take over. The holder renews once
+before it starts work, and then three times within each time to live. It counts that time from when the last
+successful renewal was *sent*, on a clock that keeps running while the machine is suspended.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Hold:
         return clock() >= self.until
 
     def take(self) -> Steps[None]:
-        """Return once it is held. Raises RequestError."""
+        """Return once the lease is held. Raises RequestError."""
         request = Request("POST", f"/v1/leases{query(ttl_s=self.ttl)}")
         yield from self._claim(Call(request, self._note, timeout=None))
         self.is_taken = True
@@ -60,8 +60,10 @@ class Hold:
         self.lease = document(answer)["lease"]
 
     def give_back(self) -> Steps[bool]:
-        """Release it. Returns False if it had already ended. If no node can be reached, it expires by itself:
-        True."""
+        """Release the lease. Returns False if it had already ended.
+
+        If no node can be reached, the lease expires by itself, and the result is True.
+        """
         was_lost = self.is_taken and self.has_ended()
         lease, self.lease, self.until, self.is_taken = self.lease, "", -math.inf, False
         if not lease:
@@ -81,7 +83,7 @@ class Hold:
 
 
 def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
-    """Renew all with one request. Raises RequestError if that fails until the first of them expires."""
+    """Renew all holds with one request. Raises RequestError if that keeps failing until the first one expires."""
     leases = {hold.lease: hold for hold in holds if hold.lease}  # some may just have been released
     if not leases:
         return
@@ -162,11 +164,11 @@ class Claim(Hold):
 
     @property
     def fence(self) -> Compare:
-        """A condition that a transaction is only carried out while this is held."""
+        """Return a transaction condition that is true only while this claim is held."""
         return compare(f"{self._prefix}{self.lease}", "create_revision", "=", self.token)
 
     def take(self) -> Steps[None]:
-        """Return once it is held. Raises Held if it did not become free in time."""
+        """Return once the claim is held. Raises Held if it was not granted in time."""
         nodes = self._operations.nodes
         until = clock() + self._wait
         while True:
@@ -201,8 +203,10 @@ class Claim(Hold):
         return Call(request, self._note, timeout=timeout, waits=wait)
 
     def give_back(self) -> Steps[bool]:
-        """Release it, even if the claim may have succeeded just when the caller gave up: sending the same claim again
-        either returns its lease, or removes it from the queue."""
+        """Release the claim, even one that may have been granted just as the caller gave up.
+
+        Sending the same claim again either returns its lease, or removes it from the queue.
+        """
         if self._asked:
             with suppress(RequestError):
                 yield from self._claim(self._call(0.001, GIVE_UP_S))
@@ -236,7 +240,7 @@ class Handle:
             raise RuntimeError("already in use; create a new one from the client for each `with` block")
 
     def _loss(self) -> Lost:
-        """The error for a block that did not hold it until the end."""
+        """Return the error for a block that lost its lease or lock before the end."""
         return Lost(f"{self._hold.what} was lost while the block ran: others may have held it since")
 
 

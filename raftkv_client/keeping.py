@@ -21,11 +21,11 @@ from raftkv_client.operations import Operations
 __all__ = ["Keepers", "Keeping"]
 
 RENEWALS: Final = 3
-"""Renewals within the time to live."""
+"""Number of renewals within one time to live."""
 
 
 class Keeping:
-    """Renews the holds with one time to live. Any thread may add one, until the last one has left."""
+    """Renews all holds that have the same time to live. Any thread may add a hold, until the last one has left."""
 
     def __init__(self, operations: Operations, home: object, hold: Hold, lost: Raised[Any]) -> None:
         self._operations = operations

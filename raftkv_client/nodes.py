@@ -66,7 +66,7 @@ class Nodes:
 
     @property
     def have_answered(self) -> bool:
-        """Whether any node ever has. Until then, the URL may be wrong, and calls do not retry without limit."""
+        """Whether any node has ever answered. Until then the URL may be wrong, so calls limit their retries."""
         return any(node.has_answered for node in self.all)
 
     def leave(self, node: Node) -> None:

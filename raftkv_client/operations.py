@@ -3,9 +3,9 @@
 The methods of `Client` with the same names describe them. Every operation takes `timeout`, in seconds for the whole
 call including retries; None means the client's.
 
-Reads and writes are retried until the timeout, whatever became of earlier attempts. Each write has an idempotency key
-for that (`turns.py`). Without one, not even a plain put could be retried: its first attempt may still arrive after
-the second one, and would then undo other clients' writes in between.
+Reads and writes are retried until the timeout, even if an earlier attempt may have been applied. Each write has an
+idempotency key for that (`turns.py`). Without one, not even a plain put could be retried: its first attempt may still
+arrive after the second one, and would then undo other clients' writes in between.
 """
 
 from __future__ import annotations

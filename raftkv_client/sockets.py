@@ -93,7 +93,7 @@ class BlockingConnection:
 
 
 Connection = BlockingConnection
-"""Its name in release 0.1.1."""
+"""The name of this class in release 0.1.1."""
 
 
 class Stopped(Exception):
@@ -205,7 +205,7 @@ class Sockets:
         connection.since = time.monotonic()
         idle = self._idle[node]
         idle.append(connection)
-        try:  # after a burst, close connections that have become too many
+        try:  # after a burst, close surplus connections
             if idle[0].since < connection.since - IDLE_S:
                 idle.popleft().close()
         except IndexError:  # another thread took it

@@ -1,4 +1,4 @@
-"""The name under which release 0.1.1 had `async_pool.AsyncPool`."""
+"""Keeps the import path that `async_pool.AsyncPool` had in release 0.1.1."""
 
 from raftkv_client.async_pool import AsyncPool as Streams
 

@@ -1,4 +1,4 @@
-"""Idempotency keys for any number of writes, of which the store remembers only one per concurrent write.
+"""Idempotency keys for any number of writes. The store remembers only one key per concurrent write.
 
 A write takes a turn: a name that no other write is using, and the next number under it. Once the store has answered,
 the next write reuses the name, and the store forgets the previous number. So a write can be retried without limit,

@@ -12,7 +12,7 @@ from typing import Any, Final
 __all__ = ["Deadlines"]
 
 SWEEP_S: Final = 0.1
-"""Maximum time between two checks, so the maximum delay of a timeout, and of dropping futures that are done."""
+"""Maximum time between checks. It bounds how late a timeout fires, and how long finished futures are kept."""
 
 Watched = tuple[float, asyncio.Future[Any], Callable[[asyncio.Future[Any]], Exception]]
 

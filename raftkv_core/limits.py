@@ -39,7 +39,7 @@ ENTRY_BYTES_MAX: Final = 4 << 20
 ENTRY_COMMANDS_MAX: Final = 256
 
 TXN_OPERATIONS_MAX: Final = 1_024
-"""Maximum number of compares, then-operations and else-operations in a transaction, each."""
+"""Maximum length of each of a transaction's three lists: compares, then-operations and else-operations."""
 
 COMMAND_KEYS_MAX: Final = 1_024
 """Maximum number of keys that a command may touch."""
@@ -62,7 +62,7 @@ WIDE_PARTS_MAX: Final = 4_096
 """Compares and operations of a wide transaction, including those of nested ones."""
 
 TXN_DEPTH_MAX: Final = 32
-"""Levels of transactions within each other, including the outermost."""
+"""Maximum nesting depth of transactions, including the outermost."""
 
 LEASE_TTL_MS_MAX: Final = 10 * 366 * 86_400_000
 """Ten years. For longer times, use a key without a lease."""

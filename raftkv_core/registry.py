@@ -82,7 +82,7 @@ class Registry:
         """Disable plugins by the name of a plugin, entry point, package or distribution (`[plugins] disabled`)."""
         if new := [name for name in names if name not in self._disabled]:
             self._disabled += new
-            self._rows = None  # to be made anew, which takes longer than all else of reading a configuration
+            self._rows = None  # rebuild later; that takes longer than the rest of reading a configuration
 
     def add_files(self, paths: Collection[str]) -> None:
         """Add plugins that are one file each (`[plugins] files`), by absolute path."""

@@ -1,4 +1,4 @@
-"""Detects that this process stood still, because it was stopped or starved, or its machine was suspended.
+"""Detects that this process was paused: stopped, starved of processor time, or on a suspended machine.
 
 Requests that it reads afterwards may be old: the client may have given up and written something newer through another
 node. So the node refuses writes for a moment, and clients that are still waiting send them again.
@@ -16,13 +16,13 @@ from raftkv_core.errors import Unavailable
 __all__ = ["LOOK_S", "STILL_S", "Standstill", "boottime"]
 
 STILL_S: Final = 5.0
-"""Shorter pauses count as a busy machine. So an abandoned write can arrive this late."""
+"""Shorter pauses count as a busy machine, so an abandoned write can arrive this late."""
 DISTRUST_S: Final = 1.0
 """Seconds after a standstill in which old requests may still arrive."""
 LOOK_S: Final = 1.0
 
 boottime: Final[Callable[[], float]] = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
-"""Seconds, equal in all processes of a machine. This clock keeps running while the machine is suspended."""
+"""A clock in seconds, shared by all processes of a machine. It keeps running while the machine is suspended."""
 
 
 class Standstill:

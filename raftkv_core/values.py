@@ -1,6 +1,6 @@
 """Plain values that the log, state machine, engines and transports share.
 
-They have a module of their own, so that none of these depends on another. Plugins import them from
+They have their own module, so that none of those parts depends on another. Plugins import them from
 `raftkv_core.interfaces` and `raftkv_core.machine.commands`.
 """
 
@@ -88,14 +88,14 @@ class Status(IntEnum):
     TURN_PASSED = 13
     """The client's next write was already applied, or the previous one is unknown."""
     KEY_NOT_FOUND = 14
-    """A put should keep the value or the lease of a key that does not exist."""
+    """A put asked to keep the value or the lease of a key that does not exist."""
     NO_SUCH_NAME = 15
     NOT_GRANTED = 16
-    """A name should lose a rule, right or credential that it does not have."""
+    """The name does not have the rule, right or credential that the command would remove."""
     FORBIDDEN = 17
     """The lease belongs to another name, or has keys that its name may no longer write."""
     RIGHTS_CHANGED = 18
-    """The command was checked against rights that its name has lost some of since."""
+    """The name has lost some of its rights since the command was checked."""
 
 
 class Outcome(NamedTuple):
@@ -130,7 +130,7 @@ def carried_out(outcome: Outcome) -> Outcome:
 
 
 class Standing(NamedTuple):
-    """What some protocols report with each answer."""
+    """Facts about the node that some protocols report with each answer."""
 
     term: int = 0
     """The newest term that this node knows. Terms start again in a new history."""
@@ -141,14 +141,14 @@ class Standing(NamedTuple):
 
 
 class NamesNews(NamedTuple):
-    """A node's names of callers, for `raftkv_core.rights`."""
+    """The callers' names as a node reports them to `raftkv_core.rights`."""
 
     number: int
-    """Counts their changes."""
+    """The number of changes to the names so far."""
     row: bytes
-    """Their encoded form; b"" if the caller knows it already."""
+    """The encoded names; b"" if the caller already has them."""
     trusted_until: float
-    """The boot time until which they may be used; -inf if the node cannot tell yet."""
+    """The time on the boot clock until which the names may be used; -inf if the node cannot tell yet."""
 
 
 class Record(NamedTuple):

@@ -165,7 +165,7 @@ def _run_shown(
     said = []
     with (
         waiting(title, lambda: step),
-        subprocess.Popen(  # noqa: S603 - as above
+        subprocess.Popen(  # noqa: S603 - runs Go or one of our programs
             command, cwd=cwd, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         ) as process,
     ):

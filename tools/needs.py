@@ -1,4 +1,4 @@
-"""List what tests may need of a machine, which are the only permitted skips, and what an environment must have.
+"""List what tests may need of a machine or an environment. These needs are the only permitted reasons to skip.
 
 A test that needs something that a machine may lack says so, and is skipped with the reason given here:
 

@@ -34,11 +34,11 @@ class Protocol(NamedTuple):
         return f"raftkv_{self.plugin}/generated"
 
     def committed(self) -> dict[str, str]:
-        """Return the content that the stubs have, by file name."""
+        """Return the content of the committed stubs, by file name."""
         return {path.name: path.read_text("utf-8") for path in self.stubs.glob(f"{self.name}_pb2*")}
 
     def made(self) -> dict[str, str]:
-        """Return the content that the stubs should have, by file name."""
+        """Return the content of freshly generated stubs, by file name."""
         with tempfile.TemporaryDirectory() as folder:
             status = protoc.main(
                 [

@@ -79,7 +79,7 @@ def _request(method: str, url: str, body: bytes | None = None) -> int:
     """Return the HTTP status; 0 if there was no answer."""
     request = urllib.request.Request(url, data=body, method=method)  # noqa: S310 - built here
     try:
-        with urllib.request.urlopen(request, timeout=60) as reply:  # noqa: S310 - the same
+        with urllib.request.urlopen(request, timeout=60) as reply:  # noqa: S310 - the URL is built here
             return int(reply.status)
     except urllib.error.HTTPError as error:
         return error.code

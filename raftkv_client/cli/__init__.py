@@ -1,4 +1,4 @@
-"""The commands that only ask a node. They come with the client and with the server, and need typer.
+"""The client commands, such as `raftkv get`. They ship with both the client and the server, and need typer.
 
 This module lists them and imports none of them: the server's `raftkv` reads the list at every start.
 """

@@ -144,8 +144,7 @@ class Cluster(Client):
         return self
 
     def __exit__(self, *raised: object) -> None:
-        """Add a remedy to an error. First, try to make sure that abandoned writes are not applied after the command
-        has ended."""
+        """Add a remedy to an error, after trying to settle abandoned writes so that none is applied later."""
         nodes = self._operations.nodes
         if nodes.turns.given_up:
             with suppress(client.RequestError):
@@ -212,7 +211,7 @@ class Cluster(Client):
 
 
 Connect = Callable[..., Cluster]
-"""Makes the client. Takes `timeout` and `example`."""
+"""A function that makes the client. It takes `timeout` and `example`."""
 
 
 def _with_remedy(error: client.RequestError, url: str) -> client.ClientError | None:

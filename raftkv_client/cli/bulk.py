@@ -117,7 +117,7 @@ def import_lines(
                 raise
             kind = (
                 OutcomeUnknown if error.outcome == "unknown" else ClientError
-            )  # others promise that nothing changed
+            )  # other error classes would promise that nothing changed
             raise kind(f"{error}. The {written:,} keys before that line were written") from error
     tell(answer, f"{answer['written']:,} keys written, revision {answer['revision']}", as_json=as_json)
     if skipped := answer.get("skipped"):

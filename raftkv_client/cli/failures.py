@@ -30,7 +30,7 @@ def reported() -> Iterator[None]:
     except (ClientError, OSError) as error:
         _drop_what_cannot_be_written()
         if isinstance(error.__cause__ or error, BrokenPipeError) and not isinstance(error, RequestError):
-            raise typer.Exit(1) from None  # the reader has had enough, as `head` does
+            raise typer.Exit(1) from None  # the reader closed the pipe, as `head` does
         if os.environ.get("RAFTKV_DEBUG", "") not in {"", "0", "false"}:
             sys.excepthook(type(error), error, error.__traceback__)
         text = str(error)

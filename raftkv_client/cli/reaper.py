@@ -79,7 +79,7 @@ def _become(command: list[str], channel: int) -> None:
             signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, PASSED_ON)
     try:
-        os.execvp(command[0], command)  # noqa: S606 - what the user typed
+        os.execvp(command[0], command)  # noqa: S606 - runs the user's own command
     except OSError as error:
         os.write(channel, (error.strerror or str(error)).encode())
     finally:

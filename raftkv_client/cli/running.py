@@ -24,7 +24,7 @@ __all__ = ["run"]
 _GRACE_S: Final = 30.0
 """Time from SIGTERM to SIGKILL for processes that a stopped command left behind. The lock is held meanwhile."""
 _LOST_GRACE_S: Final = 5.0
-"""The same after the lock is lost."""
+"""Time from SIGTERM to SIGKILL after the lock is lost."""
 _WARNING_PART: Final = 4
 """The command gets SIGTERM when 1/4 of the time to live is left, or `_LOST_GRACE_S` if that is less."""
 _LOOK_S: Final = 0.5
@@ -45,9 +45,8 @@ def run(
     in sessions of their own, as daemons do. Raises InvalidRequest if it cannot be run, and Lost if it was ended
     because of `lost`.
 
-    about: variables to add to its environment.
-    given: its standard input; by default, ours.
-    lost, ttl: of the lock that it needs. All its processes have ended before the time to live is over.
+    about: variables to add to its environment. given: its standard input; by default, ours. lost, ttl: describe the
+    lock that it needs. All its processes end before the time to live is over.
     """
     has_terminal = _is_in_foreground()
     ours, theirs = socket.socketpair()
@@ -56,7 +55,7 @@ def run(
             options = [str(theirs.fileno()), str(_GRACE_S), str(has_terminal)]
             blocked = signal.pthread_sigmask(signal.SIG_BLOCK, reaper.PASSED_ON)
             try:
-                process = subprocess.Popen(  # noqa: S603 - what the user typed
+                process = subprocess.Popen(  # noqa: S603 - runs the user's own command
                     [sys.executable, "-I", "-S", reaper.__file__, *options, *command],
                     env={**os.environ, **about},
                     stdin=None if given is None else subprocess.PIPE,

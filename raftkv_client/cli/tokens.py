@@ -129,10 +129,9 @@ def remove(
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """Remove a name with all its tokens, or only what the options say.
+    """Remove a name with all its tokens, or only the parts that the options select.
 
-    Returns when every member enforces that. Exit code 5 if some have not
-    confirmed it after 30 seconds.
+    Returns when every member enforces the change. Exit code 5 if some have not confirmed it after 30 seconds.
     """
     if token_id == "":  # most likely an unset shell variable, which must not remove the whole name
         raise InvalidRequest("--id is empty; give a token's id, or leave the option out to remove the whole name")
@@ -163,7 +162,7 @@ def can(
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """Say whether a name has a right, and by which rule. Exit code 1 if it has not."""
+    """Say whether a name has a right, and by which rule. Exit code 1 if it does not."""
     if config:
         found = _on_this_machine(config, lambda names: names.can(name, right, os.fsencode(key)))
     else:
@@ -184,7 +183,7 @@ def _ask(connect: Connect, method: str, target: str, body: bytes = b"") -> Any:
 
 
 def _on_this_machine(path: Path, call: Callable[[Administration], Awaitable[dict[str, Any]]]) -> Any:
-    """Return the answer of the node with this configuration. Raises the server's errors, which it reports itself."""
+    """Return the answer of the local node with this configuration. The server's `raftkv` reports the errors."""
     import asyncio  # noqa: PLC0415 - slow to import
 
     try:

@@ -74,7 +74,7 @@ class MemoryStorage(Storage):
             self._restore.discard()
 
     def _switch(self, tables: MemoryTables) -> None:
-        """Replace the tables. The old ones live on only as long as snapshots use them."""
+        """Replace the tables. The old ones stay in memory only while snapshots use them."""
         self._tables, self._restore = tables, None
         self._generation += 1
 

@@ -4,9 +4,9 @@
     claim = await locks.claim("nightly", ttl_ms=10_000, wait_s=60.0, who=Who("host-7", "10.0.0.5"))
     claim.token, claim.lease        # the fencing token for the protected resource; the lease to keep alive
 
-A claim is a key below the prefix of its name. It has its own lease, whose id ends the key. The oldest claims hold the
-name: one for a lock, all shared ones up to the first that is not, or as many as a semaphore has places. Clients of
-etcd use the same layout, so they and RaftKV's clients exclude each other.
+A claim is a key below the prefix of its name. It has its own lease, and the key ends with the lease's id. The oldest
+claims hold the name: one for a lock, every shared claim before the first exclusive one, or as many as a semaphore has
+places. Clients of etcd use the same layout, so they and RaftKV's clients exclude each other.
 
     claims.py   claim, hold, release, look
     layout.py   names, keys and values

@@ -1,4 +1,4 @@
-"""Claims a name, waits until the claim holds it, and removes claims that are given up."""
+"""Claims a name, waits until the claim holds it, and removes abandoned claims."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ __all__ = ["Claims", "Held"]
 ALIVE_PART: Final = 3
 """How often a waiting claim is kept alive within its time to live."""
 AGAIN_S: Final = 0.5
-"""Delay before trying again to remove a claim that was given up."""
+"""Delay before trying again to remove an abandoned claim."""
 CLAIMS_MOST: Final = 10_000
 """Limit on claims for one name."""
 
@@ -46,8 +46,7 @@ class Held(NotApplied):
 
 
 class Claims:
-    """Claims of one kind. The same name in another kind is a different one. Use it only on the event loop's
-    thread."""
+    """Claims of one kind; each kind has its own names. Use it only on the event loop's thread."""
 
     def __init__(self, store: Store, kind: bytes) -> None:
         self._store = self._whole_store = store
@@ -83,8 +82,8 @@ class Claims:
         """Claim a name, and return once the claim holds it. The caller must then keep its lease alive, and release
         it.
 
-        Raises Held if that takes longer than `wait_s`, and all errors of the store. A claim that is given up, also by
-        cancellation, is removed.
+        Raises Held if that takes longer than `wait_s`, and all errors of the store. After an error or a cancellation,
+        the claim is removed.
 
         `lease` is the id for a new lease; by default it is random. A caller that asks again with the same id
         continues the claim that its first request left. `comes_back` tells whether the caller will do that after a
@@ -132,8 +131,7 @@ class Claims:
         return bool(outcome.payload[0])
 
     async def changed(self, name: str, token: int, wait_s: float) -> list[Claim]:
-        """Wait until the holder's token differs from `token` (0 for no holder), at most `wait_s`. Returns the claims
-        on the name."""
+        """Wait up to `wait_s` until the holder's token differs from `token` (0: none). Return the name's claims."""
         prefix = prefix_of(self._kind, name)
         until = asyncio.get_running_loop().time() + wait_s
         with self._guard("read", prefix, _end(prefix)):
@@ -179,7 +177,7 @@ class Claims:
     async def _look(
         self, prefix: bytes, *, level: Level = "linearizable", min_revision: int | None = None
     ) -> tuple[list[Claim], int]:
-        """Read the claims on a name. The caller's right is checked by a guard, because callers share reads."""
+        """Read the claims on a name. Callers share reads, so a separate guard checks each caller's right."""
         found = await self._whole_store.range(
             prefix, _end(prefix), level=level, min_revision=min_revision, limit=CLAIMS_MOST
         )
@@ -202,12 +200,15 @@ class Claims:
             if prefix not in self._looking:
                 self._looking[prefix] = asyncio.ensure_future(look())
             claims, seen = await asyncio.shield(self._looking[prefix])
-            if seen >= revision:  # otherwise the read was begun for an older revision
+            if seen >= revision:  # otherwise the read began for an older revision
                 return claims, seen
 
     async def _keep_alive(self, lease: int, ttl_ms: int) -> None:
-        """Keep the lease of a waiting claim alive. Returns when the claim is gone, or may be: a node that is cut off
-        still shows the old holder, and the client can ask another node."""
+        """Keep the lease of a waiting claim alive.
+
+        Returns when the claim is gone or may be gone: a node that is cut off still shows the old holder, and the
+        client can ask another node.
+        """
         every_s = ttl_ms / 1_000 / ALIVE_PART
         missed = 0
         while missed < ALIVE_PART:
@@ -218,10 +219,10 @@ class Claims:
                 missed = 0 if carried_out(outcome).payload[0] else ALIVE_PART
 
     async def _remove(self, key: bytes, request: str, ttl_ms: int, put: asyncio.Future[Outcome]) -> None:
-        """Remove a claim that was given up, also if its caller has lost the right to.
+        """Remove an abandoned claim, even if its caller may no longer write it.
 
         If the outcome of its put is unknown, this continues for the claim's time to live, because the put may still
-        be applied. A claim that was taken over by a later request, perhaps at another node, stays.
+        be applied. If a later request has taken the claim over, perhaps at another node, it stays.
         """
         await asyncio.wait([put])
         is_known = not isinstance(put.exception(), OutcomeUnknown)

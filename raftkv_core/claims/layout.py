@@ -29,15 +29,17 @@ class Who(Struct, omit_defaults=True):
     address: str = ""
     """The address that the request came from."""
     since: float = 0.0
-    """Seconds since 1970, by the clock of the node that took the request: when the claim was made, or since it holds,
-    when it got the name."""
+    """When the claim was made or, once it holds, when it got the name. In seconds since 1970, by the clock of the
+    node that took the request.
+    """
     holders: int = 1
     """Number of places of the semaphore."""
     request: str = ""
     """Identifies the latest request for this claim; earlier ones no longer control it."""
     shared: bool = False
-    """Whether it holds a lock together with other shared claims, as a reader does. Older releases ignore this, and
-    safely take the claim for an exclusive one."""
+    """Whether the claim holds a lock together with other shared claims, as a reader does. Older releases ignore this
+    field and treat the claim as exclusive, which is safe.
+    """
 
 
 class Claim(NamedTuple):

@@ -77,8 +77,7 @@ class Changes:
 
     @contextlib.contextmanager
     def of(self, prefix: bytes, token: int, after: int) -> Iterator[Waiter]:
-        """Register a waiter. `prefix` is that of all claims on one name, and `after` a revision that the caller has
-        read."""
+        """Register a waiter on the claims below `prefix`. `after` is a revision that the caller has read."""
         waiter = Waiter(token)
         self._waiting[prefix].add(waiter)
         if self._watching is None:
@@ -107,7 +106,7 @@ class Changes:
                         waiter.wake()
 
     async def _present(self) -> int:
-        """Return the revision that all later reads will see, as soon as a read succeeds."""
+        """Retry a read until it succeeds, and return its revision. Later reads see at least that revision."""
         while True:
             await asyncio.sleep(AGAIN_S)
             with contextlib.suppress(RaftkvError):

@@ -71,7 +71,7 @@ class Wanted:
 
     @property
     def offset(self) -> int:
-        """The distance by which the first node's ports move."""
+        """How far the first node's ports are shifted from their defaults."""
         return (self.http_port or HTTP_PORT) - HTTP_PORT
 
 
@@ -319,7 +319,7 @@ def _addresses(values: Mapping[str, Any], wanted: Wanted, number: int, registry:
     found: dict[str, Any] = {"node.raft_bind": _shifted(_RAFT, offset)}
     for name in values.get("transport.use", ()):
         for key, default in _binds(registry.transport(name).settings, ("transport", name)):
-            if key != _ETCD:  # its clients expect their own number, wherever the other ports are
+            if key != _ETCD:  # etcd's clients expect their own port, wherever the others are
                 found[key] = _shifted(default, offset)
     if wanted.etcd_port is not None:
         found[_ETCD] = f"127.0.0.1:{wanted.etcd_port + number}"

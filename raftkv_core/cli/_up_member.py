@@ -88,7 +88,7 @@ class Member:
 
     @property
     def ended(self) -> bool:
-        """Nothing of the node runs, and it will not be restarted."""
+        """Whether all of the node's processes have ended and it will not be restarted."""
         return self._ended_at is not None and not self._comes_back
 
     @property

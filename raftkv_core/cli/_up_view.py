@@ -91,7 +91,7 @@ class Plain:
                 self.say(hint)
 
     def close(self) -> None:
-        """Does nothing; the table needs it."""
+        """Do nothing; only `Table` has something to close."""
 
 
 class Table:

@@ -38,7 +38,7 @@ directly: discovering all plugins takes longer than a request to a node."""
 
 _DISABLED: Final = "RAFTKV_PLUGINS__DISABLED"
 _ELSEWHERE = {"set": "put", "rm": "delete", "del": "delete", "remove": "delete", "list": "ls", "start": "serve"}
-"""Commands of other stores and their names here. Suggestions by spelling would be wrong."""
+"""Maps commands of other stores to ours, for which suggestions by spelling would be wrong."""
 
 _COMPLETION_OPTIONS = {"install_completion", "show_completion"}
 
@@ -61,8 +61,10 @@ def names_of(kind: str) -> Callable[[str], list[str]]:
 
 
 def at_hand(name: str) -> Any:
-    """Return a client command without plugin discovery, or None. None also if any plugin is disabled: it may be the
-    one that provides the command."""
+    """Return a client command without plugin discovery, or None.
+
+    Also returns None if any plugin is disabled, because that plugin may be the one that provides the command.
+    """
     if os.environ.get(_DISABLED):
         return None
     try:
@@ -111,7 +113,7 @@ def as_command(loaded: Any) -> Any:
 
 
 class LazyGroup(TyperGroup):
-    """The root command: has the core's commands at once, and discovers plugins only when it needs others."""
+    """The root command. It knows the core's commands, and discovers plugins only when it needs another one."""
 
     def __init__(self, **attributes: Any) -> None:
         from raftkv_core.builtin.plugin import COMMANDS  # noqa: PLC0415 - client commands do not need it

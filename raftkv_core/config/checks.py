@@ -227,8 +227,7 @@ def _engine_listeners(config: Config, registry: Registry) -> Sequence[Listener]:
 
 
 def _way_around_names(config: Config, registry: Registry) -> str:
-    """Refuse another transport, or an engine's own listener, through which anybody could write what names and rights
-    protect."""
+    """Refuse a transport or engine listener that would let anybody bypass names and rights."""
     named = [selected.name for selected in config.transports if selected.settings.get("access") == "names"]
     for other in config.transports if named else ():
         if other.settings.get("access") == "auto" and not other.settings.get("token_file"):
@@ -247,8 +246,10 @@ def _way_around_names(config: Config, registry: Registry) -> str:
 
 
 def _exposure(config: Config, registry: Registry, where: Where) -> str:
-    """Name every listener that is open to the network, so that one more start is enough. Where the environment set
-    the address, as in a container, the remedies are variables too."""
+    """Name every listener that is open to the network, so that the user can fix all of them at once.
+
+    If the environment set the address, as in a container, the remedies name environment variables too.
+    """
 
     def spelt(key: str, bind_key: str) -> str:
         return variable(tuple(key.split("."))) if where(bind_key).startswith(" (environment ") else key

@@ -1,7 +1,7 @@
 """Resolves file, environment and options into one `Config` (see `config.load_config`).
 
-The order matters. First come the core's tables, because `[plugins]` decides which plugins are imported. Then
-each plugin's own schema reads its table. At last the whole configuration is checked.
+The order matters. First come the core's tables, because `[plugins]` decides which plugins are imported. Then each
+plugin's own schema reads its table. Finally, the whole configuration is checked.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Loader:
                 self._collect(section, tree_of(schema))
                 tables[section] = self._table((section,), schema)
         plugins = self.choose_plugins()
-        for row in self._registry.rows:  # a file was named to be used, unlike a plugin that is merely installed
+        for row in self._registry.rows:  # a broken file is an error; an installed plugin may go unused
             if row.status == "broken" and row.distribution in plugins["plugin_files"]:
                 raise PluginError(f"{self._at(('plugins', 'files'))}: plugin {row.distribution}: {row.reason}")
         self._warnings += [

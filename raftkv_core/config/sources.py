@@ -55,8 +55,9 @@ INTERNAL_VARIABLES: Final = frozenset(
         "RAFTKV_REVISION",
     }
 )
-"""Variables that configure no node: raftkv's processes, commands and clients use them, or set them for the programs
-that they run."""
+"""Variables that are not node settings. raftkv's processes, commands and clients read them, or set them for the
+programs that they run.
+"""
 
 SHORT_VARIABLES: Final[Mapping[str, str]] = {
     "NODE_ID": "node.id",

@@ -130,13 +130,16 @@ class Machine(Protocol):
 
     @property
     def history_id(self) -> bytes:
-        """The same for the history. `Consensus.set_history` passes it to an engine's own log; the core sets its
-        own."""
+        """The history's id, in the same form.
+
+        `Consensus.set_history` passes it to an engine's own log; the core updates its own log itself.
+        """
 
     @property
     def room(self) -> int:
         """Bytes of entries that `apply` accepts now. At 0, call `wait_for_room`. Otherwise `apply` accepts a run of
-        any length, so keep runs to some 100 KiB: the buffer is then exceeded by at most one run."""
+        any length, so keep runs to about 100 KiB: the buffer is then exceeded by at most one run.
+        """
 
     async def wait_for_room(self) -> None: ...
 
@@ -254,15 +257,15 @@ class SurvivingLog:
     """The log that the node's previous run left; see `Consensus.surviving_log`."""
 
     begun: bool
-    """The log belongs to a cluster, even if it is empty. False although the store has data means that the log was
-    lost."""
+    """Whether the log belongs to a cluster, even if it is empty. False while the store has data means a lost log."""
     first_index: int
     """Index of the first kept entry; `last.index + 1` if there is none."""
     last: Position
     """Position of the last entry. In an empty log, the position that it starts after; (0, 0) for a new one."""
     read: Callable[[int], AsyncIterator[Sequence[Entry]]]
-    """Yields all entries from an index on, committed or not, in runs of some 100 KiB; `raftkv recover` applies them.
-    Raises DataDirectoryError if some of them have been trimmed."""
+    """Yields all entries from an index on, committed or not, in runs of about 100 KiB; `raftkv recover` applies them.
+    Raises DataDirectoryError if some of them have been trimmed.
+    """
     history_id: bytes = b""
     """The last value of `Consensus.set_history`; b"" if there was none, or if the engine does not store it."""
     may_lag: bool = False

@@ -4,7 +4,7 @@
 
 It first applies every entry of the surviving log, committed or not, because acknowledged writes may be among them.
 Then the store begins a new history (`machine.histories`), so that no node of the old one can join and no revision is
-reused. At last the engine is bootstrapped with this node alone. After a crash in between, no node can start on the
+reused. Finally, the engine is bootstrapped with this node alone. After a crash in between, no node can start on the
 directory until `recover` has completed.
 """
 

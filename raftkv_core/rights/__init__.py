@@ -5,14 +5,10 @@ door = access.door(token_file="", names=True)           # one for each listener
 limited = door.enter(token)                             # for each request; raises Unauthorized
 await limited.get(b"app/a")                             # raises Forbidden
 
-access.py           turns credentials into callers
-following.py        keeps this process's copy of the names up to date
-token_files.py      the tokens of admins that a listener's configuration names
-callers.py          what one caller may do, and the errors that say what it may not
-needs.py            the rights that a command needs
-limited.py          the store of one caller
-guards.py           ends watches and waits whose right is withdrawn
-administration.py   adds, lists and removes names
+access.py turns credentials into callers following.py keeps this process's copy of the names up to date token_files.py
+admin tokens from a listener's token file callers.py the rights of one caller, and the errors for refused requests
+needs.py the rights that a command needs limited.py the store of one caller guards.py ends watches and waits whose
+right is withdrawn administration.py adds, lists and removes names
 """
 
 from raftkv_core.rights.access import Access, Door, subject_of

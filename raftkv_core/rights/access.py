@@ -23,12 +23,11 @@ __all__ = ["Access", "Door", "subject_of"]
 START_S: Final = 1.0
 """How long `start` waits for the node's names."""
 ENTERED_MAX: Final = 20_000
-"""Limit on the callers that a door remembers. Only valid credentials count, so strangers cannot reach it."""
+"""Limit on the callers that a door caches. Only valid credentials are cached, so strangers cannot fill it."""
 
 
 def subject_of(certificate: Mapping[str, Any] | None) -> str:
-    """Return the common name of a verified certificate, as `SSLObject.getpeercert()` gives it; "" unless it has
-    exactly one."""
+    """Return the common name of a verified certificate from `getpeercert()`; "" unless it has exactly one."""
     parts = (certificate or {}).get("subject", ())
     names: list[str] = [value for part in parts for kind, value in part if kind == "commonName"]
     return names[0] if len(names) == 1 else ""
@@ -44,7 +43,7 @@ class Access:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Follow the node's names from now on. Until they are known, callers with a name get Unavailable."""
+        """Start following the node's names. Until they are known, callers with a name get Unavailable."""
         self._tasks = [asyncio.ensure_future(work) for work in (self._follower.follow(), self._follower.review())]
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._follower.has_asked.wait(), START_S)
@@ -86,8 +85,8 @@ class Door:
         self._entered: dict[bytes | str, LimitedStore] = {}
 
     def enter(self, token: bytes = b"", subject: str = "", address: str = "") -> LimitedStore:
-        """Return the caller's store. With a token, the certificate's `subject` does not count. `address` is the
-        client's, for the audit log.
+        """Return the caller's store. A token takes precedence over the certificate's `subject`. The audit log records
+        the client's `address`.
 
         Raises Unauthorized, or Unavailable while this node cannot confirm its names.
         """

@@ -29,8 +29,10 @@ TOKEN_BYTES: Final = 32
 
 
 class Administration:
-    """Results are ready for JSON. Their `unconfirmed` lists the members that may not enforce the change yet. All
-    methods raise RequestError; on a `LimitedStore` they need the right `admin`."""
+    """Manages names. Results are ready for JSON; `unconfirmed` lists the members that may not enforce a change yet.
+
+    All methods raise RequestError. On a `LimitedStore` they need the right `admin`.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -81,7 +83,7 @@ class Administration:
             return ["all members"]
 
     async def _propose(self, command: bytes) -> Outcome:
-        """Members of a new cluster report their release just after they are ready, so wait a moment for that."""
+        """Propose, retrying briefly: members of a new cluster report their release only just after they are ready."""
         for _attempt in range(round(REPORTS_S / AGAIN_S)):
             try:
                 return await self._store.propose(command)
@@ -106,7 +108,7 @@ class Administration:
         return {"allowed": bool(rule), "rule": rule}
 
     async def _names(self) -> dict[str, Name]:
-        """Return the names, including all changes that were acknowledged before."""
+        """Return the names, including every change acknowledged before this call."""
         await self._store.get_many([])  # a read barrier
         return decode_names((await self._store.names()).row)[1]
 

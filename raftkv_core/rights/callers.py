@@ -1,4 +1,4 @@
-"""What one caller may do, and the errors that say what it may not."""
+"""The rights of one caller, and the errors for refused requests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["TOKEN_PREFIX", "Caller", "Forbidden", "Right", "Trust", "Unauthorize
 Right = Literal["read", "write", "admin", "metrics"]
 
 TOKEN_PREFIX: Final = "rkv_"  # noqa: S105 - the public part
-"""Begins every token of a name, so that scanners for leaked secrets can recognise one."""
+"""The prefix of every token of a name, so that secret scanners can recognise a leaked one."""
 
 _RULES_SHOWN: Final = 5
 
@@ -40,7 +40,7 @@ class Forbidden(InvalidRequest):
 
 @dataclass(slots=True)
 class Trust:
-    """The boot time until which some callers need not be looked up again."""
+    """The time on the boot clock until which a group of callers need not be looked up again."""
 
     until: float
 
@@ -51,7 +51,7 @@ def digest_of(token: bytes) -> bytes:
 
 
 class Caller:
-    """A name's rights at one moment. Without a name, it is an admin: of a token file, or of an open listener."""
+    """A name's rights at one moment. Token files and open listeners give an admin without a name."""
 
     __slots__ = ("_rules", "head", "is_admin", "name", "readable", "sees_figures", "trust", "writable")
 
@@ -65,10 +65,10 @@ class Caller:
         self._rules = {"read": sorted({*known.read, *write}), "write": sorted(write)}
         self.readable, self.writable = Rules(self._rules["read"]), Rules(write)
         self.head = head_of(author_of(name, known.epoch)) if name else b""
-        """Precedes its commands."""
+        """The bytes that precede each of this caller's commands."""
 
     def rule_that_allows(self, right: Right, key: bytes) -> str:
-        """Return a rule that lets it read or write the key; "" if it has none."""
+        """Return a rule that lets the caller read or write the key; "" if there is none."""
         return next((rule for rule in self._rules[right] if key in Rules([rule])), "")
 
     def lacks(self, right: str, message: str = "", rule: str = "") -> Forbidden:

@@ -21,25 +21,31 @@ __all__ = ["UNKNOWN_TOKEN", "Follower"]
 
 UNKNOWN_TOKEN: Final = "unknown token"  # noqa: S105 - an error message
 AGAIN_S: Final = 0.1
-"""Delay before asking a node again that did not answer."""
+"""Delay before retrying a node that did not answer."""
 REVIEW_S: Final = 1.0
-"""Interval at which waits are checked for token files that changed, and for names that are no longer confirmed."""
+"""Interval between checks of running watches and waits against changed token files and unconfirmed names."""
 REFUSALS_A_SECOND: Final = 10
-"""Limit on refusals that one process writes to the audit log, for each name, so that a flood of strangers hides
-nothing else. The next line counts those left out."""
+"""Limit on the refusals that one process writes to the audit log for each name, so that a flood from strangers hides
+nothing else. The next line that is written counts the omitted ones.
+"""
 
 _PREFIX: Final = TOKEN_PREFIX.encode()
 _logger = logging.getLogger("raftkv.transport")
 
 
 def _only_monitors(known: Name) -> bool:
-    """Such a name needs no confirmation: it gets no data, and figures matter most when there is no leader."""
+    """Whether a name has only the right `metrics`.
+
+    Such a name needs no confirmation: it gets no data, and metrics matter most when there is no leader.
+    """
     return known.metrics and not (known.admin or known.read or known.write)
 
 
 class Follower:
-    """Run `follow` and `review` as tasks. Each question to the node also confirms that this process enforces the
-    last answer."""
+    """Follows the node's names. Run `follow` and `review` as tasks.
+
+    Each request to the node also confirms that this process enforces the previous answer.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -48,19 +54,22 @@ class Follower:
         self._trust = Trust(-inf)
         self._names: dict[str, Name] = {}
         self._credentials: dict[bytes | str, str] = {}
-        """The name of each token's digest, and of each subject."""
+        """Maps each token's digest, and each subject, to its name."""
         self.has_asked = asyncio.Event()
-        """Set after the node's first answer, or failure to give one."""
+        """Set once the first request to the node has succeeded or failed."""
         self.guards: set[Guard] = set()
         """The watches and waits in progress."""
         self._reports: set[asyncio.Task[None]] = set()
         self._second = 0
         self._refusals: Counter[str] = Counter()
-        """In this second, by name."""
+        """Number of refusals in the current second, by name."""
         self._left_out: Counter[str] = Counter()
 
     def caller(self, token: bytes, subject: str) -> Caller:
-        """Look up a token, or without one a subject. Raises Unauthorized, or Unavailable if this node cannot tell."""
+        """Look up the token, or the subject if there is no token.
+
+        Raises Unauthorized, or Unavailable if this node cannot confirm its names.
+        """
         if token and not token.startswith(_PREFIX):
             raise Unauthorized(UNKNOWN_TOKEN)
         name = self._credentials.get(digest_of(token) if token else subject)
@@ -77,7 +86,7 @@ class Follower:
     async def follow(self) -> None:
         try:
             await self._follow()
-        finally:  # without news, no name can be trusted
+        finally:  # without updates, no name can be trusted
             self._trust.until = -inf
 
     async def _follow(self) -> None:
@@ -85,7 +94,7 @@ class Follower:
         while True:
             try:
                 news = await self._store.names(known, follower=self._id)
-            except RequestError:  # the node is down; the trust in its last answer runs out by itself
+            except RequestError:  # the node is down; its last answer expires by itself
                 known = -1
                 self.has_asked.set()
                 await asyncio.sleep(AGAIN_S)
@@ -95,7 +104,7 @@ class Follower:
                 self.has_asked.set()
 
     def _hear(self, news: NamesNews) -> None:
-        """Take in an answer. A node that has just started may be behind this process, and confirms nothing."""
+        """Apply the node's answer. A node that has just started may be behind this process, and confirms nothing."""
         until = self._trust.until if news.trusted_until == -inf else news.trusted_until
         if news.number > self._number:
             self._number, self._names = decode_names(news.row)
@@ -145,5 +154,5 @@ class Follower:
             _logger.warning("the node did not take a line for the audit log: %r", event)
 
     async def reported(self) -> None:
-        """Wait for the reports on their way."""
+        """Wait until all pending reports are sent."""
         await asyncio.gather(*self._reports)

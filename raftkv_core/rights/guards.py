@@ -13,7 +13,7 @@ __all__ = ["Guard"]
 
 
 class Guard:
-    """`with guard:` raises the error of `check`: at the start, at the end, and in between once `review` finds one."""
+    """Runs `check` on entry, on exit, and at each `review` in between. The `with` block raises the check's error."""
 
     __slots__ = ("_check", "_entered", "_error", "_task")
 

@@ -24,7 +24,7 @@ from raftkv_core.values import Outcome, Status
 __all__ = ["LimitedStore"]
 
 NEWS_S: Final = 1.0
-"""How long a command that met changed rights waits for this process to learn of them."""
+"""How long to wait for the new rights to reach this process, after apply refused a command under the old ones."""
 LOOK_S: Final = 0.005
 
 ResultT = TypeVar("ResultT")
@@ -37,8 +37,8 @@ _UNCHECKED: Final = ("get", "get_many", "range", "lease", "leases", "changes", "
 class LimitedStore:
     """A `Store` that raises Forbidden for anything beyond the caller's rights.
 
-    It may be kept for long: once the credential is withdrawn, every method raises Unauthorized, and while the node
-    cannot confirm its names, Unavailable. Reads are checked again before they return.
+    It is safe to keep: every method raises Unauthorized once the credential is withdrawn, and Unavailable while the
+    node cannot confirm its names. Reads are checked again before they return.
     """
 
     def __init__(
@@ -177,7 +177,7 @@ class LimitedStore:
             await self._outlive(caller)  # nothing was applied: check the command against the new rights
 
     async def _outlive(self, caller: Caller) -> None:
-        """Wait until this process knows of the change that apply has met."""
+        """Wait until this process knows the new rights for which apply refused the command."""
         deadline = boottime() + NEWS_S
         while self._current().head == caller.head:
             if boottime() > deadline:
@@ -187,7 +187,7 @@ class LimitedStore:
     # ---------------------------------------------------------------- the node and the cluster
 
     async def status(self) -> dict[str, Any]:
-        """Return the status. The digest is only for admins: with it, one could test guesses of others' values."""
+        """Return the status. Only admins get the digest, as it would let a caller test guesses at other values."""
         self._current()
         status = await self._store.status()
         caller = self._current()
@@ -244,7 +244,7 @@ class LimitedStore:
         return await self._store.names(known, follower=follower)
 
     async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
-        """Only tells member ids, and works for an admin who has just removed itself."""
+        """Needs no right: it reveals only member ids, and must work for an admin who has just removed itself."""
         return await self._store.names_unconfirmed(number, timeout_s=timeout_s)
 
     async def audit(self, event: Mapping[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""The rights that a command needs. An operation that this module does not know needs `admin`."""
+"""The rights that each command needs. An operation that this module does not know needs `admin`."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from raftkv_core.rights.callers import Caller, Right
 __all__ = ["check_command", "key_of_put"]
 
 _Need = tuple[Right, bytes, bytes | None, str]
-"""A right, the range that it is needed for, and the part of the command that needs it."""
+"""A right, the range of keys it must cover, and the part of the command that needs it."""
 
 _PUT_HEAD: Final = bytes((0x97, Op.PUT))
 _NIL: Final = 0xC0
 _SHORT_BYTES: Final = 0xC4
 _PLAIN_PUT_HEAD: Final = _PUT_HEAD + bytes((_NIL, _SHORT_BYTES))
-"""Without an idempotency key. The key's length follows, then the key."""
+"""The start of a put without an idempotency key. The key's length follows, then the key."""
 _PLAIN_KEY: Final = len(_PLAIN_PUT_HEAD) + 1
 
 _ONE_KEY: Final = frozenset((Op.PUT, Op.PUT_LEASED, Op.PUT_KEEPING, Op.ADD))
 _RANGES: Final[dict[int, Right]] = {Op.GET: "read", Op.RANGE: "read", Op.DELETE: "write", Op.DELETE_RANGE: "write"}
 _TRANSACTIONS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.TXN_WIDE))
 _LEASES: Final = frozenset((Op.LEASE_GRANT, Op.LEASE_KEEPALIVE, Op.LEASE_REVOKE))
-"""Apply checks whose lease it is."""
+"""Operations on leases. Apply checks who owns the lease."""
 
 
 def key_of_put(command: bytes) -> bytes:

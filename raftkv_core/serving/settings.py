@@ -36,7 +36,8 @@ class ServingSettings(ListenerSettings, kw_only=True):
     def tokens(self) -> TokenFile | None:
         """Return the accepted tokens, or None if clients need none. Raises ConfigError for an unusable file.
 
-        For transports that check tokens themselves and know no names, which thus cannot honour `access` alone.
+        This is for transports that check tokens themselves. They do not support names, so `access = "names"` requires
+        a token file.
         """
         from raftkv_core.serving.tokens import TokenFile  # noqa: PLC0415 - slow to import
 

@@ -1,7 +1,7 @@
 """Counters for the workers of a transport. Each worker has its own row; any of them can compute the totals.
 
 The rows are in memory that the workers share by fork. Counting takes a tenth of a microsecond and needs no files, and
-a replaced worker's successor continues its counts.
+a worker that replaces another continues its counts.
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ def listen(name: str, bind: str, count: int = 1) -> list[socket.socket]:
 
 
 def another(other: socket.socket) -> socket.socket:
-    """Create another socket for the address of `other`, which must be one of several."""
+    """Create another socket for the address of `other`, which must use SO_REUSEPORT."""
     return _shared(other.family, other.getsockname())
 
 

@@ -36,12 +36,13 @@ class Client(asyncio.StreamReader):
     """One connection; read from it like from any StreamReader."""
 
     state: Any = None
-    """For the protocol: state that this client's earlier requests set. A protocol that needs it passes the client
-    along with each request."""
+    """State that the protocol keeps between this client's requests. A protocol that needs it passes the client along
+    with each request.
+    """
     token = b""
     """The last token that the client sent."""
     subject = ""
-    """The common name in its certificate."""
+    """The common name in the client's certificate."""
     address = ""
     store: LimitedStore
     """The store, limited to the rights of the request in progress."""
@@ -53,10 +54,10 @@ class Client(asyncio.StreamReader):
         self.task: asyncio.Task[None]
         self.writer: asyncio.StreamWriter
         self.busy = False
-        """It has a request in progress, which a stop waits for."""
+        """Whether a request is in progress; a stop waits for it."""
         self.watches = False
         self.has_left = False
-        """The client has closed its side, so it will not read a watch."""
+        """Whether the client has closed its side, so that it will not read a watch."""
         self.deadline: float | None = None
         """The time at which the connection is closed."""
         self._idle = False
@@ -79,8 +80,7 @@ class Client(asyncio.StreamReader):
             self.task.cancel()
 
     def set_exception(self, _exc: BaseException) -> None:
-        """Treat a broken connection as its end. asyncio's reader would discard earlier data, including complete
-        requests."""
+        """Treat a broken connection as end of input. asyncio's reader would discard buffered, complete requests."""
         self.feed_eof()
 
     async def send(self, answer: bytes) -> None:
@@ -129,7 +129,7 @@ class StreamTransport(InProcessTransport):
 
     @abstractmethod
     def failure(self, error: RequestError) -> bytes:
-        """Return the answer that reports an error, which is one of those that `told` returns."""
+        """Return the answer that reports an error. The error is one of the kinds that `told` returns."""
 
     def token(self, _request: Any) -> bytes | None:
         """Return the token in a request, which is also valid for later requests on the connection. A protocol without

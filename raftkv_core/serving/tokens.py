@@ -1,4 +1,4 @@
-"""Token files, for transports that check tokens themselves. `raftkv_core.rights` also knows names."""
+"""Token files, for transports that check tokens themselves. For names as well, use `raftkv_core.rights`."""
 
 from raftkv_core.rights.following import UNKNOWN_TOKEN
 from raftkv_core.rights.token_files import TokenFile

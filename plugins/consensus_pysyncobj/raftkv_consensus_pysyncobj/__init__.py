@@ -1,4 +1,4 @@
-"""Consensus `pysyncobj`: a member of a cluster whose Raft is PySyncObj's. README.md lists the repairs to it.
+"""Consensus `pysyncobj`: runs Raft in the node process, on the PySyncObj library. README.md lists our fixes to it.
 
 PySyncObj elects the leader; entries bypass it. A write, at the leader and at a peer
 (`engine` is `pysyncobj_consensus`):

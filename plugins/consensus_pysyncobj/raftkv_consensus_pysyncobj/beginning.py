@@ -3,7 +3,7 @@
 Without this check, a node that lost its disk but still has `bootstrap` set would begin a second cluster beside its
 old one. A cluster of one has no peer to ask, so the node listens for a moment instead: members that know it keep
 calling it. When several members bootstrap at once, they ask each other. Then each writes the same first entry, which
-is as safe as one of them doing so, or finds that another was quicker and waits for it.
+is as safe as if only one did, or finds that another was quicker and waits for it.
 """
 
 from __future__ import annotations

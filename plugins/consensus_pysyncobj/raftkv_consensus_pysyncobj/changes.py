@@ -58,7 +58,7 @@ class Changes:
             if answer.code != MOVED:
                 _raise(answer)
                 return
-            await engine.context.clock.sleep(AGAIN_S)  # the news of the new leader may not have arrived yet
+            await engine.context.clock.sleep(AGAIN_S)  # this node may not know the new leader yet
 
     async def _ask(self, leader: str, what: str, node_id: str, address: str, deadline: float) -> Answer:
         engine = self._engine
@@ -83,7 +83,7 @@ class Changes:
         return True
 
     async def asked(self, peer: str, change: Change) -> None:
-        """Handle a request from a peer that takes this node for the leader."""
+        """Handle a request from a peer that believes this node is the leader."""
         refused, code = "", ""
         deadline = self._engine.deadline(change.timeout_ms / 1_000)
         try:

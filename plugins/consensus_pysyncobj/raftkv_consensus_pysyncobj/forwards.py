@@ -30,7 +30,7 @@ async def forward(engine: RaftNode, leader: str, entry: bytes, deadline: float) 
 
 
 def forwarded(engine: RaftNode, peer: str, message: Forward) -> None:
-    """Handle an entry forwarded by a peer that takes this node for the leader."""
+    """Handle an entry forwarded by a peer that believes this node is the leader."""
     refused, position = "", Position(0, 0)
     try:
         check_entry(message.data)

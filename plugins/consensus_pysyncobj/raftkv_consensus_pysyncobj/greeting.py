@@ -89,11 +89,11 @@ class Greeting:
     is_alone: Callable[[], bool] = lambda: False
     """Whether this node is the only member."""
     closed: str = ""
-    """Reason for refusing every connection but those of kind "ask"; empty: members are let in."""
+    """If set, the reason for refusing every connection except those of kind "ask"."""
     missed_by: str = ""
-    """A member with a history that called while this node was closed, and so takes this node for a member."""
+    """A member with a history that called while this node was closed. It evidently counts this node as a member."""
     refusal: str = ""
-    """Why the newest caller was refused; empty if it was let in, or only came before this node had started."""
+    """Why the latest caller was refused; empty if it was admitted, or only called before this node had started."""
 
     def proof(self, *parts: bytes | str) -> bytes:
         """Sign `parts` with the secret. They are encoded as a list, so that adjacent parts cannot be shifted into
@@ -126,8 +126,10 @@ class Greeting:
         return bool(known and directory_id and known != directory_id)
 
     def _is_strange(self, history_id: bytes) -> bool:
-        """Whether a peer has another history than this node. A lone member must have the first one, so it accepts
-        none from others."""
+        """Whether a peer has a different history than this node.
+
+        A lone member creates the first history itself, so it accepts none from others.
+        """
         mine = self.history_id()
         return bool(history_id) and (history_id != mine if mine else self.is_alone())
 

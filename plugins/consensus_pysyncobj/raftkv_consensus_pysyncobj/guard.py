@@ -75,7 +75,7 @@ class Guard(Votes):
         """Whether a round is due because there are unsent entries."""
         self.told_commit = 0
         self._led_by: tuple[Any, ...] = ()
-        """The leader, its term, and PySyncObj's `standing` after it learnt of them."""
+        """The leader, its term, and PySyncObj's `standing` after it learned of them."""
         self._agreed_term = self._agreed_index = 0
         """In that term, this log matches the leader's up to that index."""
         self._promised = Ack(0, 0, True, 0)
@@ -291,7 +291,8 @@ class Guard(Votes):
 
     def _question(self, follower: Follower) -> Append | None:
         """Ask a follower with too much in flight whether its entries arrived. If they were lost, nothing else would
-        make it answer."""
+        make it answer.
+        """
         if not self._flies_enough(follower):
             return None
         prev = follower.next - 1

@@ -44,7 +44,7 @@ class RaftNode(ABC):
         self.log = context.open_log()
         self.membership = Membership()
         self.silence_s = max(SILENCE_LEAST_S, 2 * settings.election_max_ms / 1_000)
-        """A peer that answers nothing for so long counts as unreachable."""
+        """A peer that is silent for this long counts as unreachable."""
         self.wire = Wire(
             context,
             context.secret,
@@ -195,8 +195,9 @@ class RaftNode(ABC):
 
     def addresses(self, node_id: str) -> list[str]:
         """Return the addresses where a node may be reached, the likeliest first. The configuration comes first
-        because ports move with it. But it may describe a member as it was before it was removed and added again, and
-        neither it nor the log need know the current address."""
+        because ports move with it. But it may be out of date for a member that was removed and added again, and so
+        may the log.
+        """
         known = self._configured.get(node_id), self.membership.now.get(node_id), self._said.get(node_id)
         found = list(dict.fromkeys(address for address in known if address is not None))
         return [address for address in found if _is_place(address)] or found

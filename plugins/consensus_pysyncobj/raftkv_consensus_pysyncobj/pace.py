@@ -16,7 +16,7 @@ __all__ = ["Pace"]
 
 WRITTEN_TIMES: Final = 2
 EARNED_S: Final = 10.0
-"""New writes add at most this many seconds' worth of the rate, for a member that cannot take it any sooner."""
+"""New writes add at most this many seconds' worth of allowance, in case a member cannot use it yet."""
 
 
 @dataclass

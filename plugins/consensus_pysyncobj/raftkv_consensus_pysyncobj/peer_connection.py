@@ -51,8 +51,9 @@ class PeerConnection:
 
     def end_when_silent(self, seconds: float) -> None:
         """Have the kernel close the connection when the other machine stops answering for `seconds`. A cut cable
-        sends no end: TCP alone would wait for a quarter of an hour, and after a cut for as long again as it had
-        lasted."""
+        closes nothing: TCP alone would wait a quarter of an hour, and after an outage it would stay idle for as long
+        again as the outage lasted.
+        """
         connection = self._writer.get_extra_info("socket")
         if connection is None or not hasattr(socket, "TCP_USER_TIMEOUT"):
             return  # simulated network, or not Linux

@@ -40,9 +40,10 @@ from raftkv_core.machine.entries import check_entry
 __all__ = ["PySyncObjConsensus"]
 
 RUN_BYTES: Final = 16 << 10
-"""Size of entries applied in one go; the event loop serves other tasks between two runs. With small entries this is
-some two hundred of them. Applying thousands at once would silence the leader for longer than an election timeout when
-all nodes replay at the same time, as after a start with storage in memory."""
+"""Size of entries applied in one go; the event loop serves other tasks between two runs. That is about two hundred
+small entries. Applying thousands at once would silence the leader for longer than an election timeout when all nodes
+replay at the same time, as after a start with storage in memory.
+"""
 SCAN_BYTES: Final = 1 << 20
 DISK_PATIENCE: Final = 3
 """Election timeouts for which a leader's disk may stall before it steps down. A busy disk stalls for one of them now
@@ -184,7 +185,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
                 self.membership.note(entry)
                 index = entry.index + 1
 
-    # ---------------------------------------------------------------- what drives it
+    # ---------------------------------------------------------------- timers and events
 
     async def _ticks(self) -> None:
         """Wake the engine at the next deadline, or after one heartbeat, as an event may have set an earlier
@@ -335,7 +336,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
     async def read_index(self, level: Level, timeout_s: float) -> int:
         return await read_index(self, level, self.deadline(timeout_s))
 
-    # ---------------------------------------------------------------- the wire's side
+    # ---------------------------------------------------------------- called by the wire
 
     def _received(self, peer: str, message: Message) -> None:
         if self._role == "stopped":

@@ -1,7 +1,7 @@
 """Adapt PySyncObj's Raft to RaftKV, through the library's own extension points.
 
 PySyncObj decides terms, votes and the leader. RaftKV supplies the log (`Journal`, on the core's durable log), the
-messages (`guard.Guard`), the clock, the random source and the ticks, and decides what is committed and applied.
+messages (`guard.Guard`), the clock, the random source and the ticks, and decides which entries to commit and apply.
 README.md lists the hazards that this repairs.
 
 `_SyncObj__name` overrides or reads private attributes of the library, which is why its release is pinned.
@@ -229,7 +229,7 @@ class Raft(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         follower = self.followers.get(node_id)
         return 0 if follower is None else min(follower.acknowledged, self.journal.log.synced_index)
 
-    # ---------------------------------------------------------------- what happens to it
+    # ---------------------------------------------------------------- events
 
     def tick(self) -> None:
         """Act on deadlines that have passed."""
@@ -301,7 +301,7 @@ class Raft(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         self._SyncObj__otherNodes = {peer(node_id) for node_id in others}
 
     def add_learner(self, node_id: str) -> None:
-        """Replicate to a new node from the start: its disk may be another than before."""
+        """Replicate to a new node from the start, because it may have a different disk than before."""
         self._follower(node_id, 0)
 
     def drop_learner(self, node_id: str) -> None:
@@ -328,7 +328,7 @@ class Raft(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         now = _around.now = self._monotonic()
         return now
 
-    # ---------------------------------------------------------------- PySyncObj's own, replaced
+    # ---------------------------------------------------------------- overrides of PySyncObj's methods
 
     def __dir__(self) -> list[str]:
         """Return nothing: PySyncObj searches these names for replicated methods several times, and there are none."""

@@ -67,7 +67,7 @@ async def _lead(engine: RaftNode, level: Level, deadline: float) -> int:
 
 
 async def answer_read(engine: RaftNode, peer: str, message: ReadIndex) -> None:
-    """Handle a read from a peer that takes this node for the leader."""
+    """Handle a read from a peer that believes this node is the leader."""
     index, refused = 0, ""
     try:
         if not engine.leads:

@@ -1,4 +1,4 @@
-"""Count which rounds a majority has answered. A round's start is a time at which this leader surely led.
+"""Count which rounds a majority has answered. This node was certainly the leader when such a round began.
 
 Every message with entries carries the number of its round, which is the round's start time, and the answer repeats
 it. A read may be served once a majority has answered a round that began after the read arrived (read index), or while

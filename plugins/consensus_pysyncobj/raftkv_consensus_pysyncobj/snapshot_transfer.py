@@ -23,7 +23,7 @@ HEADER_BYTES_MAX: Final = 256
 LIFE_S: Final = 1.0
 """Interval of the receiver's signs of life; installing the store at the end may take long."""
 SILENCE_S: Final = 10.0
-"""Without any data for so long, the other end counts as dead: TCP alone would wait for ever."""
+"""The other end counts as dead after this long without data: TCP alone would wait forever."""
 MAKING_S: Final = 60.0
 """Limit for the leader to begin sending: it may have to write the stream to a file first."""
 PACED_S: Final = 240.0

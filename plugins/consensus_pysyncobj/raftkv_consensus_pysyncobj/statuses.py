@@ -121,7 +121,7 @@ class Statuses:
             self.removed_from = members
 
     def asked(self, peer: str, message: MembersAsked) -> None:
-        """Answer a peer that takes this node for the leader."""
+        """Answer a peer that believes this node is the leader."""
         engine = self._engine
         refused = "" if engine.leads else f"{engine.me} leads no more"
         data = b"" if refused else msgspec.msgpack.encode(self.here())

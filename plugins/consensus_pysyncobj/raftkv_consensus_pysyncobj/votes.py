@@ -1,4 +1,4 @@
-"""PySyncObj's transport: it sends and receives votes, and repairs what the library does wrong there.
+"""PySyncObj's transport: it sends and receives votes, and fixes the library's faults in voting.
 
 - No vote leaves before this node's log is synced.
 - Each vote counts once, and only from a member.

@@ -288,7 +288,7 @@ class Wire:
         except BROKEN:
             pass  # the peer connects again
         except asyncio.CancelledError:
-            pass  # by `close`; it ends here, as asyncio before Python 3.12 reports a cancelled handler as an error
+            pass  # cancelled by `close`; asyncio before Python 3.12 would report a cancelled handler as an error
         except (WireError, msgspec.MsgspecError, RecursionError) as error:
             self._say_ended(str(error))
         finally:

@@ -1,1 +1,1 @@
-"""Consensus `sidecar` for RaftKV: HashiCorp Raft in a Go process, spoken to over gRPC. See README.md."""
+"""Consensus `sidecar` for RaftKV: HashiCorp Raft in a Go process, called over gRPC. See README.md."""

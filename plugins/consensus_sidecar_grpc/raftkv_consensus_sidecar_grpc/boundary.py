@@ -140,14 +140,17 @@ class Boundary(StateMachineServicer):
         return await self._serve(context, lambda machine: self._restore(machine, requests))
 
     async def Apply(self, command: pb.Command, context: Context) -> pb.ApplyResponse:
-        """Propose a command from the sidecar or a first-version program. Any client may do that, so it needs no
-        session, but perhaps a token. The sidecar passes that of its caller."""
+        """Propose a command from the sidecar or a first-version program.
+
+        Any client may do that, so the call needs no session, but it may need a token. The sidecar forwards its
+        caller's token.
+        """
         if self._tokens is not None and (refusal := self._tokens.refusal(context.invocation_metadata() or ())):
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, refusal)
         await self._machine(context)
         return await propose(self._context.propose, command, context.time_remaining())
 
-    # ---------------------------------------------------------------- their work
+    # ---------------------------------------------------------------- implementation of the calls
 
     async def _apply(self, machine: Machine, entries: Sequence[Entry]) -> pb.NodeState:
         async with self._applying:  # an abandoned call may still wait for room
@@ -179,7 +182,7 @@ class Boundary(StateMachineServicer):
             self.restores += 1
         return node_state(machine)
 
-    # ---------------------------------------------------------------- around each
+    # ---------------------------------------------------------------- shared by all calls
 
     async def _begin(self, context: Context) -> Machine:
         """Return the machine for a call from the current sidecar; abort the call otherwise."""

@@ -24,7 +24,7 @@ ANSWER_S: Final = 0.1
 
 
 class Tokens:
-    """What callers must send as `authorization: Bearer TOKEN` in their metadata."""
+    """The tokens that callers must send in their metadata, as `authorization: Bearer TOKEN`."""
 
     def __init__(self, path: str) -> None:
         """Raises ConfigError for a file without a token."""

@@ -66,7 +66,7 @@ class Wire(asyncio.Protocol):
         self._newest = 0
         self._answering: set[asyncio.Task[None]] = set()
 
-    # ---------------------------------------------------------------- out
+    # ---------------------------------------------------------------- sending
 
     async def ask(self, kind: pb.Frame, request: Message, timeout_s: float) -> bytes:
         """Send a request and return the message that answers it. Raises CallFailed."""
@@ -87,7 +87,7 @@ class Wire(asyncio.Protocol):
         data = message.SerializeToString()
         self._transport.write(_HEAD.pack(_COUNTED_BYTES + len(data), kind, number) + data)
 
-    # ---------------------------------------------------------------- in
+    # ---------------------------------------------------------------- receiving
 
     def data_received(self, data: bytes) -> None:
         received, start = self._received, 0

@@ -36,12 +36,12 @@ __all__ = ["Keeper", "refusal"]
 PAUSE_LEAST_S: Final = 0.1
 PAUSE_MOST_S: Final = 5.0
 LASTING_S: Final = 30.0
-"""A sidecar that ran for so long was healthy: its successor starts after the shortest pause."""
+"""A sidecar that ran this long was healthy: its successor starts after the shortest pause."""
 FIRST_TRIES: Final = 4
 """Attempts before the first start: the sidecar of the last run may still be exiting."""
 
 REFUSE_S: Final = 5.0
-"""Limit for a sidecar to accept that it must not lead, which takes no time normally."""
+"""Timeout for telling a sidecar that it must not lead. Normally that takes no time."""
 
 HAND_OVER_PART: Final = 0.5
 END_PART: Final = 0.75
@@ -83,7 +83,7 @@ class Keeper:
         self._refusal: str | None = None
         """Why this node must not lead; None if it may."""
 
-    # ---------------------------------------------------------------- the first
+    # ---------------------------------------------------------------- the first sidecar
 
     async def begin(self) -> tuple[Life, pb.HelloResponse]:
         """Return a running sidecar that has not been started yet. Raises ConfigError, IdentityMismatch or
@@ -115,7 +115,7 @@ class Keeper:
         await self._rest()
 
     def _check_room(self, ending: Ending) -> None:
-        """Raise DirectoryFull if the disk is: the core then serves what it has, and restarts once there is room."""
+        """Raise DirectoryFull if the disk is full. The core then serves its data, and restarts once there is room."""
         directory = self._context.directory
         if ending.status == BAD_DISK and free_bytes(directory) < self._settings.log_segment_bytes:
             raise DirectoryFull(f"there is no room left for the sidecar's log in {directory}: {ending.reason}")
@@ -190,7 +190,7 @@ class Keeper:
         )
         return life, hello
 
-    # ---------------------------------------------------------------- the following
+    # ---------------------------------------------------------------- restarts
 
     async def keep_running(self, heard: asyncio.Event) -> None:
         """Start to replace sidecars that end. Returns after the first status, or when the machine was stopped because
@@ -259,7 +259,7 @@ class Keeper:
         await clock.sleep(self._pause_s)
         self._pause_s = min(PAUSE_MOST_S, 2 * self._pause_s)
 
-    # ---------------------------------------------------------------- the end
+    # ---------------------------------------------------------------- stopping
 
     async def stop(self, *, transfer: bool, deadline_s: float) -> None:
         """Stop the sidecar within the deadline. It delivers entries until then."""

@@ -41,7 +41,7 @@ SESSION: Final = "raftkv-session"
 """Metadata of each gRPC call, in both directions: the session of the sidecar that it belongs to."""
 
 MORE_S: Final = 0.5
-"""Extra time of a call's deadline over the timeout in its request, so that the sidecar's reason arrives first."""
+"""How much longer a call's deadline is than the timeout in its request, so that the sidecar's error arrives first."""
 LAST_ANSWER_S: Final = 0.5
 """Time to read an answer that was sent before the process ended."""
 
@@ -53,7 +53,7 @@ NEVER_RUNS: Final = (
     errno.ENOEXEC,
     errno.ELIBBAD,
 )
-"""Errors for a program that is missing or cannot run on this machine. Others may pass, such as a lack of memory."""
+"""Errors for a program that is missing or cannot run here. Others, such as a lack of memory, may be temporary."""
 
 T = TypeVar("T")
 A = TypeVar("A")

@@ -22,7 +22,7 @@ __all__ = ["BAD_ADDRESS", "BAD_CONFIGURATION", "BAD_DISK", "DOES_NOT_FIT", "Chil
 
 BAD_CONFIGURATION: Final = 64
 DOES_NOT_FIT: Final = 65
-"""Identity or position do not fit; another attempt would fail too."""
+"""The identity or position does not match; another attempt would fail too."""
 
 BAD_ADDRESS: Final = 69
 """An address is in use, perhaps by a sidecar that is still exiting."""

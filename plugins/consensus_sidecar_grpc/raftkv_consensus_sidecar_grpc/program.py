@@ -17,8 +17,7 @@ _CLONE: Final = _PACKAGE.parents[2]
 _SOURCES: Final = next(
     (tree for tree in (_PACKAGE / "source", _CLONE) if (tree / "tools" / "sidecar.py").is_file()), None
 )
-"""The sources to build the program from: in a wheel without the program, or the clone. None if the wheel has the
-program."""
+"""The sources to build the program from, in a clone or a wheel without the program. None if the wheel has it."""
 
 _BUILT_IN: Final = _SOURCES / "plugins" / "consensus_sidecar_grpc" / _PACKAGE.name if _SOURCES else _PACKAGE
 PACKED: Final = _BUILT_IN / "bin" / "raftkv-sidecar"
@@ -31,7 +30,7 @@ REMEDY: Final = (
     if _SOURCES
     else "Install raftkv again: a wheel for this machine, or from its sources"
 )
-"""What to do if the program is missing or does not match."""
+"""The remedy for a program that is missing or does not match."""
 
 
 def provide_program(program_file: str) -> None:

@@ -1,4 +1,4 @@
-"""The released import path of `lmdb_storage`, which the example in `raftkv_core.hookspecs` used to name."""
+"""Keeps the released import path of `lmdb_storage`."""
 
 from raftkv_storage_lmdb.lmdb_storage import LmdbReader, LmdbStorage
 

@@ -1,4 +1,4 @@
-"""Types and constants on members, shared by the server and the commands. It imports neither."""
+"""Types and constants for members, shared by the server and the commands. It imports neither."""
 
 from __future__ import annotations
 

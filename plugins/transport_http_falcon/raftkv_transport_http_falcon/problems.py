@@ -41,7 +41,7 @@ class Problem(Exception):
         headers: Mapping[str, str] | None = None,
         members: Mapping[str, int | str] | None = None,
     ) -> None:
-        """`members`: additional members of the document."""
+        """`members`: additional fields of the document."""
         super().__init__(detail)
         self.status = status
         self.code = code

@@ -1,1 +1,1 @@
-"""The routes of the API: reading requests, carrying them out, and what answers look like."""
+"""The routes of the API: they read requests, carry them out and encode the answers."""

@@ -1,4 +1,4 @@
-"""`/v1/names` and `/v1/can`: the names of callers with their rights and tokens, as `raftkv token` manages them."""
+"""`/v1/names` and `/v1/can`: manage callers' names, rights and tokens, for `raftkv token`."""
 
 from __future__ import annotations
 
@@ -80,8 +80,10 @@ class CanResource(Resource):
 
 
 def _parts(req: Request) -> dict[str, Any]:
-    """Read which parts of a name to remove. Raises Problem 400 for a parameter that selects nothing, because no parts
-    mean the whole name."""
+    """Read which parts of a name to remove.
+
+    Raises Problem 400 for a parameter that selects nothing, because a request without parts removes the whole name.
+    """
     parts: dict[str, Any] = {"read": [], "write": []}
     for pair in req.scope["query_string"].split(b"&"):  # one by one, because rules may be repeated
         query = Query(pair, req.limits)

@@ -113,7 +113,7 @@ class ElectionResource(LockResource):
 
 
 class SemaphoreResource(LockResource):
-    """A semaphore: a lock with several holders, whose number each claim gives."""
+    """A semaphore: a lock with several holders. Each claim states how many."""
 
     KIND = b"semaphores"
     HAS_PLACES = True
@@ -123,7 +123,7 @@ class SemaphoreResource(LockResource):
 
 
 def _comes_back(req: Request, error: BaseException) -> bool:
-    """Whether the client will retry the request, on any node. Not if it disconnected, or its wait is over."""
+    """Whether the client will retry the request, on any node. It will not if it disconnected or its wait is over."""
     if b"idempotency-key" not in req.fields:
         return False
     if isinstance(error, RequestError):

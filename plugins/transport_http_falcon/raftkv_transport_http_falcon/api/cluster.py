@@ -49,8 +49,11 @@ class MembersResource(Resource):
 
 
 class MembersAdminResource(MembersResource):
-    """Also POST: add `?node_id=…&address=host:port`, with `replaces=…` in place of that member; and DELETE: remove
-    `?node_id=…`."""
+    """Adds POST and DELETE.
+
+    POST `?node_id=…&address=host:port` adds a member; with `replaces=…` it replaces one. DELETE `?node_id=…` removes
+    a member.
+    """
 
     @manages("[add a member](#members)", "node_id", "address", "replaces")
     async def on_post(self, req: Request, resp: Response) -> None:
@@ -135,7 +138,7 @@ async def remove_member(store: Store, node_id: str, *, force: bool, timeout_s: f
 
 
 async def _see_leader(store: Store) -> None:
-    """Raise Unavailable if there is no leader within an election: then no change can succeed."""
+    """Raise Unavailable if no leader appears in the time of an election, since no change can succeed without one."""
     clock = asyncio.get_running_loop().time
     end = clock() + _ELECTION_S
     while not (await store.status()).get("leader"):
@@ -188,8 +191,7 @@ def check_member(id_name: str, node_id: str, address_name: str, address: str) ->
 
 
 def _is_nobodys(host: str) -> bool:
-    """Whether no member can have this address: link-local ones belong to services such as cloud metadata, and
-    multicast ones to groups."""
+    """Whether the address is unfit for a member: multicast, or link-local like a cloud's metadata service."""
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:

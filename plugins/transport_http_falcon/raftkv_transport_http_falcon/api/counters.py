@@ -18,7 +18,7 @@ from raftkv_transport_http_falcon.problems import Problem
 __all__ = ["CounterResource"]
 
 _NUMBER: Final = re.compile(rb"[+ -]?[0-9]{1,19}")
-"""A space, because that is what a plus means in a query."""
+"""Accepts a leading space, because a plus in a query decodes to one."""
 
 _LOOK_S: Final = 1.0
 

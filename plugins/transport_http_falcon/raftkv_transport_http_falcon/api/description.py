@@ -45,8 +45,9 @@ Responder = Callable[..., Awaitable[None]]
 ResponderT = TypeVar("ResponderT", bound=Responder)
 
 Right = Literal["open", "any", "metrics", "read", "write", "admin"]
-"""What a caller needs. `open`: not even a token; `any`: a valid token, whatever its rights. For `read` and
-`write`, `req.store` checks each key; the router checks the others."""
+"""The right that a caller needs. `open`: not even a token; `any`: a valid token, whatever its rights. For `read` and
+`write`, `req.store` checks each key; the router checks the others.
+"""
 
 
 class Answer(NamedTuple):

@@ -18,7 +18,7 @@ from raftkv_transport_http_falcon.problems import Problem
 __all__ = ["decode_json", "decode_msgpack", "read_document"]
 
 _MAPS_MAX: Final = 1 + 3 * TXN_OPERATIONS_MAX
-"""As many as the largest transaction has, with its conditions and both lists of operations."""
+"""The number of maps in the largest transaction, with its conditions and both lists of operations."""
 _FIELDS_MAX: Final = 1_000
 _TEXT: Final = re.compile(rb'"[^"]*"?')
 

@@ -31,7 +31,8 @@ class Events:
         self._known: dict[tuple[int, int, bool], tuple[Change, bytes]] = {}
         self._bytes = 0
         self._newest: dict[bool, tuple[ChangesPage, bytes]] = {}
-        """The last page, with and without previous values. Watches of one range get the same page in a row."""
+        """The last page, with and without previous values. Watches of one range get the same page one after another.
+        """
 
     def of(self, page: ChangesPage, *, with_previous: bool) -> bytes:
         """Encode the changes of a page; b"" if it has none."""

@@ -47,7 +47,7 @@ assert _PUTS <= TXN_OPERATIONS_MAX
 
 
 class _Leased:
-    """A key with a lease. It is skipped: it belongs to the client that renews the lease, which sets it again."""
+    """A key with a lease. Imports skip it: it belongs to the client that renews the lease, which sets it again."""
 
 
 class ImportResource(Resource):

@@ -74,8 +74,7 @@ async def read_page(
 
 
 async def newest(read: Callable[..., Awaitable[PageT]], *arguments: Any, **options: Any) -> PageT:
-    """Call `read`, again if its revision is compacted meanwhile. If the client asked for a revision, raises
-    Compacted."""
+    """Call `read`, and retry if its revision is compacted meanwhile. Raises Compacted if the client chose it."""
     for attempt in range(1, _ATTEMPTS + 1):
         try:
             return await read(*arguments, **options)

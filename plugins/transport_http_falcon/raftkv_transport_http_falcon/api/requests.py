@@ -38,7 +38,7 @@ class Request(falcon.asgi.Request):
     limits: Limits
     """The parameters in the route's description. Set by the router."""
     store: LimitedStore
-    """The store as far as the caller may use it. Set by the router, unless the route is open to everybody."""
+    """The store, limited to the caller's rights. Set by the router, unless the route is open to everybody."""
     fields: Mapping[bytes, bytes] = vars(falcon.asgi.Request)["_asgi_headers"]
     """Header fields by their lower-case names. This is Falcon's slot under another name, which is faster than a
     property."""
@@ -72,7 +72,7 @@ class Request(falcon.asgi.Request):
         return self.query().seconds("timeout_s") if self.scope["query_string"] else None
 
     def drawing(self) -> Drawing:
-        """Draws the ids of this request's new leases."""
+        """Return the generator of ids for this request's new leases."""
         return Drawing(self.fields.get(b"idempotency-key"), self.store.name)
 
     async def propose(self, command: bytes, *, timeout_s: float | None) -> Outcome:
@@ -86,8 +86,10 @@ class Request(falcon.asgi.Request):
             raise await self._turn_passed(error) from None
 
     async def _turn_passed(self, error: OutcomeUnknown) -> Problem:
-        """Add how long the store remembers the names of clients: it tells the client whether an earlier attempt can
-        have been applied."""
+        """Add to the error how long the store remembers clients.
+
+        From that, the client can tell whether an earlier attempt may have been applied.
+        """
         problem = from_error(error)
         with suppress(RequestError):  # without it, the client treats the outcome as unknown
             settings = (await self.store.status())["settings"]

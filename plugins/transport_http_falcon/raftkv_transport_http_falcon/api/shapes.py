@@ -278,7 +278,7 @@ class Version(Struct, kw_only=True):
 
 
 class Leading(Struct, kw_only=True):
-    """Whether this node is the leader, and who is."""
+    """Whether this node is the leader, and the leader's address."""
 
     is_leader: bool
     leader_addr: str

@@ -1,1 +1,1 @@
-"""What reads requests and writes answers: an asyncio protocol that holds every limit."""
+"""An asyncio protocol that reads requests, writes answers and enforces every limit."""

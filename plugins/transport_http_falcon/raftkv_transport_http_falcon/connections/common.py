@@ -41,7 +41,7 @@ class Common:
         *,
         node_id: str,
     ) -> None:
-        """`management`: the application of the management listener, and the address of that."""
+        """`management`: the application of the management listener, and its address."""
         self.limits = limits
         self.metrics = metrics
         self.bodies_bytes = 0

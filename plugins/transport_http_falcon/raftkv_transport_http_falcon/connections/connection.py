@@ -204,8 +204,9 @@ class ServerConnection(asyncio.Protocol):
             self.transport.write(self._rest.popleft())
 
     def _count_unread(self) -> int:
-        """Count the unread bytes, including those in the kernel's buffer. That holds megabytes, so a slow client may
-        read for a minute before the kernel takes more from this process."""
+        """Count the unread bytes, including those in the kernel's buffer. The buffer holds megabytes, so a slow
+        client may read for a minute before the kernel takes more from this process.
+        """
         size = self.transport.get_write_buffer_size() + sum(map(len, self._rest))
         endpoint = self.transport.get_extra_info("socket")
         if endpoint is None or endpoint.fileno() < 0:
@@ -356,7 +357,7 @@ class ServerConnection(asyncio.Protocol):
             self._close()
 
     def _close(self) -> None:
-        """Close the connection after the client has read what was written, within `write_timeout_s`."""
+        """Close the connection once the client has read the remaining output, or after `write_timeout_s`."""
         self._go_deaf(self._limits.write_timeout_s)
         if self._is_tls and self.is_write_paused:
             self._closes_when_read = True
@@ -436,4 +437,4 @@ class ServerConnection(asyncio.Protocol):
 
 
 Connection = ServerConnection
-"""Its name in release 0.1.1."""
+"""The name of this class in release 0.1.1."""

@@ -37,27 +37,27 @@ Scope = dict[str, Any]
 """An ASGI scope, which Falcon reads, with the additional keys below."""
 
 GIVES_UP: Final = "raftkv.gives_up"
-"""The key in the scope of a request that may wait for long, and is cancelled when its client disconnects or this node
-stops."""
+"""Scope key that marks a request that may wait long. It is cancelled if its client disconnects or the node stops."""
 
 FINITE: Final = "raftkv.finite"
-"""The key in the scope of a request whose stream ends by itself. Other streams are cut off when the client closes its
-side or this node stops."""
+"""Scope key that marks a request whose stream ends by itself. Other streams are cut off when the client closes its
+side or the node stops.
+"""
 
 STOPPING: Final = "raftkv.stopping"
-"""The key in the scope of a request that was cancelled because this node stops."""
+"""Scope key that marks a request that was cancelled because the node stops."""
 
 BODY: Final = "raftkv.body"
-"""The key in the scope for the whole body."""
+"""Scope key for the whole body."""
 
 ADDRESS: Final = "raftkv.address"
-"""The key in the scope for the client's IP address; "" if the connection was reset at once."""
+"""Scope key for the client's IP address; "" if the connection was reset at once."""
 
 SUBJECT: Final = "raftkv.subject"
-"""The key in the scope for the common name in the client's verified certificate; "" if it has none."""
+"""Scope key for the common name in the client's verified certificate; "" if it has none."""
 
 ROUTE: Final = "raftkv.route"
-"""The key in the scope for the number of the route in the metrics, set by the router; 0 for none."""
+"""Scope key for the route's number in the metrics, set by the router; 0 for none."""
 
 SAFE: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 """Methods that change nothing."""
@@ -80,7 +80,7 @@ _STATUS_LINES: Final = {status: _status_line(status) for status in range(100, 60
 
 
 def closing_response(problem: Problem, standing_headers: bytes, method: str) -> bytes:
-    """Encode a problem as the last response on a connection. `method`: that of the request."""
+    """Encode a problem as the last response on a connection. `method` is the request's."""
     body = problem.body()
     head = (
         f"content-type: {CONTENT_TYPE}\r\ncontent-length: {len(body)}\r\nconnection: close\r\n"
@@ -126,7 +126,7 @@ class Exchange:
         self.scope = scope
         self.keep_alive = keep_alive
         self.reserved = reserved
-        """Its share of the bytes that the bodies of all connections may take."""
+        """This request's share of `bodies_bytes_max`, which all connections have in common."""
         self.state = self.WAITING
         self._connection = connection
         self.task: asyncio.Task[None] | None = None

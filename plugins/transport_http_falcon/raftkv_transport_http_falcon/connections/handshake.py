@@ -17,9 +17,9 @@ from raftkv_transport_http_falcon.connections.tls_failures import ReportingConte
 __all__ = ["Handshake"]
 
 _SPARE: Final = 64
-"""Connections above the limit that may still finish the handshake, to get an answer with the reason."""
+"""How many connections above the limit may still finish the handshake, to learn why they are refused."""
 _NEVER_S: Final = 86_400.0
-"""uvloop's limit for closing. The connection has its own, which spares a client that is still reading."""
+"""uvloop's timeout for closing. The connection has its own, which spares a client that is still reading."""
 
 
 class Handshake(asyncio.Protocol):

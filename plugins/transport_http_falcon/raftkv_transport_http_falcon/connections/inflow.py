@@ -17,7 +17,7 @@ from raftkv_transport_http_falcon.problems import Problem
 __all__ = ["INFLOW", "Inflow"]
 
 INFLOW: Final = "raftkv.inflow"
-"""The key in the scope for the `Inflow` of such a request."""
+"""Scope key for the `Inflow` of such a request."""
 
 _WAITING_BYTES_MAX: Final = 256 << 10
 _PACE_BYTES: Final = 64 << 10
@@ -34,7 +34,7 @@ class Source(Protocol):
         """Continue reading. `expected`: the client waits for `100 Continue`."""
 
     def set_deadline(self, deadline: float) -> None:
-        """Set when the client is too slow, in loop time; 0: never. Then the connection calls `break_off`."""
+        """Set the loop time at which the connection gives up on the client and calls `break_off`; 0: never."""
 
 
 class Inflow:

@@ -48,7 +48,7 @@ _WIRE_FACTOR: Final = 8
 """Maximum overhead of chunked bodies. Chunks of one byte take six on the wire; more than this is abuse."""
 _NOT_ASCII: Final = re.compile(rb"[^\x00-\x7f]")
 _LINES_MAX: Final = 100
-"""How many lines with such bytes to check for being a request line."""
+"""How many lines with non-ASCII bytes to try when looking for the request line."""
 _SMALL_BYTES: Final = 16 << 10
 """Bodies up to this size do not count towards `bodies_bytes_max`. For longer ones, the token is checked first."""
 _HOP_BY_HOP: Final = frozenset({b"connection", b"upgrade", b"http2-settings"})
@@ -186,7 +186,7 @@ class Reader:
         return str(self._parser.get_method(), "ascii")
 
     def make_last(self, within_s: float) -> None:
-        """Read the rest of the current body if it arrives `within_s`, and no further request: the server stops."""
+        """Accept no further request, as the server stops. Still read the current body if it arrives `within_s`."""
         self._keep_alive = False
         self._is_stopping = True
         self.deadline = min(self.deadline or math.inf, self._loop.time() + within_s)

@@ -1,3 +1,3 @@
-"""The name of `management` in release 0.1.1."""
+"""Keeps the import path that `management` had in release 0.1.1."""
 
 from raftkv_transport_http_falcon.first_version.management import *  # noqa: F403

@@ -1,1 +1,1 @@
-"""What puts the applications together and runs them, in gunicorn's processes."""
+"""Assembles the applications and runs them in gunicorn's processes."""

@@ -1,4 +1,4 @@
-"""The routes that other plugins add (`hookspecs`). If one fails, that is logged, and the others still work."""
+"""Loads the routes that other plugins add (`hookspecs`). A route that fails is logged, and the others still work."""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ _ORDER: Final = ("GET", "HEAD", "PUT", "POST", "PATCH", "DELETE")
 
 @dataclass(frozen=True)
 class Route:
-    """A path of one listener. If it ends in a parameter such as `{key}`, that gets the whole rest of the path."""
+    """A path of one listener. A final parameter such as `{key}` matches the whole rest of the path."""
 
     listener: Literal["http", "management"]
     path: str

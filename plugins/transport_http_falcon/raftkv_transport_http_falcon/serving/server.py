@@ -51,7 +51,7 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
     def __init__(
         self, config: Config, settings: HttpSettings, connect: Connect, sockets: Sequence[socket.socket]
     ) -> None:
-        """`sockets`: those of `listen`; gunicorn takes them over."""
+        """`sockets` come from `listen`; gunicorn takes them over."""
         self.config = config
         self.settings = settings
         self.counters = Counters(

@@ -18,7 +18,7 @@ __all__ = ["adjust", "choose", "listen"]
 
 
 def listen(settings: HttpSettings) -> list[socket.socket]:
-    """Open a socket for the clients of each worker, and one for the management listener, if there is one.
+    """Open one client socket for each worker, and one for the management listener, if there is one.
 
     Raises ConfigError if an address is in use, or does not belong to this machine.
     """
@@ -33,7 +33,7 @@ def listen(settings: HttpSettings) -> list[socket.socket]:
 
 
 def adjust(clients: list[Any], count: int, taken: Sequence[Any]) -> None:
-    """Open or close sockets until `clients` has `count`. `taken`: those of the remaining workers, which stay open."""
+    """Open or close sockets until `clients` has `count`. The remaining workers' sockets, `taken`, stay open."""
     while len(clients) > count:
         free = choose(clients, taken)
         clients.remove(free)
