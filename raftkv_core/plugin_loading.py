@@ -267,17 +267,17 @@ def _fault_of_descriptor(descriptor: Any) -> str:  # noqa: PLR0911  (one return 
     """Return why a descriptor is unusable, or ""."""
     name = descriptor.name
     if not isinstance(name, str) or not _NAME.fullmatch(name) or name == "use":
-        return "a name has lower-case letters, digits, and single - or _ between them, and is not 'use'"
+        return "a name must be lower-case letters and digits, with single - or _ between them, and not 'use'"
     command = getattr(descriptor, "command", None)
     if isinstance(descriptor, TransportPlugin) and bool(command) == bool(descriptor.load):
-        return "a transport has either `command` or `load`"
+        return "a transport must set either `command` or `load`"
     if not command and not (isinstance(descriptor.load, str) and _LOAD.fullmatch(descriptor.load)):
-        return f"load is 'package.module:attribute', not {descriptor.load!r}"
+        return f"load must be 'package.module:attribute', not {descriptor.load!r}"
     if isinstance(descriptor, CommandPlugin):
         return ""
     settings = descriptor.settings
     if not (isinstance(settings, type) and issubclass(settings, msgspec.Struct)):
-        return "settings is a msgspec.Struct class"
+        return "settings must be a msgspec.Struct class"
     if not settings.__struct_config__.forbid_unknown_fields:
         return f"{settings.__name__} needs forbid_unknown_fields=True, otherwise misspelt keys would be ignored"
     if isinstance(descriptor, TransportPlugin):

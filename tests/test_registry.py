@@ -221,20 +221,20 @@ def fails(_settings: Any) -> Any:
 @pytest.mark.parametrize(
     ("descriptor", "reason"),
     [
-        (storage("LMDB"), "a name has lower-case letters"),
-        (storage("a__b"), "a name has lower-case letters"),
-        (storage("use"), "and is not 'use'"),
-        (storage(load="no colon"), "load is 'package.module:attribute', not 'no colon'"),
-        (storage(settings=dict), "settings is a msgspec.Struct class"),
+        (storage("LMDB"), "a name must be lower-case letters"),
+        (storage("a__b"), "a name must be lower-case letters"),
+        (storage("use"), "and not 'use'"),
+        (storage(load="no colon"), "load must be 'package.module:attribute', not 'no colon'"),
+        (storage(settings=dict), "settings must be a msgspec.Struct class"),
         (storage(settings=LooseSettings), "LooseSettings needs forbid_unknown_fields=True"),
         (
             storage(capabilities=lambda _settings: {"durabel"}),
             "capability 'durabel' is not in plugin API v1. Did you mean 'durable'?",
         ),
         (storage(capabilities=fails), "KeyError: 'secret reason'"),
-        (TransportPlugin(name="x"), "a transport has either `command` or `load`"),
-        (TransportPlugin(name="x", command=lambda _s: ["x"], load="a:b"), "a transport has either"),
-        (CommandPlugin("x", ""), "load is 'package.module:attribute'"),
+        (TransportPlugin(name="x"), "a transport must set either `command` or `load`"),
+        (TransportPlugin(name="x", command=lambda _s: ["x"], load="a:b"), "a transport must set either"),
+        (CommandPlugin("x", ""), "load must be 'package.module:attribute'"),
     ],
 )
 def test_a_descriptor_that_cannot_work_is_refused(descriptor: Any, reason: str) -> None:

@@ -26,7 +26,7 @@ def main() -> int:
         return 2
 
     app = typer.Typer(
-        help="Commands that ask a RaftKV node. To run nodes too, install the distribution `raftkv`.",
+        help="Client commands for RaftKV. To run nodes too, install the distribution `raftkv`.",
         no_args_is_help=True,
         pretty_exceptions_enable=False,
         context_settings={"help_option_names": ["-h", "--help"]},

@@ -122,7 +122,7 @@ def import_lines(
     tell(answer, f"{answer['written']:,} keys written, revision {answer['revision']}", as_json=as_json)
     if skipped := answer.get("skipped"):
         typer.echo(
-            f'{skipped:,} keys with a time to live or a lease were skipped; to import them for good, remove "lease" '
+            f'{skipped:,} keys with a time to live or a lease were skipped; to import them anyway, remove "lease" '
             "from their lines",
             err=True,
         )

@@ -48,7 +48,7 @@ Read = Annotated[
 ]
 Write = Annotated[
     list[str] | None,
-    typer.Option("--write", help="The right to write and read it; repeatable.", show_default=False),
+    typer.Option("--write", help="Like --read, plus the right to write; repeatable.", show_default=False),
 ]
 Admin = Annotated[bool, typer.Option("--admin", help="The right to do everything.")]
 Metrics = Annotated[bool, typer.Option("--metrics", help="The right to read /metrics.")]
@@ -66,7 +66,7 @@ def add(
     metrics: Metrics = False,
     subject: Annotated[
         str,
-        typer.Option("--subject", help="The common name of a certificate that leads to it.", show_default=False),
+        typer.Option("--subject", help="The common name of its client certificate.", show_default=False),
     ] = "",
     no_token: Annotated[bool, typer.Option("--no-token", help="Only add rights; make no new token.")] = False,
     config: Config = None,

@@ -239,7 +239,7 @@ class _MemoryWrite(WriteTransaction):
 
 def _check_key(key: bytes) -> None:
     if not 1 <= len(key) <= TABLE_KEY_BYTES_MAX:
-        raise StorageError(f"memory: a table key has 1 to {TABLE_KEY_BYTES_MAX} bytes, this one {len(key)}")
+        raise StorageError(f"memory: a table key must have 1 to {TABLE_KEY_BYTES_MAX} bytes, not {len(key)}")
 
 
 def _check_keys(keys: Collection[bytes]) -> None:

@@ -84,7 +84,7 @@ def migrate(
                 f"a change to {migration.to!r} was interrupted here; complete it with --to {migration.to}"
             )
         if migration is None:
-            with progress("counting the data again"):
+            with progress("verifying the data"):
                 found = asyncio.run(_look(old, registry, data, logger))
             if found is None:
                 if identity.consensus == to:

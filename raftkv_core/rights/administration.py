@@ -96,7 +96,9 @@ class Administration:
     async def can(self, name: str, right: str, key: bytes = b"") -> dict[str, Any]:
         """Say whether a name has a right, and by which rule. `read` and `write` need a key."""
         if right not in get_args(Right):
-            raise InvalidRequest(f"a right is read, write, admin or metrics, not {shown(right)}", code="bad_right")
+            raise InvalidRequest(
+                f"the right must be read, write, admin or metrics, not {shown(right)}", code="bad_right"
+            )
         known = (await self._names()).get(name)
         if known is None:
             raise Refused(f"there is no name {shown(name)}; `raftkv token list` shows the names", code="no_such_name")
@@ -132,7 +134,7 @@ class Administration:
 def _token_id(text: str) -> bytes:
     if text and (len(text) != 2 * TOKEN_ID_BYTES or text.strip("0123456789abcdef")):
         raise InvalidRequest(
-            f"a token's id has {2 * TOKEN_ID_BYTES} hexadecimal digits, as `raftkv token list` shows it",
+            f"a token's id must have {2 * TOKEN_ID_BYTES} hexadecimal digits, as `raftkv token list` shows it",
             code="bad_token",
         )
     return bytes.fromhex(text)

@@ -51,7 +51,7 @@ def check_command(caller: Caller, command: bytes) -> None:
         op, _idempotency_key, *arguments = msgpack.unpackb(command.removeprefix(TURN_HEAD), use_list=False)
         if op in _LEASES:
             if not caller.writable.bounds:  # leases take space
-                raise caller.lacks("write", f"{caller.name} may write no key, so it cannot have leases")
+                raise caller.lacks("write", f"{caller.name} may not write any key, so it cannot have leases")
             return
         for right, start, end, place in _needs(op, arguments, ""):
             if right == "admin":

@@ -182,7 +182,7 @@ class StreamTransport(InProcessTransport):
             return
         if len(self._clients) >= self._connections_max:
             self.figures["connections_refused_total"] += 1
-            writer.write(self.failure(Overloaded(f"{self._connections_max} clients are connected; retry later")))
+            writer.write(self.failure(Overloaded(f"too many clients ({self._connections_max}); retry later")))
             writer.close()
             return
         client.subject = subject_of(writer.get_extra_info("peercert"))

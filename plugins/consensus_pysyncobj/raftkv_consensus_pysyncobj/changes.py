@@ -88,7 +88,7 @@ class Changes:
         deadline = self._engine.deadline(change.timeout_ms / 1_000)
         try:
             if not self._engine.leads or await self._hand_over_first(change.what, change.node_id, deadline):
-                raise Unavailable(f"{self._engine.me} leads no more; retry", code=MOVED)
+                raise Unavailable(f"{self._engine.me} is no longer the leader; retry", code=MOVED)
             await self._lead(change.what, change.node_id, change.address, deadline)
         except RequestError as error:
             refused, code = str(error), error.code
@@ -107,7 +107,9 @@ class Changes:
             return
         with self._alone():
             if node_id not in now:
-                raise InvalidRequest(f"{node_id} is no member; they are {', '.join(now)}", code="no_such_member")
+                raise InvalidRequest(
+                    f"{node_id} is no member; the members are {', '.join(now)}", code="no_such_member"
+                )
             if len(now) == 1:
                 raise InvalidRequest("the last member cannot be removed", code="last_member")
             left = {other: at for other, at in now.items() if other != node_id}
@@ -213,7 +215,7 @@ class Changes:
             lambda: not engine.leads_in(term) or engine.machine.applied.index >= position.index, deadline
         )
         if engine.machine.applied.index < position.index:
-            raise OutcomeUnknown("the change was not seen to be committed; see the members for what became of it")
+            raise OutcomeUnknown("the change was not seen to be committed; list the members to see if it was made")
 
     async def hand_over(self, node_id: str | None, timeout_s: float) -> None:
         """Let another member lead: wait until it has the whole log, then ask it to stand for election."""
@@ -226,7 +228,7 @@ class Changes:
         if not others:
             raise InvalidRequest("there is no other member to lead", code="last_member")
         if engine.handing_over:
-            raise Unavailable("leadership is being handed over already; retry")
+            raise Unavailable("a leadership transfer is already in progress; retry")
         deadline = engine.deadline(min(timeout_s, PAUSE_S))
         asked: set[str] = set()
         engine.handing_over = True
@@ -242,9 +244,9 @@ class Changes:
             if not engine.leads_in(term):
                 await self._check_leader(node_id, deadline)
                 return
-            reason = f"{node_id or 'no other member'} did not take over in time; {engine.me} goes on"
+            reason = f"{node_id or 'no other member'} did not take over in time; {engine.me} is still the leader"
             if asked:  # a suspended member may still take over when it resumes
-                raise OutcomeUnknown(f"{reason}; see the members for what became of it")
+                raise OutcomeUnknown(f"{reason}; list the members to see the result")
             raise Unavailable(reason)
         finally:
             engine.handing_over = False
@@ -259,7 +261,7 @@ class Changes:
         if await engine.until(lambda: bool(raft.leader), deadline) and raft.leader in wanted:
             return
         raise OutcomeUnknown(
-            f"{engine.me} led no more, and {raft.leader or 'nobody yet'} does, not {node_id or 'another member'}"
+            f"{engine.me} stepped down, but {raft.leader or 'nobody'} leads now, not {node_id or 'another member'}"
         )
 
     def _has(self, target: str, index: int, term: int) -> bool:

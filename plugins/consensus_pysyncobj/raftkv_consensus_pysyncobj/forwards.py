@@ -37,7 +37,7 @@ def forwarded(engine: RaftNode, peer: str, message: Forward) -> None:
     except MachineFault as error:
         refused = str(error)
     if not engine.leads or message.term != engine.raft.term or engine.handing_over:
-        refused = f"{engine.me} leads no more"
+        refused = f"{engine.me} is no longer the leader"
     if not refused:
         position = engine.append(EntryKind.COMMAND, message.data)
     engine.send(peer, Answer(message.id, position.index, position.term, refused, ""))

@@ -40,8 +40,8 @@ class OtherDirectory(WireError):
 def replacement(node_id: str) -> str:
     """Error for a node whose data directory is not the member's."""
     return (
-        f"{node_id} is a member with another data directory. A node that lost its disk comes back under a new id "
-        "only: start it with another node.id (NODE_ID) and node.bootstrap = false, then "
+        f"{node_id} is a member with another data directory. A node that lost its disk needs a new id: "
+        "start it with another node.id (NODE_ID) and node.bootstrap = false, then "
         f"`raftkv members replace {node_id} NEW_ID` at another member"
     )
 
@@ -171,6 +171,6 @@ class Greeting:
         if self._is_strange(hello.history_id):
             return (
                 f"this is another history than {hello.history_id.hex()}: a cluster that was restored or recovered "
-                "takes no node with older data; start it with an empty data directory and a new node.id"
+                "refuses nodes with older data; start the node with an empty data directory and a new node.id"
             )
         return replacement(hello.node_id) if self.is_other(hello.node_id, hello.directory_id) else ""

@@ -193,7 +193,7 @@ class Guard(Votes):
                 self._send(peer, Newer(raft.term))
                 return False
             if raft.leads and term == raft.term:
-                self._fatal(f"{peer} leads in term {term} too")
+                self._fatal(f"{peer} also leads in term {term}")
                 return False
             self._takeover = False
             raft.follow(peer, term)

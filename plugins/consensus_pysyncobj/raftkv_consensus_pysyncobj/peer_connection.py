@@ -30,7 +30,7 @@ def _take_frame(unread: bytearray, bytes_max: int) -> bytes | None:
         return None
     size = int.from_bytes(unread[:LENGTH_BYTES], "big")
     if size > bytes_max:
-        raise WireError(f"a frame of {size} bytes; at most {bytes_max} are taken")
+        raise WireError(f"a frame has {size} bytes; the limit is {bytes_max}")
     end = LENGTH_BYTES + size
     if len(unread) < end:
         return None

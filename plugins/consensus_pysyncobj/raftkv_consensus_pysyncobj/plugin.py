@@ -48,7 +48,7 @@ class PySyncObjSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only
     send_buffer_bytes: Annotated[
         int,
         Meta(
-            description="most bytes queued for one slow peer; beyond that it is sent no entries",
+            description="maximum bytes queued for one slow peer; beyond that it gets no more entries",
             ge=1 << 20,
             le=1 << 30,
         ),

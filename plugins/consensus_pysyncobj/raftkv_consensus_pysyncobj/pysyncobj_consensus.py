@@ -429,8 +429,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
             if refusal := self.wire.greeting.refusal:
                 return f"a member called and was refused: {refusal}"
             return (
-                f"no member has called {self.me} yet: one does when the cluster begins with it or "
-                "`raftkv members add` names it, and none if another node has its id"
+                f"no member has called {self.me} yet: that happens when the cluster is bootstrapped or "
+                "`raftkv members add` names it, unless another node has the same id"
             )
         if links and all(link.connected for link in links):
             return "the other members are reachable and are electing a leader"

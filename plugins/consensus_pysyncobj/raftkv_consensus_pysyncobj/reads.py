@@ -54,7 +54,7 @@ async def _lead(engine: RaftNode, level: Level, deadline: float) -> int:
     if raft.commit < raft.term_start:
         await engine.until(lambda: not engine.leads_in(term) or raft.commit >= raft.term_start, deadline)
     if not engine.leads_in(term) or raft.commit < raft.term_start:
-        raise Unavailable("the leader has not committed anything yet, so it does not know what it must; retry")
+        raise Unavailable("the new leader has not committed an entry yet; retry")
     index = raft.commit
     if level == "lease" and rounds.has_lease():
         return index
@@ -62,7 +62,7 @@ async def _lead(engine: RaftNode, level: Level, deadline: float) -> int:
     asked = raft.round
     await engine.until(lambda: not engine.leads_in(term) or rounds.agreed() >= asked, deadline)
     if not engine.leads_in(term) or rounds.agreed() < asked:
-        raise Unavailable("no majority answers the leader; retry")
+        raise Unavailable("the leader cannot reach a majority; retry")
     return index
 
 
@@ -71,7 +71,7 @@ async def answer_read(engine: RaftNode, peer: str, message: ReadIndex) -> None:
     index, refused = 0, ""
     try:
         if not engine.leads:
-            raise Unavailable(f"{engine.me} leads no more")
+            raise Unavailable(f"{engine.me} is no longer the leader")
         level: Level = "lease" if message.lease else "linearizable"
         index = await _lead(engine, level, engine.deadline(message.timeout_ms / 1_000))
     except RequestError as error:

@@ -123,6 +123,6 @@ class Statuses:
     def asked(self, peer: str, message: MembersAsked) -> None:
         """Answer a peer that believes this node is the leader."""
         engine = self._engine
-        refused = "" if engine.leads else f"{engine.me} leads no more"
+        refused = "" if engine.leads else f"{engine.me} is no longer the leader"
         data = b"" if refused else msgspec.msgpack.encode(self.here())
         engine.send(peer, Answer(message.id, 0, 0, refused, "", data))

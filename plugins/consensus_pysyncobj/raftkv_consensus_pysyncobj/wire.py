@@ -319,7 +319,7 @@ class Wire:
         try:
             await asyncio.wait((task, timer), return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
-                raise WireError(f"nothing was heard from the other end for {seconds:g} s")
+                raise WireError(f"the other end was silent for {seconds:g} s")
             return task.result()
         finally:
             task.cancel()

@@ -108,7 +108,7 @@ class Boundary(StateMachineServicer):
     async def answer(self, kind: int, message: bytes) -> pb.NodeState:
         """Answer a request that arrived as a frame. Raises CallFailed."""
         if kind != pb.FRAME_APPLY_ENTRIES:
-            raise CallFailed(f"a node answers no frame of kind {kind}", grpc.StatusCode.INVALID_ARGUMENT)
+            raise CallFailed(f"the node does not accept frames of kind {kind}", grpc.StatusCode.INVALID_ARGUMENT)
         machine = self.machine
         if machine is None:
             raise CallFailed(STARTING, grpc.StatusCode.UNAVAILABLE)
@@ -118,7 +118,7 @@ class Boundary(StateMachineServicer):
     async def MakeDurable(self, request: pb.MakeDurableRequest, context: Context) -> pb.NodeState:
         async def make(machine: Machine) -> pb.NodeState:
             if request.index > machine.applied.index:
-                raise _Refused(f"index {request.index} is not applied here, {machine.applied.index} is the last")
+                raise _Refused(f"index {request.index} is not applied here; the last is {machine.applied.index}")
             await machine.make_durable(request.index)
             return node_state(machine)
 
@@ -165,7 +165,7 @@ class Boundary(StateMachineServicer):
                         machine.set_engine_state(entry.data, Position(entry.index, entry.term))
                 machine.apply(lacking[0].index - 1, lacking)
                 if machine.applied == before:
-                    raise _Refused("the node failed and stops; its log says why")
+                    raise _Refused("the node has failed and is stopping; its log says why")
                 self.runs += 1
                 self._on_applied(lacking)
             return node_state(machine)
@@ -188,7 +188,7 @@ class Boundary(StateMachineServicer):
         """Return the machine for a call from the current sidecar; abort the call otherwise."""
         sent = dict(context.invocation_metadata() or ()).get(SESSION)
         if not self.session or sent != self.session:
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "this is another session's node")
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "this node belongs to another session")
         return await self._machine(context)
 
     async def _machine(self, context: Context) -> Machine:
@@ -229,10 +229,10 @@ def _lacking(machine: Machine, entries: Sequence[Entry]) -> list[Entry]:
     if not indexes or indexes != list(range(indexes[0], indexes[0] + len(indexes))):
         raise _Refused(f"entries {indexes} are not consecutive")
     if indexes[0] > applied.index + 1:
-        raise _Refused(f"entries from {indexes[0]} on leave a gap: {applied.index} is the last that is applied here")
+        raise _Refused(f"entries from {indexes[0]} on leave a gap: the last entry applied here is {applied.index}")
     for entry in entries:
         if entry.index == applied.index and entry.term != applied.term:
             raise _Refused(
-                f"entry {entry.index} has term {entry.term} there, and {applied.term} here: of another history"
+                f"entry {entry.index} has term {entry.term} there but {applied.term} here: the histories differ"
             )
     return [entry for entry in entries if entry.index > applied.index]

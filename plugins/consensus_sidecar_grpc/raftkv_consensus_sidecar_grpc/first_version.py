@@ -36,7 +36,7 @@ class Tokens:
         """Why a call is refused; "" if it is not."""
         scheme, _, token = str(dict(metadata).get("authorization", "")).partition(" ")
         if scheme.lower() != "bearer":
-            return "this node asks for a token: send the metadata `authorization: Bearer TOKEN`"
+            return "this node requires a token: send the metadata `authorization: Bearer TOKEN`"
         return "" if self._file.allows(token.strip().encode()) else "unknown token"
 
 

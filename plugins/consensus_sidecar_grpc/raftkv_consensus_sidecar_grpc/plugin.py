@@ -53,7 +53,7 @@ class SidecarSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=T
     leader_lease_timeout_ms: Annotated[
         int,
         Meta(
-            description="a leader steps down when no majority has answered for so many milliseconds; at most "
+            description="a leader steps down if no majority answers for this many milliseconds; at most "
             "heartbeat_timeout_ms",
             ge=20,
             le=_MINUTE_MS,
@@ -82,7 +82,7 @@ class SidecarSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=T
     node_patience_ms: Annotated[
         int,
         Meta(
-            description="a leader hands over if its node accepts no entries for so many milliseconds",
+            description="a leader hands over if its node accepts no entries for this many milliseconds",
             ge=100,
             le=10 * _MINUTE_MS,
         ),
@@ -90,8 +90,8 @@ class SidecarSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=T
     node_timeout_ms: Annotated[
         int,
         Meta(
-            description="the sidecar exits and is restarted if its node accepts no entries for so many milliseconds; "
-            "above node_patience_ms",
+            description="the sidecar exits and is restarted if its node accepts no entries for this many "
+            "milliseconds; above node_patience_ms",
             ge=200,
             le=60 * _MINUTE_MS,
         ),
@@ -137,7 +137,7 @@ class SidecarSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=T
     ] = "127.0.0.1:50052"
     token_file: Annotated[
         str,
-        Meta(description="tokens, one a line, any of which programs must send to write over gRPC; empty: none asked"),
+        Meta(description="file of tokens for writes over gRPC, one per line; empty: none required"),
     ] = ""
     program_file: Annotated[
         str, Meta(description="path of the sidecar's program; empty: the one that was packaged or built here")

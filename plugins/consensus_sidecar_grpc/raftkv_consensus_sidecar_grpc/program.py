@@ -59,5 +59,5 @@ def find_program(program_file: str) -> Path:
         first = "" if _SOURCES is None else "; the first start of a node builds it, with Go"
         raise ConfigError(f"the sidecar's program {path} is not there{first}. {REMEDY}")
     if not os.access(path, os.X_OK):
-        raise ConfigError(f"the sidecar's program {path} may not be executed: chmod +x {path}")
+        raise ConfigError(f"the sidecar's program {path} is not executable: chmod +x {path}")
     return path

@@ -48,7 +48,7 @@ def test_a_gap_is_refused(place: OneNode) -> None:
             await place.says("refused", 2)  # the sidecar's log lines arrive asynchronously
             codes = {(line["code"], line["details"].partition(":")[0]) for line in place.said("refused")}
             assert ("FAILED_PRECONDITION", "entries from 2 on leave a gap") in codes
-            assert ("UNAUTHENTICATED", "this is another session's node") in codes
+            assert ("UNAUTHENTICATED", "this node belongs to another session") in codes
             assert not place.said("got away with it")
 
     asyncio.run(scenario())
@@ -62,7 +62,7 @@ def test_another_history_is_refused(place: OneNode) -> None:
         async with place.running():
             for _ in range(2):  # the first attempt may be in the first run, when there is no position yet
                 await place.write()
-            assert (await place.says("refused"))["details"].endswith("of another history")
+            assert (await place.says("refused"))["details"].endswith("the histories differ")
             assert not place.said("got away with it")
 
     asyncio.run(scenario())
@@ -93,7 +93,7 @@ def test_a_node_that_cannot_go_on_acknowledges_nothing(place: OneNode) -> None:
             line = await place.says("apply failed")
             assert (line["code"], line["details"].partition(";")[0]) == (
                 "FAILED_PRECONDITION",
-                "the node failed and stops",
+                "the node has failed and is stopping",
             )
 
     asyncio.run(scenario())

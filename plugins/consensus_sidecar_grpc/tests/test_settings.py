@@ -139,7 +139,7 @@ def test_a_missing_program_names_what_builds_it(tmp_path: Path, monkeypatch: pyt
     with pytest.raises(ConfigError, match=r"is not there; the first start .*\. To build it: make sidecar"):
         find_program("")
     (tmp_path / "raftkv-sidecar").write_text("#!/bin/sh\n")
-    with pytest.raises(ConfigError, match="may not be executed: chmod"):
+    with pytest.raises(ConfigError, match="is not executable: chmod"):
         find_program("")
     (tmp_path / "raftkv-sidecar").chmod(0o755)
     assert find_program("") == tmp_path / "raftkv-sidecar"

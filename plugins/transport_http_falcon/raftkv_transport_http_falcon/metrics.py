@@ -149,7 +149,7 @@ def _node(status: Mapping[str, Any] | None) -> Iterator[Any]:
         for name, value in status.items()
         if isinstance(value, str) and name in ("node_id", "cluster_id", "storage", "consensus", "version")
     }
-    yield InfoMetricFamily("raftkv_node", "What the node is", value=texts)
+    yield InfoMetricFamily("raftkv_node", "Text fields of the node's status", value=texts)
     roles = GaugeMetricFamily("raftkv_node_role", "1 for the role that the node has", labels=["role"])
     roles.add_metric([str(status.get("role"))], 1)
     yield roles
@@ -166,8 +166,8 @@ def _members(members: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
     from prometheus_client.metrics_core import GaugeMetricFamily  # noqa: PLC0415
 
     for name, field, help_text in (
-        ("raftkv_node_member_lag", "lag", "Entries of the leader's log that a member lacks; the leader knows"),
-        ("raftkv_node_member_reachable", "reachable", "Whether messages get there from this node"),
+        ("raftkv_node_member_lag", "lag", "Log entries that a member lacks; known only on the leader"),
+        ("raftkv_node_member_reachable", "reachable", "Whether this node can reach the member"),
     ):
         family = GaugeMetricFamily(name, help_text, labels=["member"])
         for member in members:

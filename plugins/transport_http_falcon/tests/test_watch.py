@@ -203,7 +203,7 @@ def test_a_revision_that_nobody_has_seen_is_refused(served: Any) -> None:
     served.call(lambda: served.store.set_up(a=b"1", b=b"2"))
     for path in ("watch?after=3", "changes?after=3", "changes?after=3&wait_s=60"):
         problem = served.get(f"/v1/{path}").assert_problem(400, "future_revision")
-        assert problem["detail"].startswith("revision 3 is in the future; the store has 2: read the keys anew")
+        assert problem["detail"].startswith("revision 3 is in the future; the store is at 2. Read the keys again")
     assert served.get("/v1/changes?after=2").json() == {"revision": 2, "changes": []}
 
 

@@ -145,8 +145,8 @@ async def _see_leader(store: Store) -> None:
         if clock() >= end:
             away = [each["node_id"] for each in await _members(store) if each["reachable"] is False]
             raise Unavailable(
-                f"nothing was changed: no leader; {', '.join(away) or 'nobody'} away. A change needs a majority: "
-                "restart these nodes or, if they are lost for good, continue with one node by `raftkv recover`"
+                f"nothing was changed: no leader, with {', '.join(away) or 'no member'} away. A change needs a "
+                "majority: restart these nodes or, if they are lost for good, run `raftkv recover` on a survivor"
             )
         await asyncio.sleep(_LOOK_S)
 
@@ -169,7 +169,7 @@ async def _too_few_without(node_id: str, store: Store) -> str:
         return ""
     return (
         f"without {node_id}, {len(left) - len(away)} of {len(left)} members would be reached, too few for a "
-        f"majority ({', '.join(away)} away)"
+        f"majority (unreachable: {', '.join(away)})"
     )
 
 

@@ -171,7 +171,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`sealed`: the store refuses writes until its [engine is changed](clustering.md#change-the-engine); retries "
         "of writes applied before, with their idempotency key, still get their answer. `held`: another client holds "
         "it; `not_a_number`; `lease_exists`; `foreign_key`: a key stored among the claims is not a claim; "
-        "`not_granted`: the name lacks what it should lose; "
+        "`not_granted`: the name does not have the right or token to remove; "
         "`turn_passed`: the client's [next write](#trying-again) came first; `upgrade_first`: some nodes run a "
         "release without this request",
     ),

@@ -55,7 +55,7 @@ class ImportResource(Resource):
 
     _under_way = 0
 
-    @writes("import such lines", document(shapes.Written, "Raftkv-Revision"), "timeout_s", body={NDJSON: None})
+    @writes("import an export's lines", document(shapes.Written, "Raftkv-Revision"), "timeout_s", body={NDJSON: None})
     async def on_post(self, req: Request, resp: Response) -> None:
         """Import the body. Raises Problem with `line` and `written`."""
         if req.text_field(b"content-type").partition(";")[0].strip().lower() != NDJSON:

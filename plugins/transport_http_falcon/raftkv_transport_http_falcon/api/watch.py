@@ -142,7 +142,7 @@ async def _check_reached(store: Store, start: bytes, end: bytes | None, after: i
     except NotApplied:
         return
     raise InvalidRequest(
-        f"revision {after} is in the future; the store has {present}: read the keys anew, and continue from there",
+        f"revision {after} is in the future; the store is at {present}. Read the keys again and watch from there",
         code="future_revision",
     )
 

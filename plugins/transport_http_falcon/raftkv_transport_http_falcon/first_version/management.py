@@ -110,7 +110,7 @@ class RemoveResource(_ChangeResource):
 class StatusResource(Resource):
     """GET: whether this node is the leader, and the leader's address."""
 
-    @tells("whether this node is the leader, and who is", Answer(200, {JSON: shapes.Leading}), right="any")
+    @tells("whether this node leads, and the leader's address", Answer(200, {JSON: shapes.Leading}), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
         status = await req.store.status()
         leader = status.get("leader")

@@ -103,7 +103,9 @@ def _problem(req: Request, error: Exception) -> Problem:
     if isinstance(error, falcon.HTTPError):  # raised by Falcon itself, for example for a missing method
         status = error.status_code
         code = title_of(status).lower().replace(" ", "_").replace("-", "_")
-        detail = f"{req.method} is not possible here" if status == 405 else error.description or error.title or code
+        detail = (
+            f"{req.method} is not allowed on this path" if status == 405 else error.description or error.title or code
+        )
         return Problem(
             status, code, detail, headers={name.lower(): text for name, text in dict(error.headers or {}).items()}
         )
