@@ -1,4 +1,4 @@
-"""`raftkv …` in the process of the test: the same words, streams and exit code, without half a second of imports."""
+"""Runs `raftkv …` in the test's process, with the same streams and exit code. This saves half a second of imports."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftkv_core.cli import main
 def run_here(
     *arguments: str | bytes, environ: Mapping[str, str], stdin: bytes = b""
 ) -> subprocess.CompletedProcess[bytes]:
-    """With those of the environment's variables that are not raftkv's, and `environ`. No stream is a terminal."""
+    """Run with `environ` plus the variables that are not raftkv's. No stream is a terminal."""
     words = [os.fsdecode(each) for each in arguments]
     foreign = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
     given, out, err = io.BytesIO(stdin), io.BytesIO(), io.BytesIO()
@@ -32,6 +32,6 @@ def run_here(
 
 
 def said_here(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    """The same, of a command that needs nothing else and answers in text."""
+    """Run a command that needs no input or environment, and return its output as text."""
     ended = run_here(*map(str, arguments), environ={})
     return subprocess.CompletedProcess(ended.args, ended.returncode, ended.stdout.decode(), ended.stderr.decode())

@@ -18,21 +18,21 @@ COMPOSE: Mapping[str, Any] = yaml.safe_load((ROOT / "docker-compose.yml").read_t
 
 
 class Instruction(NamedTuple):
-    """One of the Dockerfile, with its continuation lines."""
+    """One instruction of the Dockerfile, with its continuation lines."""
 
     name: str
     text: str
 
 
 def instructions() -> list[Instruction]:
-    """In order, without comments."""
+    """Return the instructions in order, without comments."""
     lines = [line for line in (ROOT / "Dockerfile").read_text("utf-8").splitlines() if not line.startswith("#")]
     joined = re.sub(r"\\\n\s*", "", "\n".join(lines))
     return [Instruction(*line.split(maxsplit=1)) for line in joined.splitlines() if line]
 
 
 def stages() -> list[list[Instruction]]:
-    """Each begins with its FROM; what is before the first is left out."""
+    """Return the stages, each starting with its FROM. Instructions before the first are left out."""
     found: list[list[Instruction]] = []
     for each in instructions():
         if each.name == "FROM":
@@ -43,7 +43,7 @@ def stages() -> list[list[Instruction]]:
 
 
 class Image:
-    """What the last stage says of every container."""
+    """The settings that the last stage gives every container."""
 
     def __init__(self) -> None:
         by_name: dict[str, list[str]] = {}

@@ -6,7 +6,7 @@ import re
 
 
 class Screen:
-    """As much of a terminal as the table uses: what a person would see."""
+    """Emulates as much of a terminal as the table uses, and shows what a person would see."""
 
     def __init__(self, width: int) -> None:
         self.width = width

@@ -1,4 +1,4 @@
-"""The command line: what it lists, how it ends, what it tells a person, and how little it imports."""
+"""The command line: its commands, exit codes, messages and imports."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ class Outside:
         (self.folder / f"{name}.py").write_text(text)
 
     def run(self, *args: str, **environ: str) -> subprocess.CompletedProcess[str]:
-        """In this process."""
+        """Run the command in this process."""
         environ = {"NO_COLOR": "1", "COLUMNS": "120", **environ}
         with pytest.MonkeyPatch.context() as patch:
             patch.syspath_prepend(self.folder)
@@ -137,7 +137,7 @@ class Outside:
         return subprocess.CompletedProcess(args, ended.returncode, ended.stdout.decode(), ended.stderr.decode())
 
     def run_apart(self, *args: str, code: str = RUN, **environ: str) -> subprocess.CompletedProcess[str]:
-        """In a process of its own, which has imported nothing."""
+        """Run the command in a fresh process."""
         clean = {name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "_RAFTKV"))}
         return subprocess.run(
             [sys.executable, "-c", code, *args],
@@ -155,7 +155,7 @@ def outside(tmp_path: Path) -> Outside:
 
 
 def test_help_lists_every_command_without_importing_it(outside: Outside) -> None:
-    """The core's and the plugins', with their help; a command that cannot be imported is listed too."""
+    """Help lists the commands of the core and the plugins, including one that cannot be imported."""
     result = outside.run("--help")
     assert result.returncode == 0
     for plugin in COMMANDS:
@@ -181,13 +181,13 @@ def test_no_plugins_library_is_imported(args: tuple[str, ...], outside: Outside)
 
 
 def test_who_only_keeps_nodes_needs_no_command_line() -> None:
-    """The fixtures do, once for each worker of a test run: typer took a third of their start."""
+    """Each worker of a test run starts the fixtures, and importing typer would take a third of that time."""
     code = "import sys, raftkv_core.testing.keeper; sys.exit('typer' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def test_plugins_shows_what_works_and_what_does_not(outside: Outside) -> None:
-    """A row each, with the reason below the table; and the exit code is 0, since nothing failed here."""
+    """Each plugin has a row, reasons follow the table, and the exit code is 0 because the command itself worked."""
     outside.distribution("raftkv-broken", "broken = outside_broken")
     outside.module("outside_broken", "import no_such_library")
     outside.distribution("raftkv-newer", "newer = whatever", group="raftkv.v2")
@@ -205,7 +205,7 @@ def test_plugins_shows_what_works_and_what_does_not(outside: Outside) -> None:
 
 
 def test_plugins_as_json(outside: Outside) -> None:
-    """For programs: every field of every row."""
+    """The JSON output has every field of every row."""
     rows = {(row["kind"], row["name"]): row for row in json.loads(outside.run("plugins", "--json").stdout)}
     assert rows["storage", "outside"] == {
         "kind": "storage",
@@ -221,7 +221,7 @@ def test_plugins_as_json(outside: Outside) -> None:
 
 
 def test_plugins_may_be_looked_at_as_a_configuration_sees_them(outside: Outside, tmp_path: Path) -> None:
-    """`--config` and the environment disable as they do for a node."""
+    """`--config` and the environment disable plugins as they do for a node."""
     file = tmp_path / "raftkv.toml"
     file.write_text("[plugins]\ndisabled = ['outside']\n[storage]\nuse = 'nothing'\n")
     for result in (
@@ -233,7 +233,7 @@ def test_plugins_may_be_looked_at_as_a_configuration_sees_them(outside: Outside,
 
 
 def test_a_plugins_command_runs(outside: Outside) -> None:
-    """A function, a group of commands, and an exit code of their own."""
+    """A plugin's function or group of commands runs, and sets its own exit code."""
     assert outside.run("greet", "you", "--loud").stdout == "HELLO you\n"
     assert outside.run("group", "one").stdout == "one\n"
     assert outside.run("group", "two").returncode == 7
@@ -243,7 +243,7 @@ def test_a_plugins_command_runs(outside: Outside) -> None:
 
 
 def test_a_command_of_another_click_runs_too(outside: Outside) -> None:
-    """typer may carry a click inside it, and a plugin use the one that is installed: they cannot share contexts."""
+    """typer may bundle click while a plugin uses the installed one, and the two cannot share contexts."""
     assert outside.run("foreign").stdout == "raftkv foreign [] None\n"
     assert outside.run("foreign", "exit").returncode == 9
     result = outside.run("foreign", "usage")
@@ -251,14 +251,14 @@ def test_a_command_of_another_click_runs_too(outside: Outside) -> None:
 
 
 def test_a_command_of_a_disabled_plugin_says_so(outside: Outside) -> None:
-    """Rather than that there is no such command."""
+    """The error says that the plugin is disabled, not that the command does not exist."""
     result = outside.run("greet", "you", RAFTKV_PLUGINS__DISABLED="greet")
     assert result.returncode == ExitCode.CONFIGURATION
     assert result.stderr.startswith("raftkv: command 'greet' of raftkv-outside cannot be used: by [plugins] disabled")
 
 
 def test_an_unknown_command_offers_the_nearest(outside: Outside) -> None:
-    """And names a plugin that could not be loaded: the command may be one of its."""
+    """The error also names any plugin that failed to load, because the command may belong to it."""
     outside.distribution("raftkv-broken", "broken = outside_broken")
     result = outside.run("plugns")
     assert result.returncode == ExitCode.CONFIGURATION
@@ -268,7 +268,7 @@ def test_an_unknown_command_offers_the_nearest(outside: Outside) -> None:
 
 
 def test_a_command_that_cannot_be_imported_says_what_is_missing(outside: Outside) -> None:
-    """With distribution and remedy."""
+    """The error names the distribution and the remedy."""
     result = outside.run("gone")
     assert result.returncode == ExitCode.CONFIGURATION
     assert result.stderr == (
@@ -291,7 +291,7 @@ ENDINGS: Mapping[str, tuple[int, str]] = {
 
 @pytest.mark.parametrize("how", ENDINGS)
 def test_an_error_is_one_line_and_an_exit_code(how: str, outside: Outside) -> None:
-    """Scripts read the code, people the line; nobody a traceback."""
+    """Scripts get an exit code, people get one line, and no traceback appears."""
     code, text = ENDINGS[how]
     result = outside.run("fail", how)
     assert (result.returncode, result.stderr) == (code, text)
@@ -299,7 +299,7 @@ def test_an_error_is_one_line_and_an_exit_code(how: str, outside: Outside) -> No
 
 
 def test_a_traceback_is_shown_on_request(outside: Outside) -> None:
-    """By option, or by the environment."""
+    """An option or an environment variable turns tracebacks on."""
     for result in (outside.run("--debug", "fail", "bug"), outside.run("fail", "bug", RAFTKV_DEBUG="1")):
         assert "Traceback (most recent call last)" in result.stderr
         assert result.stderr.endswith("for a traceback\n")
@@ -316,13 +316,13 @@ def test_every_error_has_its_exit_code(name: str) -> None:
 
 
 def test_a_node_that_stops_itself_says_so() -> None:
-    """What it would meet again at each start is told apart from a disk that failed."""
+    """A fault that would repeat at each start has a different exit code than a failed disk."""
     assert exit_code_of(NodeFailed("entry 7 is damaged", errors.MachineFault("…"))) == ExitCode.NODE_STOPPED
     assert exit_code_of(NodeFailed("the disk has stalled")) == ExitCode.ERROR
 
 
 def test_wrong_usage_is_one_line(outside: Outside) -> None:
-    """It names the command, the mistake, and where help is."""
+    """The line names the command and the mistake, and points to the help."""
     result = outside.run("plugins", "--jsn")
     assert result.returncode == ExitCode.CONFIGURATION
     assert len(result.stderr.splitlines()) == 1
@@ -330,7 +330,7 @@ def test_wrong_usage_is_one_line(outside: Outside) -> None:
 
 
 def test_a_value_that_looks_like_an_option(outside: Outside) -> None:
-    """Is told how it is given."""
+    """The error explains how to pass such a value."""
     result = outside.run("backup", "-5")
     assert "No such option: -5. If it is a value, put it last, after --. Try" in result.stderr
     assert "Missing option '--config'" in outside.run("backup", "--", "-5").stderr
@@ -338,7 +338,7 @@ def test_a_value_that_looks_like_an_option(outside: Outside) -> None:
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_shells_complete_commands_and_options(shell: str, outside: Outside) -> None:
-    """The core's commands, the plugins', and the options of a command."""
+    """Completion offers the commands of the core and the plugins, and a command's options."""
 
     def complete(line: str) -> str:
         words = line.split(" ")
@@ -356,7 +356,7 @@ def test_shells_complete_commands_and_options(shell: str, outside: Outside) -> N
 
 
 def test_the_version_is_told(outside: Outside) -> None:
-    """As a command and as an option."""
+    """Both a command and an option print the version."""
     assert outside.run("--version").stdout == f"raftkv {__version__}\n"
     assert outside.run("version").stdout.startswith(f"raftkv {__version__} (plugin API v1, {this_python()}")
     outside.distribution("raftkv", "none = none")
@@ -371,7 +371,8 @@ def test_the_version_is_told(outside: Outside) -> None:
 def test_a_new_configuration_is_valid_and_has_its_own_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """`config new` writes what `config check` accepts; it never overwrites unasked; each cluster has its id."""
+    """`config new` writes a file that `config check` accepts, overwrites only on request, and makes a new
+    cluster id."""
     monkeypatch.chdir(tmp_path)
     for name in [name for name in os.environ if name.startswith("RAFTKV_")]:
         monkeypatch.delenv(name)
@@ -414,7 +415,7 @@ def test_check_finds_what_a_start_would(outside: Outside, engine: str | None, sa
 
 
 def test_an_engine_that_cannot_be_loaded_gets_no_directory(outside: Outside) -> None:
-    """Who chooses another one after that is not told that the data is the first one's."""
+    """So a user who then chooses another engine gets no error about the directory's owner."""
     config = "[node]\nbootstrap = true\n[storage]\nuse = 'outside'\n[transport]\nuse = []\n"
     (outside.folder / "raftkv.toml").write_text(config)
     assert outside.run("serve", "raftkv.toml", PYTHONPATH=str(outside.folder)).returncode == ExitCode.CONFIGURATION
@@ -425,7 +426,7 @@ def test_an_engine_that_cannot_be_loaded_gets_no_directory(outside: Outside) -> 
 def test_a_new_node_of_a_cluster_has_a_secret(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """For an engine with members `config new` makes the secret beside the file, once, and says whom it is for."""
+    """For a replicated engine, `config new` creates the secret next to the file, once, and says who needs it."""
     monkeypatch.chdir(tmp_path)
     assert main(["config", "new", "--consensus", "pysyncobj", "--storage", "memory"]) == 0
     assert "wrote cluster.secret; copy it to every node of the cluster" in capsys.readouterr().out
@@ -438,7 +439,7 @@ def test_a_new_node_of_a_cluster_has_a_secret(
 def test_what_check_refuses_is_not_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """An id that no node can have is refused by `config new` by the same rule, and no file is left."""
+    """`config new` refuses an invalid node id by the same rule as a node, and leaves no file."""
     monkeypatch.chdir(tmp_path)
     for path in ("raftkv.toml", "-"):
         assert main(["config", "new", "--node-id", "a b", "--storage", "memory", path]) == ExitCode.CONFIGURATION
@@ -449,7 +450,7 @@ def test_what_check_refuses_is_not_written(
 def test_a_secret_is_made_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """`config secret` writes 64 random digits that their owner alone can read, and never anything in their place."""
+    """`config secret` writes 64 random digits that only their owner can read, and never overwrites them."""
     monkeypatch.chdir(tmp_path)
     assert main(["config", "secret"]) == 0
     file = tmp_path / "cluster.secret"
@@ -469,7 +470,7 @@ def test_a_secret_is_made_once(
 def test_the_configuration_is_shown_with_its_origins(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """As TOML, or as JSON with what is in effect."""
+    """The resolved configuration is shown as TOML or JSON."""
     file = tmp_path / "raftkv.toml"
     file.write_text("[storage]\nuse = 'memory'\n[transport]\nuse = []\n[log]\nsync = false\n")
     monkeypatch.setenv("RAFTKV_NODE__ID", "node3")
@@ -485,7 +486,7 @@ def test_the_configuration_is_shown_with_its_origins(
 
 
 def test_what_commands_read_configures_no_node(tmp_path: Path) -> None:
-    """A node that starts where they are set takes them for none of its options, which it would refuse."""
+    """A node ignores the commands' environment variables, instead of refusing them as unknown options."""
     (tmp_path / "raftkv.toml").write_text("[storage]\nuse = 'memory'\n[transport]\nuse = []\n")
     names = ("URL", "MANAGEMENT_URL", "TOKEN_FILE", "CA_FILE", "CERT_FILE", "LOCK_TOKEN", "KEY", "TYPE", "REVISION")
     environ = {f"RAFTKV_{name}": "x" for name in names}
@@ -493,7 +494,7 @@ def test_what_commands_read_configures_no_node(tmp_path: Path) -> None:
 
 
 def test_a_wrong_configuration_is_exit_code_2(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """With file, line and remedy on one line."""
+    """One line gives the file, the line number and the remedy."""
     file = tmp_path / "raftkv.toml"
     file.write_text("[log]\nsynk = false\n")
     assert main(["config", "check", str(file)]) == ExitCode.CONFIGURATION

@@ -1,4 +1,4 @@
-"""What docs/comparison.md says of RaftKV is held by tests that exist, and what it says of others has a source."""
+"""In docs/comparison.md, each claim about RaftKV names an existing test, and each claim about others has a source."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TABLES = [
 
 
 def test_each_line_of_ours_is_held_by_a_test() -> None:
-    """A test that is renamed takes the claim along."""
+    """Renaming a test requires updating its claim."""
     claims, held = TABLES
     assert list(claims) == list(held)
     for claim, (tests,) in held.items():
@@ -25,7 +25,7 @@ def test_each_line_of_ours_is_held_by_a_test() -> None:
 
 
 def test_each_word_on_others_has_a_source() -> None:
-    """Or says that there is nothing to cite."""
+    """Each claim cites a source, or says that there is none to cite."""
     for claim, (_ours, *theirs) in TABLES[0].items():
         assert len(theirs) == 4
         assert all("](https://" in cell or cell == "—" for cell in theirs), claim

@@ -1,4 +1,4 @@
-"""Shell completion, as the documentation has it installed, in the shells themselves."""
+"""Shell completion works in real shells, installed as the documentation says."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def run(home: Path, *command: str) -> str:
 
 
 def install(home: Path, shell: str) -> Path:
-    """The one documented command, typed into that shell."""
+    """Type the documented command into that shell."""
     run(home, shell, "-c", "raftkv --install-completion; true")
     file = home / FILES[shell]
     assert file.is_file()
@@ -48,12 +48,12 @@ def install(home: Path, shell: str) -> Path:
 
 
 def completed(home: Path, line: str) -> list[str]:
-    """What fish offers for a line."""
+    """Return fish's completions for a line."""
     return [word.split("\t")[0] for word in run(home, "fish", "-c", f"complete -C'{line}'").splitlines()]
 
 
 class Interactive:
-    """A shell on a terminal of its own."""
+    """A shell on its own terminal."""
 
     def __init__(self, home: Path, *command: str) -> None:
         self._fd, slave = pty.openpty()
@@ -96,7 +96,7 @@ def test_one_command_installs_it(shell: str, tmp_path: Path) -> None:
 
 
 def test_bash_completes_after_a_tab(tmp_path: Path) -> None:
-    """In a new bash, `raftkv conf<TAB>` becomes `raftkv config`, and what is completed so can be run."""
+    """In a new bash, `raftkv conf<TAB>` becomes `raftkv config`, and the completed command runs."""
     install(tmp_path, "bash")
     with Interactive(tmp_path, "bash", "--noprofile", "-i") as shell:
         shell.type("echo be''gun\n")
@@ -111,7 +111,7 @@ def test_bash_completes_after_a_tab(tmp_path: Path) -> None:
 
 @pytest.mark.needs("zsh")
 def test_zsh_completes_after_a_tab(tmp_path: Path) -> None:
-    """The same; the first tab of a session only loads the completion."""
+    """zsh completes too; the first tab of a session only loads the completion."""
     install(tmp_path, "zsh")
     with Interactive(tmp_path, "zsh", "-i") as shell:
         shell.type("echo be''gun\n")
@@ -124,7 +124,7 @@ def test_zsh_completes_after_a_tab(tmp_path: Path) -> None:
 
 @pytest.mark.needs("fish")
 def test_fish_completes_words_options_and_engines(tmp_path: Path) -> None:
-    """Commands and their own commands, options, and the engines that are installed."""
+    """fish completes commands, subcommands, options and the installed engines."""
     install(tmp_path, "fish")
     assert completed(tmp_path, "raftkv config ") == ["check", "new", "secret", "show"]
     assert completed(tmp_path, "raftkv up --data") == ["--data-dir"]
@@ -135,7 +135,7 @@ def test_fish_completes_words_options_and_engines(tmp_path: Path) -> None:
 @pytest.mark.lmdb
 @pytest.mark.needs("fish")
 def test_what_plugins_bring_is_completed(tmp_path: Path) -> None:
-    """Their commands, the options of these, and engines by name."""
+    """Completion covers the plugins' commands, their options, and engine names."""
     install(tmp_path, "fish")
     assert completed(tmp_path, "raftkv ge") == ["get"]
     assert completed(tmp_path, "raftkv put --idem") == ["--idempotency-key"]
@@ -146,7 +146,7 @@ def test_what_plugins_bring_is_completed(tmp_path: Path) -> None:
 @pytest.mark.lmdb
 @pytest.mark.parametrize("line", ["raftkv g", "raftkv up --storage l", "raftkv config sh"])
 def test_no_plugins_library_is_imported(line: str, tmp_path: Path) -> None:
-    """A tab is answered while one waits, so only what knows the names is imported."""
+    """The user waits for a completion, so it imports only the modules that know the names."""
     words = line.split(" ")
     code = (
         "import atexit, sys; from raftkv_core.cli import main\n"

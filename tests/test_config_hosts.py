@@ -1,4 +1,4 @@
-"""Hosts that nobody could look up are refused before a node starts."""
+"""Invalid host names are refused before a node starts."""
 
 from __future__ import annotations
 

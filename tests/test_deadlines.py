@@ -1,4 +1,4 @@
-"""Deadlines of many futures, one timer."""
+"""One timer serves the deadlines of many futures."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftkv_core.testing.virtual import run_virtual
 
 
 def test_each_future_fails_at_its_own_time() -> None:
-    """In whatever order they were given; those that are done in time are left alone."""
+    """Deadlines may be added in any order. Futures that are done in time are left alone."""
 
     async def work() -> None:
         loop = asyncio.get_running_loop()
@@ -31,7 +31,7 @@ def test_each_future_fails_at_its_own_time() -> None:
 
 
 def test_futures_that_are_done_are_dropped() -> None:
-    """Many quick requests with long deadlines take no memory for long, and no timer when all are done."""
+    """Quick requests with long deadlines soon free their memory, and the timer stops when all are done."""
 
     async def work() -> None:
         loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""Generations: one valid store in a directory, kept as long as somebody reads it, and nothing is guessed at."""
+"""Generations: a directory has one valid store, old ones stay while they are read, and nothing is guessed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftkv_core.generations import Generations, HeldGeneration
 
 
 def opened(directory: Path, content: str = "first", engine: str = "1") -> Generations:
-    """An engine whose store is one file; `content` is that of a new one."""
+    """Open an engine whose store is one file. A new store gets `content`."""
     generations = Generations(directory, name="mine", engine=engine)
     generations.open(lambda folder: _write(folder, content))
     return generations
@@ -44,7 +44,7 @@ def test_a_store_is_made_once(tmp_path: Path) -> None:
 
 
 def test_a_store_stays_while_somebody_holds_it(tmp_path: Path) -> None:
-    """The folder of a reader outlives later stores, and goes at the first tidying after the reader has closed."""
+    """A reader's folder outlives later stores, and the first `tidy` after the reader has closed removes it."""
     generations = opened(tmp_path)
     reader = held(tmp_path)
     for content in ("second", "third"):
@@ -60,7 +60,7 @@ def test_a_store_stays_while_somebody_holds_it(tmp_path: Path) -> None:
 
 
 def test_a_reader_on_its_way_in_gets_a_whole_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When the store is replaced between the look at CURRENT and the hold, the new one is held."""
+    """If the store is replaced between reading CURRENT and taking the hold, the reader holds the new one."""
     from raftkv_core import generations as module
 
     generations = opened(tmp_path)
@@ -99,6 +99,6 @@ def test_a_store_that_is_gone_is_damage(opening: Callable[..., object], tmp_path
 
 
 def test_a_reader_needs_a_store(tmp_path: Path) -> None:
-    """Before there is one it is told to wait for the node."""
+    """Before a store exists, the error tells the reader to start the node first."""
     with pytest.raises(StorageError, match="start its node first"):
         held(tmp_path / "nothing")

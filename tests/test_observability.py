@@ -1,4 +1,4 @@
-"""Logs are one line an event, say where they come from, and never show a secret."""
+"""Logs have one line per event, name their source, and never show a secret."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftkv_core.observability import configure_logging, get_logger
 
 @pytest.fixture(autouse=True)
 def _logging_as_before() -> Iterator[None]:
-    """Configuring is for a whole process; the tests beside this one are to notice nothing."""
+    """Restore the process-wide logging configuration, so that other tests are not affected."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     yield
@@ -48,7 +48,7 @@ def test_a_program_reads_one_object_a_line() -> None:
 
 
 def test_a_person_reads_one_line_an_event() -> None:
-    """What came from outside can neither begin a line of its own nor send colours to the terminal."""
+    """External text can neither start a new line nor send colours to the terminal."""
     stream = configured()
     get_logger("raftkv.node").warning("bad\nkey \x1b[31m", key="a b", path="x\ny")
     (line,) = stream.getvalue().splitlines()
@@ -56,7 +56,7 @@ def test_a_person_reads_one_line_an_event() -> None:
 
 
 def test_below_the_level_nothing_is_written() -> None:
-    """For our own events and for libraries'."""
+    """The level applies to our own events and to those of libraries."""
     stream = configured(level="warning")
     get_logger("raftkv").info("quiet")
     logging.getLogger("gunicorn").info("quiet")
@@ -75,7 +75,7 @@ def test_libraries_log_the_same_way() -> None:
 
 @pytest.mark.parametrize("kind", ["console", "json"])
 def test_secrets_are_masked(kind: str) -> None:
-    """By the name of their key, also inside of tables."""
+    """Secrets are recognised by their key, also in nested tables."""
     stream = configured(format=kind)
     get_logger("raftkv").info("request", token="hunter2", headers={"Authorization": "hunter2"}, peer_secret="hunter2")
     assert "hunter2" not in stream.getvalue()
@@ -84,7 +84,7 @@ def test_secrets_are_masked(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", ["console", "json"])
 def test_a_traceback_shows_no_local_variables(kind: str) -> None:
-    """They hold values and secrets."""
+    """Local variables may hold values and secrets."""
     stream = configured(format=kind)
     held = "hunt" + "er2"
     try:
@@ -102,7 +102,7 @@ def test_the_module_is_cheap_until_it_is_used() -> None:
 
 
 def test_rich_is_not_imported_for_it() -> None:
-    """A node's processes start without it, and who wants it has it afterwards."""
+    """A node's processes start without rich, but can still import it later."""
     code = "import sys; from raftkv_core.observability import get_logger; get_logger('a').info('b'); "
     code += "early = 'rich' in sys.modules; import rich.table; sys.exit(early)"
     assert subprocess.run([sys.executable, "-c", code], check=False, stdout=subprocess.DEVNULL).returncode == 0

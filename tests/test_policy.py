@@ -1,4 +1,4 @@
-"""The rules of conftest.py hold: each test runs a small session under them, in a process of its own."""
+"""The rules of conftest.py work. Each test runs a small pytest session under them, in a separate process."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Session:
 
 @pytest.fixture
 def session(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Session:
-    """With no requirement on the environment, and a report."""
+    """A session that writes a report and requires nothing of the environment."""
     made = Session(pytester)
     monkeypatch.delenv("TEST_REQUIRE", raising=False)
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
@@ -51,7 +51,7 @@ def session(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Sessi
     ids=["skip", "importorskip", "xfail"],
 )
 def test_unlisted_skip_fails_the_run(session: Session, source: str, options: tuple[str, ...]) -> None:
-    """A skip for a reason of one's own, a missing import or an expected failure makes the run red, by name."""
+    """An ad hoc skip, a missing import or an expected failure fails the run, which names the test."""
     result = session.run(source + "\ndef test_ok(): pass", *options)
     assert result.ret != 0
     assert "test_it.py" in result.stdout.str().partition("not permitted")[2]
@@ -60,7 +60,7 @@ def test_unlisted_skip_fails_the_run(session: Session, source: str, options: tup
 
 @pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["alone", "xdist"])
 def test_listed_skip_passes_and_is_reported(session: Session, options: tuple[str, ...]) -> None:
-    """A machine may lack what the list names; the reason is in the report."""
+    """A test may be skipped for a listed need, and the report gives the reason."""
     source = """
         import pytest, shutil, tools.needs
         tools.needs.shutil.which = lambda name: None
@@ -78,7 +78,7 @@ def test_listed_skip_passes_and_is_reported(session: Session, options: tuple[str
 
 
 def test_unknown_need_is_an_error(session: Session) -> None:
-    """A misspelt need does not skip: it fails and lists the needs there are."""
+    """A misspelt need fails instead of skipping, and the error lists the known needs."""
     result = session.run("import pytest\n@pytest.mark.needs('etdc')\ndef test_a(): pass")
     assert result.ret != 0
     result.stdout.fnmatch_lines(["*no 'etdc', only*etcd*"])
@@ -122,7 +122,7 @@ def test_environment_must_lack_what_it_does_not_name(session: Session, monkeypat
 
 
 def test_deselected_tests_are_reported(session: Session) -> None:
-    """`make test` can tell a test that no environment runs."""
+    """`make test` can detect a test that no environment runs."""
     result = session.run("def test_a(): pass\ndef test_b(): pass", "-k", "test_a", "-n", "1")
     assert result.ret == 0
     assert session.report()["ran"] == ["test_it.py::test_a"]
@@ -131,7 +131,7 @@ def test_deselected_tests_are_reported(session: Session) -> None:
 
 @pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["alone", "xdist"])
 def test_failure_says_what_the_nodes_wrote(session: Session, options: tuple[str, ...]) -> None:
-    """In the output and in the report, of which `make test` prints it last: the folder is gone by then."""
+    """The nodes' logs are in the output and in the report that `make test` prints last, when the folder is gone."""
     source = """
         def test_a(tmp_path):
             (tmp_path / "node1").mkdir()

@@ -1,4 +1,4 @@
-"""Whether a Python was built to be fast is seen, whoever built it."""
+"""An optimised Python build is recognised, wherever it comes from."""
 
 from __future__ import annotations
 
@@ -30,19 +30,19 @@ PLAIN = "-std=c11 -Wextra -fvisibility=hidden -I./Include/internal"
     ids=["pyenv", "official image", "make profile-opt", "Debian", "a compiler that cannot", "nothing noted"],
 )
 def test_what_a_build_notes_tells(noted: dict[str, str], optimised: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As these have it in `sysconfig`; uv's and conda's have the option of the official image."""
+    """The cases copy the builds' `sysconfig` values; uv and conda use the same option as the official image."""
     monkeypatch.setattr(sysconfig, "get_config_vars", lambda: {"PY_CFLAGS_NODIST": PLAIN, **noted})
     assert this_python().optimised == optimised
 
 
 def test_an_interpreter_is_asked_without_anything_installed() -> None:
-    """As `make` asks those that it finds: by the exit status."""
+    """`make` checks each interpreter that it finds by the exit status."""
     done = subprocess.run([sys.executable, "-I", "-S", python_build.__file__], capture_output=True, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (int(not this_python().optimised), b"", b"")
 
 
 def test_people_read_which_it_is() -> None:
-    """In a few words."""
+    """The description of a build takes a few words."""
     assert str(PythonBuild("3.13.5", True)) == "Python 3.13.5, optimised build"
     assert str(PythonBuild("3.13.5", False)) == "Python 3.13.5, unoptimised build"
 

@@ -1,4 +1,4 @@
-"""Plugins are found one by one: a broken one is a row with a reason, and an error only for who uses it."""
+"""Plugins load separately: a broken one gets a row with the reason, and raises an error only when used."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def module(**attributes: Any) -> PluginEntryPoint:
 
 
 def test_what_the_core_brings_is_found_where_it_is_installed() -> None:
-    """Memory and solo come through the same entry-point group as everybody's plugins."""
+    """Memory and solo use the same entry-point group as all other plugins."""
     rows = {(row.kind, row.name): row for row in Registry.discover().rows}
     assert rows["storage", "memory"].status == "ok"
     assert rows["storage", "memory"].distribution == "raftkv"
@@ -84,7 +84,7 @@ def test_a_plugin_is_found_by_kind_and_name() -> None:
 
 
 def test_an_unknown_name_says_what_there_is() -> None:
-    """A misspelt name offers the right one."""
+    """The error for a misspelt name suggests the right one."""
     registry = registry_of(storage())
     with pytest.raises(PluginError) as caught:
         registry.storage("lmbd")
@@ -108,7 +108,7 @@ def test_a_missing_module_is_a_row_with_the_remedy() -> None:
 
 
 def test_a_name_that_a_broken_plugin_may_have_had_mentions_it() -> None:
-    """Whoever asks for what a broken plugin brings learns why it is not there."""
+    """Asking for a broken plugin's engine explains why it is missing."""
     registry = Registry([broken(RuntimeError("no disk\nno fun"), name="other"), BUILTIN])
     with pytest.raises(PluginError, match="Not usable: raftkv-fake: RuntimeError: no disk; update or reinstall"):
         registry.storage("lmdb")
@@ -132,7 +132,7 @@ def test_an_interrupt_is_nobodys_fault() -> None:
 
 
 def test_a_misspelt_hook_is_named() -> None:
-    """A hook that nobody calls would be a plugin that silently is not there."""
+    """Otherwise nothing would call the hook, and the plugin would be missing without a word."""
 
     @hookimpl
     def raftkv_register_storag(register: Any) -> None: ...
@@ -145,7 +145,7 @@ def test_a_misspelt_hook_is_named() -> None:
 
 
 def test_a_hook_with_wrong_arguments_is_named() -> None:
-    """pluggy's own check counts, on one line."""
+    """pluggy's own error is reported, on one line."""
 
     @hookimpl
     def raftkv_register_storage(registrar: Any) -> None: ...
@@ -181,7 +181,7 @@ def test_a_hook_without_its_mark_is_named() -> None:
 
 
 def test_a_hook_that_registers_nothing_is_said() -> None:
-    """An entry point that brings nothing is no use, and a person wonders why."""
+    """An entry point that registers nothing is useless, and its row says why."""
 
     @hookimpl
     def raftkv_register_storage(register: Any) -> None: ...
@@ -202,7 +202,7 @@ def test_a_wrong_descriptor_is_named() -> None:
 
 
 def test_what_was_registered_before_a_fault_is_broken_too() -> None:
-    """Half a plugin is not used, and its names tell why."""
+    """A partly loaded plugin is not used, and the rows of its names give the reason."""
 
     @hookimpl
     def raftkv_register_storage(register: Any) -> None:
@@ -238,7 +238,7 @@ def fails(_settings: Any) -> Any:
     ],
 )
 def test_a_descriptor_that_cannot_work_is_refused(descriptor: Any, reason: str) -> None:
-    """What would fail later, in a place that is harder to understand, is said at once."""
+    """A descriptor that would fail later, in a more confusing place, is refused at once."""
     row = only_row(entry_point(descriptor))
     assert row.status == "broken"
     assert reason in row.reason
@@ -261,7 +261,7 @@ def test_a_plugin_for_both_api_versions_is_no_problem() -> None:
 
 
 def test_two_plugins_of_one_name_are_both_named() -> None:
-    """Neither is chosen by chance: who uses the name is asked to decide."""
+    """Neither plugin is chosen by chance; using the name asks the user to decide."""
     registry = Registry(
         [
             BUILTIN,
@@ -282,7 +282,7 @@ def test_two_plugins_of_one_name_are_both_named() -> None:
 
 
 def test_the_remedy_for_a_conflict_leaves_the_core_alone() -> None:
-    """Who disables the distribution `raftkv` has no plugin left."""
+    """Disabling the distribution `raftkv` would leave no plugin at all."""
     rival = PluginEntryPoint("rival", "my-memory", "1.0", lambda: plugin_module(storage("memory")))
     (row, _) = (row for row in Registry([BUILTIN, rival]).rows if row.name == "memory")
     assert row.reason.endswith("disable one: [plugins] disabled = ['my-memory']")
@@ -297,7 +297,7 @@ def test_a_name_that_one_distribution_registers_twice_is_a_conflict() -> None:
 
 
 def test_a_command_of_the_core_cannot_be_replaced() -> None:
-    """A plugin's `serve` is seen to conflict, and is not run."""
+    """A plugin's `serve` is reported as a conflict, and is not run."""
     registry = registry_of(CommandPlugin("serve", "x.y:z"))
     assert {row.status for row in registry.rows if row.name == "serve"} == {"conflict"}
     assert "serve" not in [command.name for command in registry.commands()]
@@ -305,7 +305,7 @@ def test_a_command_of_the_core_cannot_be_replaced() -> None:
 
 @pytest.mark.parametrize("name", ["fake", "raftkv-fake", "Raftkv_Fake"])
 def test_a_disabled_plugin_is_not_imported(name: str) -> None:
-    """By entry point or distribution: what does harm when imported can be kept out."""
+    """Disabling by entry point or distribution keeps out a plugin whose import does harm."""
     entry = PluginEntryPoint("fake", "raftkv-fake", "1.0", lambda: pytest.fail("imported"))
     row = Registry([entry], disabled=[name]).rows[0]
     assert row.status == "disabled"
@@ -328,14 +328,14 @@ def test_disabling_what_is_not_there_is_noticed() -> None:
 
 
 def test_one_of_a_distributions_plugins_is_disabled_by_its_package() -> None:
-    """`raftkv-storage-lmdb`, as a distribution was called that is a part of `raftkv` now, still names its plugin."""
+    """`raftkv-storage-lmdb`, once a separate distribution and now part of `raftkv`, still names its plugin."""
     entry = PluginEntryPoint("lmdb", "raftkv", "1.0", lambda: pytest.fail("imported"), package="raftkv_storage_lmdb")
     registry = Registry([BUILTIN, entry], disabled=["raftkv-storage-lmdb"])
     assert {row.name for row in registry.rows if row.status == "disabled"} == {"lmdb"}
 
 
 def test_required_settings_leave_the_capabilities_open() -> None:
-    """What depends on settings that have no default is not known before they are given."""
+    """Capabilities that depend on required settings are unknown until those are given."""
     registry = registry_of(storage(settings=PathSettings, capabilities=lambda settings: {settings.path}))
     assert registry.rows[-1].status == "ok"
     row = registry.find("storage", "lmdb")
@@ -406,7 +406,7 @@ DISTRIBUTION = {
 
 
 def test_installed_distributions_are_discovered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Entry points of real metadata, of this API version and of another, with distribution and version."""
+    """Real metadata yields entry points of this and other API versions, with distribution and version."""
     info = tmp_path / "raftkv_outside-3.2.dist-info"
     info.mkdir()
     for name, text in DISTRIBUTION.items():
@@ -427,7 +427,7 @@ def test_installed_distributions_are_discovered(tmp_path: Path, monkeypatch: pyt
 
 
 def test_a_module_that_two_distributions_name_is_one_plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An old distribution of one of our plugins may be left beside a `raftkv` that brings the plugin itself."""
+    """An old distribution of one of our plugins may remain next to a `raftkv` that includes the plugin."""
     for name in ("raftkv_storage_lmdb", "raftkv", "raftkv_zebra"):
         info = tmp_path / f"{name}-9.9.dist-info"
         info.mkdir()

@@ -1,4 +1,4 @@
-"""Values are read by their schema, and what is wrong with one is said in words."""
+"""Values are read by their schema, and errors describe the problem in words."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ def test_a_size_may_have_a_unit(written: object, size: int) -> None:
 
 @pytest.mark.parametrize("written", ["64M", "MiB", "1.5GiB", "-1KiB", True, 1.5, "", "1B"])
 def test_what_is_no_size_is_refused(written: object) -> None:
-    """An ambiguous unit, a fraction or a value out of range is an error that shows a right one."""
+    """An ambiguous unit, a fraction or a value out of range is an error that shows a valid example."""
     with pytest.raises(ValueError, match='a size like "64MiB" from 1KiB to 1TiB'):
         convert_value(FIELDS["map_size"], written)
 
 
 def test_only_sizes_have_units() -> None:
-    """A number of workers is no number of bytes."""
+    """A number of workers cannot have a unit of bytes."""
     with pytest.raises(ValueError, match="an integer at least 1"):
         convert_value(FIELDS["workers"], "2KiB")
     assert FIELDS["body_bytes_max"].is_size
@@ -93,7 +93,7 @@ def test_text_becomes_the_type_of_its_key(key: str, text: str, value: object) ->
     ],
 )
 def test_a_file_is_taken_at_its_word(key: str, value: object, words: str) -> None:
-    """TOML has types: "3" is no number there, and the error says what was expected."""
+    """TOML has types: "3" is not a number there, and the error says what was expected."""
     with pytest.raises(ValueError, match=f"expected {words}"):
         convert_value(FIELDS[key], value)
 
@@ -115,7 +115,7 @@ def test_paths_are_taken_from_their_folder(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_an_unknown_key_of_a_table_names_the_nearest() -> None:
-    """A misspelt key is no silent default."""
+    """A misspelt key does not silently fall back to the default."""
     with pytest.raises(ConfigError, match=r"storage\.x\.map_sise is not known; .* Did you mean 'map_size'\?"):
         convert_table(Example, {"map_sise": 1}, "storage.x")
     with pytest.raises(ConfigError, match=r"\[storage\.x\]: Expected `int`"):
@@ -123,7 +123,7 @@ def test_an_unknown_key_of_a_table_names_the_nearest() -> None:
 
 
 def test_every_key_is_listed_with_its_path() -> None:
-    """Tables in tables come after the keys of the table that they stand in."""
+    """Nested tables come after the keys of their parent table."""
     paths = [".".join(path) for path, _field in leaves(Example, ("transport", "x"))]
     assert paths[0] == "transport.x.map_size"
     assert paths[-1] == "transport.x.main.bind"
@@ -139,6 +139,6 @@ def test_limits_are_told_in_words() -> None:
 
 
 def test_secrets_are_known_by_their_name() -> None:
-    """The name of the file that holds a secret is none."""
+    """The name of a file that holds a secret is not itself a secret."""
     assert [is_secret(key) for key in ("token", "cluster_secret", "api_key", "password")] == [True] * 4
     assert [is_secret(key) for key in ("token_file", "secretary", "key", "map_size")] == [False] * 4

@@ -1,4 +1,4 @@
-"""A process that did not run for a while mistrusts the writes that it reads next."""
+"""A process that was paused distrusts the writes that it reads next."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from raftkv_core.standstill import DISTRUST_S, LOOK_S, STILL_S, Standstill
 
 
 def test_only_what_follows_a_standstill_is_mistrusted() -> None:
-    """For a moment; a process that is merely busy, or has nothing to do, is trusted."""
+    """The distrust is brief, and a process that is merely busy or idle is trusted."""
     now = 1_000.0
     standstill = Standstill(lambda: now)
 

@@ -1,4 +1,4 @@
-"""Files that people write are read as their editors save them: configuration, tokens, the cluster's secret."""
+"""Configuration, tokens and the cluster's secret are read correctly, whichever editor saved them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MARK = b"\xef\xbb\xbf"
 
 @pytest.mark.parametrize("content", [b"a\n# b\n", MARK + b"a\n# b\n", MARK + b"a\r\n# b\r\n", b"a\r# b\r"])
 def test_the_same_text_is_read_whatever_the_editor(tmp_path: Path, content: bytes) -> None:
-    """A byte-order mark and the line ends of a system are not what somebody wrote."""
+    """A byte-order mark and a system's line ends are not part of the text."""
     (tmp_path / "file").write_bytes(content)
     assert read_text(tmp_path / "file") == "a\n# b\n"
 
@@ -33,7 +33,7 @@ def test_the_same_text_is_read_whatever_the_editor(tmp_path: Path, content: byte
     ],
 )
 def test_another_encoding_is_refused_by_name(tmp_path: Path, content: bytes | None, said: str) -> None:
-    """Never guessed; the message says what to do and repeats nothing of the file."""
+    """The encoding is never guessed. The message says what to do, and quotes nothing from the file."""
     file = tmp_path / "file"
     if content is not None:
         file.write_bytes(content)
@@ -43,13 +43,13 @@ def test_another_encoding_is_refused_by_name(tmp_path: Path, content: bytes | No
 
 
 def test_the_first_token_counts_behind_a_mark(tmp_path: Path) -> None:
-    """As Windows' editor saves a list of them."""
+    """Windows editors save a token file with a byte-order mark."""
     (tmp_path / "tokens").write_bytes(MARK + b"first \r\n\r\n# mine\r\n\tsecond")
     assert read_tokens(tmp_path / "tokens") == [b"first", b"second"]
 
 
 def test_a_configuration_that_windows_saved_is_the_same(tmp_path: Path) -> None:
-    """With its mark and its line ends."""
+    """A byte-order mark and Windows line ends do not change the configuration."""
     (tmp_path / "raftkv.toml").write_bytes(MARK + b'[node]\r\nid = "a"\r\n[storage]\r\nuse = "memory"\r\n')
     found = load_config(tmp_path / "raftkv.toml", environ={}, options={}, registry=Registry.discover())
     assert (found.config.node.id, found.config.storage.name) == ("a", "memory")
@@ -57,7 +57,7 @@ def test_a_configuration_that_windows_saved_is_the_same(tmp_path: Path) -> None:
 
 
 def test_nodes_share_a_secret_however_its_copies_were_saved(tmp_path: Path) -> None:
-    """What an editor adds on one machine keeps no node out."""
+    """Bytes that an editor adds on one machine do not lock a node out."""
     file = tmp_path / "secret"
     assert make_secret(file)
     secret = read_secret(str(file))
@@ -71,7 +71,7 @@ def test_nodes_share_a_secret_however_its_copies_were_saved(tmp_path: Path) -> N
     [(b"too short\n", "has 9 bytes; at least 16"), (None, "cannot be read"), (b"\xff\xfet\0o\0o\0", "is UTF-16")],
 )
 def test_a_secret_of_no_use_is_refused(tmp_path: Path, content: bytes | None, said: str) -> None:
-    """With the key, the file and the command that makes one; never shown."""
+    """The error names the key, the file and the command that makes a secret, and never shows the secret."""
     file = tmp_path / "secret"
     if content is not None:
         file.write_bytes(content)

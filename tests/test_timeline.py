@@ -13,7 +13,7 @@ from benchmarks.timeline_marks.sitecustomize import MARKS
 @pytest.mark.http
 @pytest.mark.pysyncobj
 def test_what_the_timeline_marks_exists() -> None:
-    """A function that was renamed would be missing in it."""
+    """A renamed function would be missing from the timeline."""
     for module, marks in MARKS.items():
         for function, _meaning in marks:
             assert callable(attrgetter(function)(import_module(module)))

@@ -1,4 +1,4 @@
-"""`raftkv up` as a process: nodes that are killed, ports in use, a second one, its table on a terminal."""
+"""`raftkv up` as a process: killed nodes, ports in use, a second run, and its table on a terminal."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Up:
             self.process = subprocess.Popen(command, stdout=output)
 
     def said(self, pattern: str) -> re.Match[str]:
-        """Wait until a line is there."""
+        """Wait for a line that matches."""
 
         def there() -> re.Match[str] | None:
             over = self.process.poll() is not None
@@ -90,7 +90,7 @@ def up(tmp_path: Path) -> Iterator[Callable[..., Up]]:
 
 @pytest.fixture
 def core_alone(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Without a transport and an engine that replicates; and no library of any plugin can be imported."""
+    """Hide all transports, replicated engines and plugin libraries."""
     libraries = tmp_path_factory.mktemp("libraries")
     for module in {module for plugin in PLUGINS.values() for module in plugin.modules}:
         (libraries / f"{module}.py").write_text("raise ModuleNotFoundError('not for the core', name=__name__)\n")
@@ -119,7 +119,7 @@ def test_up_works_with_the_node_socket_alone(up: Callable[..., Up]) -> None:
 
 @pytest.mark.usefixtures("core_alone")
 def test_a_dead_node_is_shown_as_down(up: Callable[..., Up]) -> None:
-    """Without --restart a killed node stays down; with none left the run ends, with the log's end shown."""
+    """Without --restart a killed node stays down. When none is left, the run ends and shows the end of the log."""
     running = up("--storage", "memory")
     running.said(r"^node1: ready")
     running.kill_node()
@@ -142,7 +142,7 @@ def test_restart_brings_a_dead_node_back(up: Callable[..., Up]) -> None:
 @pytest.mark.usefixtures("core_alone")
 @pytest.mark.long
 def test_a_second_up_is_refused_and_a_kill_leaves_nobody(up: Callable[..., Up]) -> None:
-    """One run a folder; after kill -9 of it its node is gone, and the next run goes on."""
+    """A folder has one run at a time. After kill -9 of the run, its node is gone and the next run continues."""
     running = up("--storage", "memory")
     running.said(r"^node1: ready")
     command = [sys.executable, "-m", "raftkv_core.cli", "up", "--data-dir", str(running.root)]
@@ -182,7 +182,7 @@ def test_serve_starts_a_node_of_up_by_hand(up: Callable[..., Up]) -> None:
 
 
 def test_a_node_that_refuses_is_not_started_again(tmp_path: Path) -> None:
-    """It would refuse again: it is down, and the end of its log says why, once."""
+    """The node would refuse again, so it stays down, and the end of its log is shown once."""
     registry = registry_of()
     [node] = lay_out(tmp_path, Wanted(storage="memory"), registry, {})
     (tmp_path / "node1" / "data").mkdir()
@@ -203,7 +203,7 @@ def test_a_node_that_refuses_is_not_started_again(tmp_path: Path) -> None:
 
 
 def test_a_node_that_stands_still_holds_nobody_up(tmp_path: Path) -> None:
-    """It is told from one that starts, whoever looks does not wait for it, and it is ready once it goes on."""
+    """A paused node is distinguished from a starting one, blocks no poll, and is ready once it resumes."""
     registry = registry_of()
     [node] = lay_out(tmp_path, Wanted(storage="memory"), registry, {})
     member = Member(node, registry, restart=False)
@@ -221,7 +221,7 @@ def test_a_node_that_stands_still_holds_nobody_up(tmp_path: Path) -> None:
         assert pid is not None
         os.kill(pid, signal.SIGSTOP)
         wait_for(lambda: psutil.Process(pid).status() == psutil.STATUS_STOPPED, "a node that stands still")
-        state()  # takes what it said before
+        state()  # consumes its earlier answer
         ahead_s = 2 * ANSWER_S
         assert [state(), state()] == ["not answering"] * 2
         os.kill(pid, signal.SIGCONT)
@@ -232,7 +232,7 @@ def test_a_node_that_stands_still_holds_nobody_up(tmp_path: Path) -> None:
         member.close()
 
 
-# an engine that says it replicates, and whose nodes really lead themselves: enough to have several of them
+# an engine that claims to replicate, but whose nodes each lead alone: enough to run several nodes
 ENGINE = """
 from raftkv_core.builtin.solo import SoloConsensus
 from raftkv_core.hookspecs import ConsensusPlugin, hookimpl
@@ -255,7 +255,7 @@ def raftkv_register_consensus(register):
 
 @pytest.fixture
 def fake_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Installed for processes that the test starts."""
+    """Install the fake engine for the processes that the test starts."""
     site = tmp_path / "site"
     about = site / "raftkv_fake-1.0.dist-info"
     about.mkdir(parents=True)
@@ -268,8 +268,8 @@ def fake_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.long
 @pytest.mark.usefixtures("core_alone", "fake_engine")
 def test_the_others_go_on_when_one_is_killed(up: Callable[..., Up]) -> None:
-    """Three nodes by default where an engine replicates; without restarts a killed one is down, and the
-    rest stays and stops cleanly."""
+    """A replicated engine gets three nodes by default. Without restarts a killed one stays down, and the others
+    keep running and stop cleanly."""
     running = up("--storage", "memory", "--http-port", str(free_http_port(3)), "--no-restart")
     assert "3 nodes, storage memory, consensus fake" in running.said(r"^raftkv .*$")[0]
     for name in ("node1", "node2", "node3"):
@@ -285,7 +285,7 @@ def test_the_others_go_on_when_one_is_killed(up: Callable[..., Up]) -> None:
 @pytest.mark.long
 @pytest.mark.http
 def test_http_is_there_when_up_says_so(up: Callable[..., Up]) -> None:
-    """The URLs in the `ready` line answer at once, and the example to paste is for them."""
+    """The URLs in the `ready` line answer at once, and the example to paste uses them."""
     port = free_http_port(1)
     running = up("--nodes", "1", "--storage", "memory", "--http-port", str(port))
     url = running.said(r"^node1: ready  http (http://\S+)")[1]
@@ -308,7 +308,7 @@ def test_http_is_there_when_up_says_so(up: Callable[..., Up]) -> None:
 @pytest.mark.timeout(240)
 @pytest.mark.long
 def test_a_cluster_goes_on_at_other_ports(up: Callable[..., Up], engine: str) -> None:
-    """Started again with another --http-port, three nodes serve what was written before, each at its new port."""
+    """After a restart with another --http-port, three nodes serve the earlier writes at their new ports."""
     first, then = free_http_port(3), free_http_port(3)
     before = up("--consensus", engine, "--storage", "memory", "--http-port", str(first))
     before.said(r"(?s)^(node\d: ready.*){3}")
@@ -337,7 +337,7 @@ def answer(port: int, method: str = "GET") -> tuple[int, bytes]:
 @pytest.mark.timeout(240)
 @pytest.mark.long
 def test_a_cluster_begins_with_a_backup(up: Callable[..., Up], tmp_path: Path) -> None:
-    """That of one solo node: every node of the new one has the data. A file that is no backup removes nothing."""
+    """Every new node has the data of a solo node's backup. A file that is not a backup removes nothing."""
     port = free_http_port(3)
     alone = up("--nodes", "1", "--consensus", "solo", "--storage", "memory", "--http-port", str(port))
     alone.said(r"^node1: ready")
@@ -362,7 +362,7 @@ def test_a_cluster_begins_with_a_backup(up: Callable[..., Up], tmp_path: Path) -
 
 
 class LiveUp:
-    """`raftkv up` on a terminal of its own."""
+    """`raftkv up` on its own terminal."""
 
     def __init__(self, root: Path, width: int, *options: str) -> None:
         self.root = root
@@ -383,7 +383,7 @@ class LiveUp:
         self.screen.width = width
 
     def rows(self) -> dict[str, dict[str, str]]:
-        """What stands on the screen now: by node, cells by title."""
+        """Return the cells on the screen, by node and column title."""
         with suppress(OSError):  # nothing there, or it has ended
             while data := os.read(self._terminal, 1 << 16):
                 self._unread += data.decode()
@@ -416,7 +416,7 @@ class LiveUp:
 
 
 def in_step(rows: dict[str, dict[str, str]]) -> bool:
-    """All ready, one of them leads, the same data everywhere."""
+    """Whether all nodes are ready, one leads, and all have the same data."""
     return (
         [row["state"] for row in rows.values()] == ["ready"] * 3
         and sorted(row["role"] for row in rows.values()) == ["follower", "follower", "leader"]
@@ -437,8 +437,8 @@ def in_step(rows: dict[str, dict[str, str]]) -> bool:
 @pytest.mark.timeout(240)
 @pytest.mark.long
 def test_a_killed_node_is_seen_to_come_back(tmp_path: Path, engine: str, options: tuple[str, ...]) -> None:
-    """Three nodes by default: who leads, writes a second and equal digests are on the screen; the leader is killed
-    from elsewhere, another leads, and the dead one comes back and has what was written meanwhile."""
+    """The table shows three nodes, the leader, writes per second and equal digests. After the leader is killed,
+    another one leads, and the dead one comes back and catches up."""
     first = free_http_port(3)
     live = LiveUp(tmp_path / "up", 120, "--http-port", str(first), *options)
     try:
@@ -449,7 +449,7 @@ def test_a_killed_node_is_seen_to_come_back(tmp_path: Path, engine: str, options
             url = f"http://127.0.0.1:{first + node}/v1/kv/{key}"
 
             def done() -> bool:
-                """Once more where an election took longer than the request had time for."""
+                """Retry if an election outlasted the request's timeout."""
                 request = urllib.request.Request(url, b"1", {"Idempotency-Key": key}, method="PUT")
                 try:
                     with urllib.request.urlopen(request, timeout=30) as answer:

@@ -15,7 +15,7 @@ from tests.screen import Screen
 
 
 def test_plain_lines_come_once_for_each_change(capsys: pytest.CaptureFixture[str]) -> None:
-    """A line a change, with URLs when ready; a revision that moves is no change; hints come once."""
+    """Each change prints a line, with URLs when ready. A new revision is not a change, and hints come once."""
     view = Plain()
     urls = [("http", "http://127.0.0.1:8080")]
     view.show([Row("node1", "starting", pid=5, urls=urls)], [])
@@ -36,7 +36,7 @@ def test_plain_lines_come_once_for_each_change(capsys: pytest.CaptureFixture[str
 
 
 def test_plain_lines_tell_who_leads_a_cluster_and_who_differs(capsys: pytest.CaptureFixture[str]) -> None:
-    """Of several nodes an election is a change, and so is the worst that can happen; figures alone are none."""
+    """With several nodes, an election or a differing digest prints a line; new figures alone do not."""
     view = Plain()
     for digest, term, role in (
         ("", 1, "leader"),
@@ -61,7 +61,7 @@ def terminal(width: int) -> tuple[Table, Console, io.StringIO]:
 
 
 def table(width: int, *rows: Row) -> list[str]:
-    """What a terminal of that width shows."""
+    """Return the lines that a terminal of that width shows."""
     view, _console, output = terminal(width)
     view.show(rows, ["Try it:", f"  curl {rows[0].urls[0][1]}/v1/kv/hello"])
     view.close()
@@ -76,7 +76,7 @@ URLS = [("http", "http://127.0.0.1:18180"), ("management", "http://127.0.0.1:161
 @pytest.mark.parametrize("width", [40, 60, 72, 80, 200])
 @pytest.mark.parametrize("detail", ["", "no leader is known and there are 2 members"])
 def test_the_url_of_one_node_stays_whole_on_narrow_terminals(width: int, detail: str) -> None:
-    """Whoever copies the URL from the table gets all of it; what matters less gives way."""
+    """The URL stays complete for copying; less important columns give way."""
     lines = table(
         width, Row("node1", "ready", detail=detail, role="leader", urls=URLS, pid=4_194_304, revision=123_456)
     )
@@ -86,7 +86,7 @@ def test_the_url_of_one_node_stays_whole_on_narrow_terminals(width: int, detail:
 
 
 def test_eighty_columns_have_room_for_one_node() -> None:
-    """Of the second URL the port is left, and the pid to send a signal to is there."""
+    """The second URL shrinks to its port, and the pid is still shown."""
     row = Row("node1", "ready", role="leader", urls=URLS, pid=21_228, revision=12, writes_s=3.6)
     assert [line.split() for line in table(80, row)][:2] == [
         ["node", "state", "role", "http", "management", "pid", "revision"],
@@ -96,7 +96,7 @@ def test_eighty_columns_have_room_for_one_node() -> None:
 
 
 def cluster_rows(**own: Any) -> list[Row]:
-    """Three nodes in step, the second as `own` says."""
+    """Return three nodes in step; `own` overrides fields of the second."""
     rows = []
     for number in range(3):
         urls = [("http", f"http://127.0.0.1:{8080 + number}"), ("management", f"http://127.0.0.1:{6000 + number}")]
@@ -132,7 +132,7 @@ def cluster_rows(**own: Any) -> list[Row]:
     ],
 )
 def test_a_cluster_fits_the_terminal(width: int, titles: str) -> None:
-    """Who leads, who lags and whether the digests agree is there on every width; a whole URL is in the hint."""
+    """Leader, lag and digest agreement are shown at every width, and the hint has a complete URL."""
     lines = table(width, *cluster_rows())
     assert lines[0].split() == titles.split()
     assert "  curl http://127.0.0.1:8080/v1/kv/hello" in lines
@@ -146,7 +146,7 @@ def test_a_cluster_fits_the_terminal(width: int, titles: str) -> None:
 
 
 def test_columns_stay_when_a_node_goes() -> None:
-    """What a dead node no longer says is a dash, in the same columns."""
+    """A dead node's missing values are dashes, in the same columns."""
     gone = {"state": "restarting", "role": "", "term": None, "applied": None, "revision": None}
     gone |= {"writes_s": None, "lag": None, "digest": "", "pid": None}
     lines = table(80, *cluster_rows(**gone))
@@ -156,7 +156,7 @@ def test_columns_stay_when_a_node_goes() -> None:
 
 @pytest.mark.parametrize("widths", [(120, 70), (70, 120), (120, 60, 90, 60)])
 def test_a_terminal_may_change_its_width(widths: tuple[int, ...]) -> None:
-    """The next table fits the new width, nothing of the old one is left, and what was said before is still there."""
+    """The next table fits the new width, nothing of the old one is left, and earlier messages stay."""
     view, console, output = terminal(widths[0])
     screen = Screen(widths[0])
     view.say("raftkv: 3 nodes")
@@ -179,7 +179,7 @@ def test_a_terminal_may_change_its_width(widths: tuple[int, ...]) -> None:
     assert screen.shown[1:5] == table(widths[-1], *cluster_rows())[:4]
 
 
-# what the table works out
+# figures that the table computes
 
 
 def said(index: int, digest: str = "d", *, history: str = "h", revision: int = 0) -> dict[str, Any]:
@@ -187,11 +187,11 @@ def said(index: int, digest: str = "d", *, history: str = "h", revision: int = 0
 
 
 def test_writes_a_second_are_what_the_revision_gained() -> None:
-    """Between two rounds; not what a node replayed while it was away, nor the step to a restored history."""
+    """The rate is measured between two polls. It ignores replayed entries and the jump to a restored history."""
     samples = Samples()
     samples.take(said(1, revision=100), 10.0)
     assert samples.writes_s is None
-    samples.take(said(2, revision=102), 10.1)  # asked again while it started: no time to tell anything by
+    samples.take(said(2, revision=102), 10.1)  # polled again during its start: too soon for a rate
     assert samples.writes_s is None
     samples.take(said(3, revision=150), 12.0)
     assert samples.writes_s == 25.0
@@ -205,7 +205,7 @@ def test_writes_a_second_are_what_the_revision_gained() -> None:
 
 
 def compared(*places: Mapping[int, str]) -> list[str]:
-    """What the digest column says of nodes that were seen at these indexes."""
+    """Return the digest column for nodes that were seen at these indexes."""
     digests = {}
     for number, seen in enumerate(places, 1):
         samples = Samples()
@@ -216,7 +216,7 @@ def compared(*places: Mapping[int, str]) -> list[str]:
 
 
 def test_digests_are_compared_at_one_index() -> None:
-    """At the newest that nodes share: who is alone against two differs, of two that disagree both do."""
+    """Nodes are compared at the newest shared index. One against two differs; of two that disagree, both do."""
     assert compared({5: "a"}, {5: "a"}, {5: "a"}) == ["same"] * 3
     assert compared({5: "a"}, {5: "a"}, {5: "b"}) == ["same", "same", "DIFFERS"]
     assert compared({5: "a"}, {5: "b"}) == ["DIFFERS", "DIFFERS"]
@@ -226,5 +226,5 @@ def test_digests_are_compared_at_one_index() -> None:
 
 
 def test_all_nodes_are_asked_at_one_moment() -> None:
-    """Whenever each began: else what they say could not be compared."""
+    """Nodes are polled together, whenever each started; otherwise their answers could not be compared."""
     assert {next_round(now) for now in (7.0, 7.2, 7.999)} == {8.0}

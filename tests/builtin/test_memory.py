@@ -1,4 +1,4 @@
-"""The memory engine: the storage contract, and that its costs do not grow with what it holds."""
+"""The memory engine passes the storage contract, and its costs do not grow with its size."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def _registered() -> StoragePlugin:
 
 
 class TestContract(StorageContract):
-    """Every sentence of the interface."""
+    """The whole storage contract."""
 
     plugin = _registered()
 
@@ -32,7 +32,7 @@ def storage(tmp_path: Path) -> MemoryStorage:
 
 
 def _commit_s(storage: MemoryStorage, rows: int) -> float:
-    """What a commit of 64 rows takes among `rows`, the quickest of 60 tries, apply's snapshot renewed after each."""
+    """Time a commit of 64 rows among `rows`: the best of 60 tries, with apply's snapshot renewed after each."""
     took = []
     newest = storage.read()
     for round_ in range(60):
@@ -50,7 +50,7 @@ def _commit_s(storage: MemoryStorage, rows: int) -> float:
 
 
 def test_a_commit_costs_its_own_rows(storage: MemoryStorage) -> None:
-    """With a hundred times the rows, and a backup's snapshot pinned meanwhile, it costs about the same."""
+    """A commit costs about the same with a hundred times the rows, even while a backup holds a snapshot."""
     fill(storage, {"kv": {b"%08d" % number: b"v" for number in range(2_000)}})
     small = _commit_s(storage, 2_000)
     fill(storage, {"kv": {b"%08d" % number: b"v" for number in range(200_000)}})
@@ -61,7 +61,7 @@ def test_a_commit_costs_its_own_rows(storage: MemoryStorage) -> None:
 
 
 def test_nothing_of_a_closed_snapshot_is_kept(storage: MemoryStorage) -> None:
-    """When the last snapshot of removed rows is closed, in any order, their memory and index slots are free."""
+    """Removed rows free their memory and index slots when their last snapshot closes, in any order."""
     empty = storage.space().used_bytes
     for order in ([0, 1, 2], [2, 1, 0], [1, 0, 2]):
         snapshots = []
@@ -84,7 +84,7 @@ def test_nothing_of_a_closed_snapshot_is_kept(storage: MemoryStorage) -> None:
 def test_free_space_is_what_the_container_leaves(
     storage: MemoryStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The lesser of the kernel's available memory and what a control group's limit leaves, its page cache aside."""
+    """Free memory is the lesser of the kernel's figure and the rest of the cgroup's limit, ignoring page cache."""
     (tmp_path / "meminfo").write_text("MemTotal: 9 kB\nMemAvailable:    1000 kB\n")
     monkeypatch.setattr(memory, "_MEMINFO", tmp_path / "meminfo")
     monkeypatch.setattr(memory, "_CGROUP", tmp_path)

@@ -1,4 +1,4 @@
-"""What is peculiar to the consensus of one. That it keeps the contract is tested in test_solo_contract.py."""
+"""Behaviour specific to the solo engine. test_solo_contract.py tests the contract."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Kit(ConsensusKit):
 
 
 def run(work: Callable[[ClusterUnderTest, ClusterMember], Awaitable[None]], *, started: bool = True) -> None:
-    """On a simulated node."""
+    """Run `work` on a simulated node."""
     Kit().run(lambda cluster: work(cluster, cluster.first), started=started)
 
 
@@ -34,7 +34,7 @@ async def submit_many(cluster: ClusterUnderTest, solo: ClusterMember, count: int
 
 
 def test_it_leads_at_once_and_tells_positions_at_once() -> None:
-    """There is nobody to elect or to ask; only the outcome waits for the disk."""
+    """Solo needs no election and asks no peer; only the outcome waits for the disk."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:
         assert solo.leads
@@ -52,7 +52,7 @@ def test_it_leads_at_once_and_tells_positions_at_once() -> None:
 
 
 def test_entries_of_one_sync_are_applied_as_one_run() -> None:
-    """What gathers while the disk is busy shares the next sync."""
+    """Entries that arrive while the disk is busy share the next sync."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:
         solo.node.executor.stalled = True
@@ -65,7 +65,7 @@ def test_entries_of_one_sync_are_applied_as_one_run() -> None:
 
 
 def test_large_runs_are_applied_in_parts() -> None:
-    """The loop turns to others between them, at replay too."""
+    """The event loop serves other tasks between the parts, also during replay."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:
         solo.node.executor.stalled = True
@@ -82,7 +82,7 @@ def test_large_runs_are_applied_in_parts() -> None:
 
 
 def test_an_empty_log_needs_bootstrap() -> None:
-    """And says how; doing it twice does nothing, and a second member is refused."""
+    """The error says how to bootstrap. A second bootstrap does nothing, and a second member is refused."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:
         solo.make()
@@ -99,7 +99,7 @@ def test_an_empty_log_needs_bootstrap() -> None:
 
 
 def test_trimming_reaches_the_log() -> None:
-    """Whole segments below go."""
+    """A trim removes the whole segments below its index."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:
         for _ in range(30):
@@ -114,7 +114,7 @@ def test_trimming_reaches_the_log() -> None:
 
 
 def test_stopping_syncs_what_was_appended() -> None:
-    """Its outcome was not told, but it is not thrown away either."""
+    """An appended entry survives a stop, although its client got no outcome."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:
         submission = await solo.submit()
@@ -128,7 +128,7 @@ def test_stopping_syncs_what_was_appended() -> None:
 
 
 def test_it_says_what_to_choose_instead_of_joining() -> None:
-    """Solo is one node; the error names the way to a cluster."""
+    """Solo is one node; the error explains how to get a cluster."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:
         with pytest.raises(InvalidRequest, match="start a cluster on a replicated consensus, and restore a backup"):

@@ -16,12 +16,12 @@ def _registered() -> ConsensusPlugin:
 
 
 class TestContract(ConsensusContract):
-    """Every sentence of the interface that one node can break."""
+    """Every part of the contract that applies to a single node."""
 
     plugin = _registered()
 
 
 class TestOnRealFiles(ConsensusContract):
-    """The same, as far as it goes, with the log's own thread on real files."""
+    """The same tests, where possible, on real files with the log's own thread."""
 
     plugin = replace(_registered(), capabilities=lambda _settings: frozenset({"linearizable_reads", "lease_reads"}))

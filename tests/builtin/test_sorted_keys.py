@@ -14,7 +14,7 @@ keys = st.binary(min_size=1, max_size=2)
 
 @pytest.fixture(autouse=True, scope="module")
 def small_blocks() -> None:
-    """Few keys already take several blocks."""
+    """Make blocks so small that a few keys fill several."""
     patch = pytest.MonkeyPatch()
     patch.setattr(sorted_keys, "BLOCK_KEYS_MAX", 3)
     yield
@@ -44,7 +44,7 @@ def test_it_is_a_sorted_list(steps: list[tuple[bool, bytes]], start: bytes, end:
 
 
 def test_removing_what_is_not_there_is_an_error() -> None:
-    """It would mean that the owner has lost count."""
+    """Removing a missing key raises, because it means that the owner has lost track."""
     index = SortedKeys()
     index.add(b"b")
     with pytest.raises(KeyError):

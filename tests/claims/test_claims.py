@@ -1,4 +1,4 @@
-"""Locks, elections and semaphores as claims: who holds, who is next, and what a claim that was given up leaves."""
+"""Locks, elections and semaphores as claims: holders, the order of waiters, and cleanup of abandoned claims."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def on_a_store(work: Work) -> None:
 
 
 def keys(store: MachineStore) -> set[bytes]:
-    """What is there now, whoever wrote it."""
+    """Return all keys in the store."""
     present: dict[bytes, bool] = {}
     for change in store.all_changes(0):
         present[change.key] = change.record is not None
@@ -43,7 +43,7 @@ async def claim(claims: Claims, name: str = "a", *, wait_s: float = 1_000.0, hol
 
 
 def test_a_lock_has_one_holder_and_goes_to_who_waited_longest() -> None:
-    """And each holder's token is higher than the last one's."""
+    """Waiters get the lock in order of arrival, each with a higher token than the one before."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         got: list[tuple[int, Claim]] = []
@@ -67,7 +67,7 @@ def test_a_lock_has_one_holder_and_goes_to_who_waited_longest() -> None:
 
 
 def test_who_does_not_wait_hears_who_holds_it_and_writes_nothing() -> None:
-    """A loop that tries again and again costs reads alone."""
+    """A client that polls for a held lock causes only reads."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         held = await claim(claims)
@@ -81,7 +81,7 @@ def test_who_does_not_wait_hears_who_holds_it_and_writes_nothing() -> None:
 
 
 def test_a_claim_that_is_given_up_leaves_nothing() -> None:
-    """Neither one that waited in vain, nor a cancelled one, nor one whose write nobody knows the outcome of."""
+    """A claim is removed after a timeout, a cancellation, or a write with an unknown outcome."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         held = await claim(claims)
@@ -104,7 +104,7 @@ def test_a_claim_that_is_given_up_leaves_nothing() -> None:
 
 
 def test_a_request_that_is_sent_again_finds_its_claim() -> None:
-    """Its answer was lost: it is neither told that somebody else holds the lock, nor waits behind itself."""
+    """After a lost answer, the retry neither sees its own claim as another holder nor waits behind it."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         for wait_s in (0.0, 5.0):
@@ -120,12 +120,12 @@ def test_a_request_that_is_sent_again_finds_its_claim() -> None:
 
 
 def test_a_claim_stays_with_who_asked_again_when_the_first_request_ends() -> None:
-    """It broke off, or its node did not hear what became of it: the next one, at whichever node, holds the lock."""
+    """If the first request is cancelled or has an unknown outcome, the retry keeps the lock, on any node."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         async def ask(at: Claims) -> Claim:
             while True:
-                with suppress(Unavailable):  # the claim went in this moment
+                with suppress(Unavailable):  # the claim was removed just now
                     return await at.claim("a", Who(), ttl_ms=9_000, wait_s=99, lease=0x5D1C)
 
         other = Claims(store, b"locks")
@@ -151,7 +151,7 @@ def test_a_claim_stays_with_who_asked_again_when_the_first_request_ends() -> Non
 
 
 def test_a_claim_is_kept_alive_while_its_request_waits() -> None:
-    """Three times within its time to live, and not after the answer: from then on that is the client's part."""
+    """The node renews a waiting claim three times per time to live. After the answer, the client must do it."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         held = await claim(claims)
@@ -172,8 +172,8 @@ def test_a_claim_is_kept_alive_while_its_request_waits() -> None:
 
 @pytest.mark.parametrize("error", [StorageError("this read transaction was given up"), Unavailable("away")])
 def test_claims_outlive_a_failure_of_storage(error: Exception) -> None:
-    """A snapshot is given up when the file's map has to grow. Who waits still hears of a release, and what was given
-    up meanwhile is removed, or the next one would wait for it."""
+    """Storage drops snapshots when its map grows. Waiters still notice a release, and abandoned claims are still
+    removed, so that they block nobody."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         held = await claim(claims)
@@ -194,7 +194,7 @@ def test_claims_outlive_a_failure_of_storage(error: Exception) -> None:
 
 
 def test_who_waits_at_a_node_that_is_cut_off_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It goes on seeing who held the lock; by now that may be anybody, and the client can ask another node."""
+    """A cut-off node still shows the old holder, so the waiter gets an error and can ask another node."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         await claim(claims)
@@ -214,7 +214,7 @@ def test_who_waits_at_a_node_that_is_cut_off_is_told(monkeypatch: pytest.MonkeyP
 
 
 def test_a_claim_that_somebody_removed_is_no_claim_any_more() -> None:
-    """Its request is told, instead of waiting for ever or holding beside another."""
+    """The request fails, instead of waiting forever or holding the lock next to another holder."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         held = await claim(claims)
@@ -230,7 +230,7 @@ def test_a_claim_that_somebody_removed_is_no_claim_any_more() -> None:
 
 
 def test_names_do_not_touch_each_other() -> None:
-    """Not even when one begins with the other, and a slash follows."""
+    """Names are independent, even if one is the other plus a slash and more text."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         names = ["a", "a/b", "a%2Fb", "A", "a/"]
@@ -246,7 +246,7 @@ def test_names_do_not_touch_each_other() -> None:
 
 
 def test_a_key_that_is_no_claim_is_named() -> None:
-    """Nobody could say who holds: a user's key, or a claim that a plain put took out of its lease."""
+    """A user's key, or a claim that a plain put detached from its lease, makes the holder unknowable."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         held = await claim(claims)
@@ -260,7 +260,7 @@ def test_a_key_that_is_no_claim_is_named() -> None:
 
 
 def test_a_semaphore_has_as_many_holders_as_everybody_says() -> None:
-    """Any of them may make room; who names another number is refused."""
+    """Any holder's release frees a place. A claim with a different number of places is refused."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         first, second = [await claim(claims, holders=2, wait_s=0) for _ in range(2)]
@@ -281,7 +281,7 @@ def test_a_semaphore_has_as_many_holders_as_everybody_says() -> None:
 
 
 def test_observers_hear_of_each_new_holder() -> None:
-    """Of the first, of the next, and that there is none."""
+    """Observers see the first holder, the next one, and then that there is none."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         assert await claims.changed("a", 0, 5) == []
@@ -300,7 +300,7 @@ def test_observers_hear_of_each_new_holder() -> None:
 
 
 def test_a_long_line_costs_little(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who leaves wakes the next one alone, and all observers together look at the claims once or twice."""
+    """A release wakes only the next waiter, and all observers together read the claims once or twice."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         looks = 0
@@ -330,7 +330,7 @@ def test_a_long_line_costs_little(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_place_that_becomes_free_while_a_claim_looks_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What it saw is older than the release, of which it hears before it begins to wait."""
+    """The claim's read is older than the release, and the release arrives before the claim starts to wait."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         held = await claim(claims)
@@ -343,7 +343,7 @@ def test_a_place_that_becomes_free_while_a_claim_looks_is_taken(monkeypatch: pyt
 
         monkeypatch.setattr(store, "range", slow)
         waiting = asyncio.ensure_future(claim(claims))
-        await asyncio.sleep(7)  # it looks for the second time
+        await asyncio.sleep(7)  # its second read is in progress
         await claims.release("a", held.lease)
         await asyncio.wait_for(waiting, 30)
 
@@ -351,7 +351,7 @@ def test_a_place_that_becomes_free_while_a_claim_looks_is_taken(monkeypatch: pyt
 
 
 def test_a_lock_of_etcds_own_kind_counts() -> None:
-    """Its clients lay claims out the same way, with an ordinary lease and another value."""
+    """etcd's clients use the same layout for claims, with an ordinary lease and a different value."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
         assert store.apply(commands.lease_grant(0x5D1C, 9_000)).status == Status.OK

@@ -1,8 +1,8 @@
-"""A program that works under a lock, over and over, as docs/client.md says.
+"""A program that repeatedly works under a lock, following docs/client.md.
 
     python -m tests.client.sharing FOLDER URLS
 
-`Shared` has what it did, and what the lock protects.
+`Shared` holds its records and the resource that the lock protects.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from tests.robustness.holders import Shared
 
 TTL_S = 2.0
 WORK_S = 0.1
-"""Between a look at the lock and the write, at the most: who is stopped there is stopped by the fence."""
+"""Longest time between checking the lock and writing. The fence stops a program that is paused in between."""
 
 
 def main(folder: Path, urls: str) -> None:
-    """Until it is killed, or nobody is there who would."""
+    """Work until this process is killed, or until nobody is left to kill it."""
     shared, parent = Shared(folder), os.getppid()
     choice = random.Random(os.getpid())
     with Client(urls) as db:

@@ -1,4 +1,4 @@
-"""More keys than one transaction takes, put and removed."""
+"""Putting and removing more keys than fit into one transaction."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftkv_core.limits import VALUE_BYTES_MAX
 pytestmark = pytest.mark.http
 
 LARGE = b"x" * VALUE_BYTES_MAX
-"""Of which one command may replace fewer than twenty."""
+"""A value so large that one command may replace fewer than twenty."""
 
 
 def test_many_keys_are_put(db: Client) -> None:

@@ -1,4 +1,4 @@
-"""What a program does with the store, against a real server."""
+"""The client's calls, against a real server."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_a_client_that_nobody_has_any_more_is_gone_at_once(db: Client, served: A
     (connection, *_others) = [each for idle in client._sockets._idle.values() for each in idle]
     sock = connection.sock
     del client, connection, _others
-    wait_for(lambda: sock.fileno() < 0, "the end of its thread")  # which may be at the end of its last round
+    wait_for(lambda: sock.fileno() < 0, "the end of its thread")  # it may still be finishing its last round
 
 
 def test_a_connection_that_was_idle_for_long_is_not_used(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -198,7 +198,7 @@ def test_credentials_come_from_the_environment(serve: Any, tmp_path: Any, monkey
         tokens.write_text("two\n")
         wait_for(lambda: served.get("/v1/kv/a", authorization="Bearer one").status == 401, "the old one is refused")
         assert db.get("a") is not None
-    with pytest.raises(Unauthorized), Client(token="another") as other:  # what the program says wins
+    with pytest.raises(Unauthorized), Client(token="another") as other:  # an explicit token wins
         other.get("a")
 
 

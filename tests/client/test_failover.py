@@ -1,4 +1,4 @@
-"""The leader of a real cluster dies, and no caller sees it."""
+"""Callers notice nothing when the leader of a real cluster dies."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.pysyncobj]
 
 WRITERS = 4
 CALLS = 20
-"""Of each writer, before the leader dies and after it."""
+"""Number of writes per writer, before the leader dies and after."""
 
 
 @pytest.fixture

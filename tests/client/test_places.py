@@ -1,4 +1,4 @@
-"""Who waits for a place gets the next one, and none is lost."""
+"""Waiters get places in order, and no place is lost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One at a time, whoever dies or stands still: the promise of a lock, with programs that keep to docs/client.md."""
+"""A lock has one holder at a time, even if processes die or pause. The programs follow docs/client.md."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ pytestmark = [pytest.mark.long, pytest.mark.http, pytest.mark.lmdb, pytest.mark.
 
 PROGRAMS = 6
 KILLS = 12
-"""Of who leads. With each, who holds the lock stands still until others had it; all of it takes two minutes."""
+"""Kills of the leader. At each, the lock's holder pauses until others have held it. The whole takes two minutes."""
 TURNS = 5
-"""Of the lock, before the next."""
+"""Turns of the lock before the next kill."""
 
 
 @contextmanager

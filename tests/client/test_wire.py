@@ -1,4 +1,4 @@
-"""Answers are read whole, however they arrive, and what is no answer is none."""
+"""The parser reads answers completely, however they are split, and refuses invalid ones."""
 
 from __future__ import annotations
 

@@ -1,3 +1,3 @@
-"""The configuration that tests of processes have, and their patience."""
+"""Reuses the fixtures `config` and `until` of the process tests."""
 
 from tests.processes.conftest import config, until  # noqa: F401 - fixtures

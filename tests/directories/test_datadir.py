@@ -1,4 +1,4 @@
-"""A data directory is one node's, and one process's at a time."""
+"""A data directory belongs to one node, and to one process at a time."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_an_empty_directory_is_made_ready(config: Config) -> None:
             assert stat.S_IMODE(folder.stat().st_mode) == 0o700
         assert stat.S_IMODE(data.identity_file.stat().st_mode) == 0o600
         assert data.identity.cluster_id == CLUSTER
-        assert data.pid_file.read_bytes() == (b"%d" % os.getpid()).ljust(8, b"\n")  # as long as any other's
+        assert data.pid_file.read_bytes() == (b"%d" % os.getpid()).ljust(8, b"\n")  # padded to a fixed length
 
 
 def test_a_directory_opens_again_for_the_same_node(config: Config) -> None:
@@ -53,14 +53,14 @@ def test_a_directory_opens_again_for_the_same_node(config: Config) -> None:
 
 
 def test_a_second_opener_is_refused_with_the_pid_of_the_first(config: Config) -> None:
-    """Whoever meets the lock is told which process to stop."""
+    """The error names the process to stop."""
     with DataDirectory.open(config), pytest.raises(DirectoryLocked, match=f"process {os.getpid()};.*stop"):
         DataDirectory.open(config)
     DataDirectory.open(config).close()
 
 
 def test_the_lock_goes_with_a_killed_process(config: Config, until: Callable[..., object]) -> None:
-    """kill -9 of the holder leaves a directory that opens."""
+    """After kill -9 of the lock's holder, the directory opens again."""
     code = (
         "import sys, time; from raftkv_core.directories.datadir import DirectoryLock, Layout\n"
         "DirectoryLock.acquire(Layout(sys.argv[1])); print('held', flush=True); time.sleep(60)"
@@ -75,7 +75,7 @@ def test_the_lock_goes_with_a_killed_process(config: Config, until: Callable[...
 
 
 def test_a_handed_down_lock_is_used(config: Config) -> None:
-    """The node takes the supervisor's lock by its descriptor, and not just any descriptor."""
+    """The node accepts the descriptor of the supervisor's lock, and no other descriptor."""
     lock = DirectoryLock.acquire(Layout(config.node.data_dir))
     handed = os.dup(lock.descriptor)
     with DataDirectory.open(config, environ={LOCK_FD: str(handed)}):
@@ -99,7 +99,7 @@ def test_a_handed_down_lock_is_used(config: Config) -> None:
     ],
 )
 def test_another_identity_is_refused(config: Config, what: str, there: str, here: str, key: str) -> None:
-    """A directory names whose it is, who came, and how to go on; it opens for its owner afterwards."""
+    """The error names the owner, the intruder and the remedy. The owner can still open the directory."""
 
     def use(value: str) -> None:
         if what in ("storage", "consensus"):
@@ -132,7 +132,7 @@ def test_the_cluster_id_is_adopted_once(config: Config) -> None:
 
 
 def test_a_later_format_is_refused(config: Config) -> None:
-    """An older release leaves alone what a newer one wrote."""
+    """An older release does not touch a newer release's directory."""
     DataDirectory.open(config).close()
     file = Layout(config.node.data_dir).identity_file
     file.write_text(file.read_text().replace('"format": 1', '"format": 9'))
@@ -141,7 +141,7 @@ def test_a_later_format_is_refused(config: Config) -> None:
 
 
 def test_data_without_an_identity_is_refused(config: Config) -> None:
-    """Data whose owner cannot be known is not taken over."""
+    """A node does not take over data whose owner is unknown."""
     DataDirectory.open(config).close()
     layout = Layout(config.node.data_dir)
     (layout.log / "segment").write_bytes(b"entries")
@@ -159,7 +159,7 @@ def test_a_damaged_identity_is_refused(config: Config) -> None:
 
 
 def test_a_directory_that_cannot_be_made_is_an_error_with_its_path(config: Config, tmp_path: Path) -> None:
-    """A file where the directory should be is named."""
+    """If a file is in the directory's place, the error names it."""
     (tmp_path / "data").write_text("a file")
     with pytest.raises(DataDirectoryError, match=r"data .*is unusable"):
         DataDirectory.open(config)
@@ -194,7 +194,7 @@ def test_the_socket_works_below_a_long_path(config: Config, tmp_path: Path) -> N
 
 
 def test_a_node_that_replaces_a_dead_one_has_the_same_socket_path(config: Config) -> None:
-    """Workers find the restarted node where the dead one was."""
+    """Workers find the restarted node at the same path."""
     with DataDirectory.open(config) as data:
         socket = data.prepare_socket()
         socket.touch()
@@ -204,7 +204,7 @@ def test_a_node_that_replaces_a_dead_one_has_the_same_socket_path(config: Config
 
 @pytest.mark.parametrize("failures", [0, 1, 2])
 def test_without_room_the_logs_reserve_is_given_up(config: Config, failures: int) -> None:
-    """Once, for another try; when that is not enough either, the error says what to do."""
+    """A full disk releases the reserve for one more try. If that fails too, the error says what to do."""
     layout = Layout(config.node.data_dir)
     layout.log.mkdir(parents=True)
     layout.log_reserve.touch()
@@ -224,18 +224,18 @@ def test_without_room_the_logs_reserve_is_given_up(config: Config, failures: int
 
 
 def test_the_reserve_that_is_given_up_is_the_logs(config: Config) -> None:
-    """The supervisor does not import the log, so it says the name itself."""
+    """The supervisor does not import the log, so it has its own copy of the reserve's file name."""
     assert Layout(config.node.data_dir).log_reserve.name == RESERVE_NAME
 
 
 def test_a_disk_that_fails_does_not_hide_why(config: Config) -> None:
-    """What cannot be tidied up at the end takes neither the error's place nor the lock."""
+    """A failed cleanup neither hides the original error nor keeps the lock."""
 
     def fail() -> None:
         with DataDirectory.open(config) as data:
             data.prepare_socket()
             data.pid_file.unlink()
-            data.pid_file.mkdir()  # which cannot be unlinked
+            data.pid_file.mkdir()  # a directory cannot be unlinked
             raise LookupError("the reason")
 
     with pytest.raises(LookupError, match="the reason"):
@@ -248,7 +248,7 @@ def test_a_disk_that_fails_does_not_hide_why(config: Config) -> None:
 def test_a_recorded_socket_directory_that_is_not_ours_is_left_alone(
     config: Config, tmp_path: Path, fault: str
 ) -> None:
-    """A path that somebody else could have made is neither used nor removed; a new one is made."""
+    """A path that another user could have made is neither used nor removed; the node makes a new one."""
     with DataDirectory.open(config) as data:
         recorded = data.prepare_socket()
         if fault == "gone":
@@ -268,7 +268,7 @@ def test_a_recorded_socket_directory_that_is_not_ours_is_left_alone(
 
 
 def test_a_file_that_is_so_already_is_left_alone(tmp_path: Path) -> None:
-    """It takes no room on a full disk; with another mode it is written all the same."""
+    """An unchanged file needs no room on a full disk. A file with a different mode is still rewritten."""
     path = tmp_path / "file"
     write_file(path, b"same")
     inode = path.stat().st_ino

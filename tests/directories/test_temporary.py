@@ -1,4 +1,4 @@
-"""Where what is temporary lies on a machine where little can be written to."""
+"""Temporary files on a machine with few writable folders."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftkv_core.testing.ports import free_http_port
 
 @pytest.fixture
 def only(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """`only(folder, ...)`: nothing else can be written to."""
+    """`only(folder, ...)` makes all other folders unwritable."""
 
     def allow(*folders: Path) -> None:
         monkeypatch.setattr(os, "access", lambda path, _mode: Path(path) in folders)
@@ -31,7 +31,7 @@ def only(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 def test_each_place_is_tried_and_the_data_last(
     tmp_path: Path, only: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A service has XDG_RUNTIME_DIR or another folder of its own, and perhaps nothing but its data."""
+    """A service may have XDG_RUNTIME_DIR, another folder of its own, or only its data directory."""
     own = tmp_path / "own"
     own.mkdir()
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(own))
@@ -45,7 +45,7 @@ def test_each_place_is_tried_and_the_data_last(
 
 
 def test_the_socket_lies_with_the_data_where_it_must(only: Callable[..., None], tmp_path: Path) -> None:
-    """It can be bound there if the path is short; if not, the message says what to set."""
+    """The socket goes into the data directory if its path is short enough; otherwise the error says what to set."""
     with tempfile.TemporaryDirectory() as short:
         only(Path(short))
         socket = socketdir.create(Path(short))
@@ -71,7 +71,7 @@ cd "$1" && shift && exec "$@"
 @pytest.mark.needs("root", "mount")
 @pytest.mark.parametrize("engine", ["solo", pytest.param("sidecar", marks=[pytest.mark.sidecar, pytest.mark.long])])
 def test_a_cluster_runs_where_only_its_data_can_be_written(engine: str, until: Callable[..., object]) -> None:
-    """`raftkv up` with a read-only root, and no folder for temporary files: it gets ready and stops with 0."""
+    """`raftkv up` gets ready and exits with 0 on a read-only root without a folder for temporary files."""
     with tempfile.TemporaryDirectory() as folder:
         up = [
             sys.executable,

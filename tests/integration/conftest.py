@@ -1,4 +1,4 @@
-"""One real node for all tests of a module, for those that only must not harm it."""
+"""One real node for all tests of a module. The tests must leave it unharmed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftkv_core.testing.deployment import Deployment
 
 pytest.register_assert_rewrite("tests.integration.rude")
 
-from tests.integration.rude import unharmed  # noqa: E402 - its assertions are to say more than that they failed
+from tests.integration.rude import unharmed  # noqa: E402 - imported late, so that pytest rewrites its assertions
 
 
 @pytest.fixture(scope="module")
@@ -21,6 +21,6 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
 
 @pytest.fixture
 def node(started: Deployment) -> Iterator[Deployment]:
-    """Shared, and looked at after each test."""
+    """The shared node, checked after each test."""
     with unharmed(started):
         yield started

@@ -1,11 +1,11 @@
-"""What the HTTP API says of data (docs/http-api.md), as plainly as it can be written: a specification that runs.
+"""An executable specification of the HTTP API's data routes (docs/http-api.md), written as plainly as possible.
 
     api = Api(revision=7)                               # an empty store
     api.answer(Request("put", b"a", body=b"1"), said)   # Answer(204, {"etag": '"8"', "raftkv-revision": "8"}, None)
 
 Data is kept in the form in which documents show it, but keys and values are bytes. Each route is a method of its
-name; it returns an answer or raises Refusal, which undoes everything. Time stands still. `said` is the real answer:
-what only the store can decide is taken from there, ids of new leases and the time of day.
+name; it returns an answer or raises Refusal, which undoes everything. Time stands still. `said` is the real answer,
+which supplies the values that only the store can choose: new lease ids and the time of day.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ ROUTES = {
     "claims": ("GET", "/v1/"),
     "release": ("DELETE", "/v1/"),
 }
-"""Methods and paths. One that ends with a slash is followed by the name: of a claim with its kind, `locks/a`."""
+"""Methods and paths. A final slash is followed by a name; a claim's name includes its kind, as in `locks/a`."""
 
 OPERATORS = {"=": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
 
@@ -56,7 +56,8 @@ class Request(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """`document`: of a refusal its code, of a single value its type and the value, without a body None."""
+    """An answer. `document` is the code of a refusal, the type and bytes of a single value, or None
+    without a body."""
 
     status: int
     headers: dict[str, str]
@@ -73,7 +74,7 @@ class Api:
     def __init__(self, revision: int) -> None:
         self.began = self.revision = revision
         self.keys: dict[bytes, dict[str, Any]] = {}
-        """What documents say of each."""
+        """Each key's fields, as documents show them."""
         self.past = {revision: self.keys}
         """`keys` as of each revision."""
         self.history: list[dict[str, Any]] = []
@@ -81,9 +82,9 @@ class Api:
         self.times: dict[str, int] = {}
         """`ttl_s` of each lease, the oldest first."""
         self.owners: dict[str, bytes] = {}
-        """Of each lease that a key has for itself, the key."""
+        """The key of each lease that was made for a single key."""
         self.remembered: dict[str, tuple[Request, Answer]] = {}
-        """By idempotency key."""
+        """Requests and their answers, by idempotency key."""
 
     def answer(self, request: Request, said: Answer) -> Answer:
         idempotency_key = request.headers.get("Idempotency-Key")
@@ -142,7 +143,7 @@ class Api:
         )
 
     def not_met(self, key: bytes) -> Answer:
-        """An answer like others: it is remembered."""
+        """Return the answer for a failed condition, which is remembered like any other."""
         return Answer(412, {"etag": tag_of(self.keys[key])} if key in self.keys else {}, "precondition_failed")
 
     # ---------------------------------------------------------------- many keys
@@ -152,7 +153,7 @@ class Api:
         prefix, delimiter, is_reverse = query.get("prefix", b""), query.get("delimiter"), "reverse" in query
 
         def entry(key: bytes) -> tuple[bytes, bool]:
-            """The key, or the folder that it lies in."""
+            """Return the key, or the folder that contains it."""
             at = key.find(delimiter, len(prefix)) if delimiter and key.startswith(prefix) else -1
             return (key, False) if at < 0 else (key[: at + len(delimiter)], True)
 
@@ -192,7 +193,7 @@ class Api:
         return Answer(200, self.seen(query), [*rows, last])
 
     def load(self, _name, _query, _headers, lines, _said):
-        """What lived by a lease is left out."""
+        """Import the lines, except those with a lease."""
         lines = [line for line in lines if "end" not in line and "lease" not in line]
         for line in lines:
             self.write(line["key"], line["value"], line.get("content_type"))
@@ -293,7 +294,7 @@ class Api:
     # ---------------------------------------------------------------- locks, elections, semaphores
 
     def claim(self, name, query, _headers, _body, said):
-        """A key below the name, with a lease of its own; the oldest hold."""
+        """Add a key below the name, with its own lease. The oldest claims hold the name."""
         query = {"ttl_s": 10, "holders": 1, "holder": "", **query}
         standing = self.standing(name)
         if len(standing) >= query["holders"] or any(who["holders"] != query["holders"] for who in standing):
@@ -326,10 +327,10 @@ class Api:
             for record in sorted(found, key=lambda record: record["create_revision"])
         ]
 
-    # ---------------------------------------------------------------- what all of them do
+    # ---------------------------------------------------------------- shared by all routes
 
     def at(self, query: dict[str, Any]) -> dict[bytes, dict[str, Any]]:
-        """The keys of a range, at the revision that is asked for."""
+        """Return the keys of a range at the requested revision."""
         revision = query.get("revision", self.revision)
         if revision > self.revision:
             raise Refusal(400, "future_revision")
@@ -339,7 +340,7 @@ class Api:
         return {"raftkv-revision": str(self.revision), "raftkv-level": query.get("level", "linearizable")}
 
     def write(self, key, value, content_type=None, lease=None, ttl_s=0, drawn=None) -> str | None:
-        """The lease that the key has then."""
+        """Set a key, and return its lease."""
         if ttl_s:
             lease = drawn
             self.times[lease], self.owners[lease] = ttl_s, key
@@ -363,7 +364,7 @@ class Api:
         return total
 
     def drop(self, keys: list[bytes]) -> int:
-        """How many there were."""
+        """Remove the keys, and return their number."""
         found = [key for key in keys if key in self.keys]
         for key in found:
             self.change(key, None)
@@ -382,7 +383,7 @@ class Api:
             del self.owners[lease], self.times[lease]
 
     def made(self) -> dict[str, str]:
-        """What was changed is a revision now, if anything was."""
+        """Turn the pending changes, if any, into a revision."""
         if self.history and self.history[-1]["revision"] > self.revision:
             self.revision += 1
             self.past[self.revision] = self.keys
@@ -390,7 +391,7 @@ class Api:
 
 
 def replayed(request: Request, answer: Answer) -> Answer:
-    """The same answer, and that it is."""
+    """Return the same answer, marked as replayed."""
     if request.route == "grant":
         return answer
     if request.route in ("transact", "remove"):
@@ -399,7 +400,7 @@ def replayed(request: Request, answer: Answer) -> Answer:
 
 
 def is_in(key: bytes, query: dict[str, Any]) -> bool:
-    """`end` may be empty: to the last key."""
+    """Whether the key is in the range. An empty `end` means no upper bound."""
     return (
         key.startswith(query.get("prefix", b""))
         and key >= query.get("start", b"")
@@ -424,10 +425,10 @@ def called(name: bytes) -> str:
 
 
 def beneath(name: bytes) -> bytes:
-    """Where the keys of claims on it are."""
+    """Return the prefix of the claims on a name."""
     return name.partition(b"/")[0] + b"/" + quote(called(name), safe="").encode() + b"/"
 
 
 def shown(name: bytes, who: dict[str, Any]) -> dict[str, Any]:
-    """Of the places of a semaphore none is newer, so they have no tokens."""
+    """Format a claim. A semaphore's places have no order, so they have no tokens."""
     return without(who, "holders", "token") if name.startswith(b"semaphores/") else without(who, "holders")

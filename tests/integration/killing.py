@@ -1,9 +1,8 @@
-"""The command line, killed at a step of its own: before the n-th change that it makes to a folder.
+"""Runs the command line and kills it just before its n-th change to a folder.
 
-    killed_at(7, folder, "migrate", "--config", config, …)       # None: it was killed; else what it ended with
+    killed_at(7, folder, "migrate", "--config", config, …)       # None if it was killed, else its result
 
-Python tells of every file that is opened for writing, made, renamed or removed, before it is. A process that is
-started counts too.
+Python reports each file before it is opened for writing, created, renamed or removed. Starting a process counts too.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ sys.exit(main())
 def killed_at(
     step: int, folder: Path, *words: str | Path, enter: Sequence[str] = ()
 ) -> subprocess.CompletedProcess[str] | None:
-    """`step` counts from 1. `enter` goes before the command: into where the folder is seen."""
+    """`step` counts from 1. `enter` is a command prefix that enters the place where the folder is visible."""
     command = [*enter, sys.executable, "-c", _TRACER, str(folder), str(step), *map(str, words)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     return None if done.returncode == -signal.SIGKILL else done

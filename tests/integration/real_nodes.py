@@ -26,17 +26,17 @@ election_timeout_ms = 3000
 leader_lease_timeout_ms = 3000
 disk_timeout_ms = 60000
 """
-"""For `Node.configure`: who leads goes on when the machine is slow."""
+"""Settings for `Node.configure` that keep the leader in place on a slow machine."""
 
 
 def raftkv(*words: str | Path) -> subprocess.CompletedProcess[str]:
-    """The command line; its output as text."""
+    """Run the command line, with its output as text."""
     command = [sys.executable, "-m", "raftkv_core.cli", *map(str, words)]
     return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
 
 
 class Node(Deployment):
-    """One node. `configure` says how it is to start."""
+    """One node. Call `configure` before starting it."""
 
     def __init__(self, folder: Path, node_id: str, engine: str, storage: str) -> None:
         super().__init__(folder, storage=storage, node_id=node_id)
@@ -81,7 +81,7 @@ workers = 1
         shutil.rmtree(self.data)
 
     def ended(self) -> int:
-        """Its exit status, once it has ended by itself."""
+        """Wait until the node exits by itself, and return its exit status."""
         process = self.process
         assert process is not None
         status = wait_for(lambda: None if process.poll() is None else (process.returncode,), "its end", PATIENCE_S)
@@ -109,7 +109,7 @@ workers = 1
         return answer.body
 
     def ready_status(self) -> int:
-        """Of `/readyz`; 0 while nothing listens."""
+        """Return the status of `/readyz`; 0 while nothing listens."""
         with suppress(OSError):
             return self.request("GET", "/readyz").status
         return 0
@@ -122,7 +122,7 @@ workers = 1
 
 
 class Nodes:
-    """As many as are asked for; all are ended by `close`."""
+    """Creates nodes on demand; `close` ends all of them."""
 
     def __init__(self, root: Path, engine: str) -> None:
         self._root = root

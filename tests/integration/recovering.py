@@ -1,4 +1,4 @@
-"""One node whose data is recovered or restored into a new cluster, whatever its engine, and who joins it."""
+"""Helpers that recover or restore one node's data into a new cluster, on any engine, and add members to it."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def make_config(folder: Path, consensus: str, storage: str = "memory", node_id: 
         log=LogSettings(segment_bytes=16 << 20),
         storage=Selected(name=storage),
         consensus=Selected(name=consensus),
-        limits=LimitSettings(request_timeout_s=60.0),  # the disk may have other work
+        limits=LimitSettings(request_timeout_s=60.0),  # the disk may be busy
         transports=[],
     )
 
 
 @asynccontextmanager
 async def running(config: Config, *, in_order: bool = True) -> AsyncIterator[NodeRuntime]:
-    """`in_order`: storage is made durable at the end; else all that was written is in the log alone."""
+    """Run a node. With `in_order`, storage is made durable at the end; otherwise the writes are only in the log."""
     with DataDirectory.open(config, environ={}) as data:
         runtime = NodeRuntime(config, Registry.discover(), data, logger=recorded_logger([]))
         await runtime.start()
@@ -58,7 +58,7 @@ async def running(config: Config, *, in_order: bool = True) -> AsyncIterator[Nod
 
 
 async def fill(config: Config, *, in_order: bool = True) -> dict[str, Any]:
-    """Twenty keys; the status afterwards."""
+    """Write twenty keys, and return the status."""
     async with running(config, in_order=in_order) as node:
         for number in range(20):
             await node.store.propose(commands.put(b"key%d" % number, b"value"))
@@ -66,7 +66,7 @@ async def fill(config: Config, *, in_order: bool = True) -> dict[str, Any]:
 
 
 async def look(config: Config) -> dict[str, Any]:
-    """All of them are there, and it takes writes; the status afterwards."""
+    """Check that the node has all keys and accepts writes, and return the status."""
     async with running(config) as node:
         for number in range(20):
             record, _info = await node.store.get(b"key%d" % number)
@@ -91,7 +91,7 @@ async def join(config: Config, newcomer: Config) -> None:
 
 
 async def add(node: NodeRuntime, member: Member) -> None:
-    """As who joins asks for it: again, until it is started."""
+    """Add a member as a joining node does: retry until it has started."""
     while True:
         try:
             return await node.store.add_member(member, timeout_s=60.0)
@@ -100,7 +100,7 @@ async def add(node: NodeRuntime, member: Member) -> None:
 
 
 def restore_from_solo(folder: Path, config: Config) -> None:
-    """A backup of twenty keys, made of a `solo` node, into the empty directory of `config`."""
+    """Restore a `solo` node's backup of twenty keys into the empty directory of `config`."""
     solo, file = make_config(folder / "solo", "solo"), folder / "backup"
 
     async def back_up() -> None:

@@ -1,4 +1,4 @@
-"""What the tests of rude clients share: a real node, raw sockets to it, and what must hold afterwards."""
+"""Shared by the tests of misbehaving clients: a real node, raw sockets to it, and the checks afterwards."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ MSGPACK = {"Content-Type": "application/msgpack"}
 KEY_BYTES_MAX, VALUE_BYTES_MAX = 480, 1 << 20
 
 PROCESSES: dict[int, set[psutil.Process]] = {}
-"""Of each deployment, by its supervisor's pid, as they were at the beginning."""
+"""The initial processes of each deployment, by its supervisor's pid."""
 
 
 def processes(node: Deployment) -> set[psutil.Process]:
-    """All of the deployment: a replaced one is no longer running."""
+    """Return the deployment's processes. One that gets replaced later no longer counts as running."""
     assert node.process is not None
     if node.process.pid not in PROCESSES:
         PROCESSES[node.process.pid] = set(psutil.Process(node.process.pid).children(recursive=True))
@@ -60,7 +60,7 @@ def workers(node: Deployment) -> list[psutil.Process]:
 
 @contextmanager
 def unharmed(node: Deployment, headers: dict[str, str] | None = None) -> Iterator[None]:
-    """Afterwards the same processes serve a put and a get."""
+    """Check after the block that the same processes serve a put and a get."""
     before = processes(node)
     assert len(before) >= 3  # the node, gunicorn, a worker
     yield
@@ -82,7 +82,7 @@ def connect(node: Deployment) -> socket.socket:
 
 
 def raw(node: Deployment, *parts: bytes) -> bytes:
-    """Everything that comes back for the bytes, until the server closes."""
+    """Send the bytes, and return everything received until the server closes."""
     with connect(node) as connection:
         with suppress(ConnectionError):
             for part in parts:
@@ -100,7 +100,7 @@ def read_all(connection: socket.socket) -> bytes:
 
 
 def assert_refused(received: bytes, status: int, code: str) -> None:
-    """The last answer on the wire is this problem."""
+    """Assert that the last answer on the wire is this problem."""
     head, _, body = received.rpartition(b"\r\n\r\n")
     found = re.findall(rb"HTTP/1\.1 (\d+)", head)
     assert found, received

@@ -1,4 +1,4 @@
-"""Backup of a running node, restore into an empty directory, and what restore refuses."""
+"""Backing up a running node, restoring into an empty directory, and refused restores."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def old(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
 
 @pytest.fixture(scope="module")
 def backup(old: Deployment, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Of the old node, taken while it was written to."""
+    """A backup of the old node, taken during writes."""
     file = tmp_path_factory.mktemp("backup") / "backup.stream"
     done = threading.Event()
 
@@ -59,7 +59,8 @@ def backup(old: Deployment, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_a_backup_can_go_to_standard_output(old: Deployment, tmp_path: Path) -> None:
-    """Whole, and with nothing else; messages go to standard error, and without a terminal there is no progress."""
+    """Standard output has only the backup. Messages go to standard error, without progress unless it is
+    a terminal."""
     revision = old.status()["revision"]
     result = run_here("backup", "-", "--config", old.config, environ={})
     assert result.returncode == 0
@@ -93,7 +94,7 @@ def test_restored_node_has_the_data_under_new_revisions(backup: Path, tmp_path: 
 
 @pytest.mark.long
 def test_restore_refuses_a_directory_that_holds_data(backup: Path, tmp_path: Path) -> None:
-    """Data that is there is never replaced."""
+    """A restore never replaces existing data."""
     other = Deployment(tmp_path / "other", storage="lmdb")
     with other.started() as node:
         assert node.request("PUT", "/v1/kv/mine", b"1").status == 204
@@ -105,7 +106,7 @@ def test_restore_refuses_a_directory_that_holds_data(backup: Path, tmp_path: Pat
 
 
 def test_a_restore_says_what_its_first_start_needs(backup: Path, tmp_path: Path) -> None:
-    """The node begins a cluster with the data, so it has to be told to."""
+    """The restored node must bootstrap a cluster, and the output says so."""
     restored = Deployment(tmp_path / "new", storage="memory")
     result = run_here("restore", str(backup), "--config", str(restored.config), environ={"BOOTSTRAP": "false"})
     assert result.returncode == 0
@@ -114,8 +115,8 @@ def test_a_restore_says_what_its_first_start_needs(backup: Path, tmp_path: Path)
 
 @pytest.mark.parametrize("damage", ["flipped", "revision", "short", "longer", "other format", "no stream"])
 def test_restore_refuses_a_damaged_file_and_leaves_nothing(backup: Path, tmp_path: Path, damage: str) -> None:
-    """A flipped byte, a missing end, an extra byte, another format: refused by name, and the directory is as
-    empty as before, so the next try with a good file works."""
+    """A flipped, missing or extra byte, or another format, gets a specific error. The directory stays empty, so a
+    retry with a good file works."""
     data = bytearray(backup.read_bytes())
     if damage == "flipped":
         data[len(data) // 2] ^= 1
@@ -141,7 +142,7 @@ def test_restore_refuses_a_damaged_file_and_leaves_nothing(backup: Path, tmp_pat
 
 @pytest.mark.long
 def test_a_restore_that_was_killed_begins_no_cluster(backup: Path, tmp_path: Path) -> None:
-    """It says so, and the same command finishes it."""
+    """The node reports the interrupted restore, and the same command finishes it."""
     target = Deployment(tmp_path / "target", storage="lmdb")
     program = """if True:
         import os, sys
@@ -160,7 +161,7 @@ def test_a_restore_that_was_killed_begins_no_cluster(backup: Path, tmp_path: Pat
 
 @pytest.mark.long
 def test_backup_without_a_node_or_onto_a_file_is_refused(tmp_path: Path) -> None:
-    """No running node, or a file that exists: one line that names the remedy, and no file is made."""
+    """Without a running node, or if the file exists, one line names the remedy and no file is written."""
     node = Deployment(tmp_path / "node", storage="lmdb")
     file = tmp_path / "b"
     result = said_here("backup", file, "--config", node.config)

@@ -1,4 +1,4 @@
-"""What broken and hostile clients send, through real sockets to a real node: LMDB behind it, gunicorn before it.
+"""Requests of broken and hostile clients, sent over real sockets to a real node with gunicorn and LMDB.
 
 Each request gets a clear answer, and afterwards the same processes serve everybody else.
 """
@@ -35,18 +35,18 @@ pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http]
 
 @pytest.mark.parametrize("request_bytes", bad.MALFORMED)
 def test_malformed_requests(node: Deployment, request_bytes: bytes) -> None:
-    """No, doubled, negative or huge lengths, two framings at once, no HTTP at all: 400."""
+    """Missing, duplicate, negative or huge lengths, two framings at once, and data that is not HTTP get 400."""
     assert_refused(raw(node, request_bytes), 400, "malformed_request")
 
 
 @pytest.mark.parametrize(("request_bytes", "status", "code"), bad.NOT_SERVED)
 def test_requests_that_are_not_served(node: Deployment, request_bytes: bytes, status: int, code: str) -> None:
-    """What is well-formed and not possible says why."""
+    """A well-formed request that cannot be served gets the reason."""
     assert_refused(raw(node, request_bytes), status, code)
 
 
 def test_a_put_without_a_length_has_an_empty_value(node: Deployment) -> None:
-    """As HTTP has it; what follows is a request of its own, and this one is none."""
+    """As HTTP specifies, the bytes after the head are the next request, and here that one is invalid."""
     received = raw(node, b"PUT /v1/kv/lengthless HTTP/1.1\r\n" + HOST + b"\r\nvalue")
     assert received.startswith(b"HTTP/1.1 204"), received
     assert node.request("GET", "/v1/kv/lengthless").body == b""
@@ -63,7 +63,7 @@ def test_no_request_is_smuggled(node: Deployment) -> None:
 
 
 def test_nothing_is_decompressed(node: Deployment) -> None:
-    """A gzip bomb is refused as what it is, whatever would come out of it; so is the encoding of the transfer."""
+    """A gzip bomb is refused for its encoding, whatever it would expand to. So is a compressed transfer encoding."""
     bomb = gzip.compress(bytes(256 << 20), 1)
     for encoding in ("gzip", "deflate", "br", "zstd", "identity, gzip"):
         answer = node.request("PUT", "/v1/kv/bomb", bomb, {"Content-Encoding": encoding})
@@ -79,7 +79,7 @@ def test_nothing_is_decompressed(node: Deployment) -> None:
 
 @pytest.mark.parametrize("body", bad.BAD_INSERTS)
 def test_bodies_that_are_no_command(node: Deployment, body: bytes) -> None:
-    """Huge claims, depth, trailing bytes, truncation, extension types, numbers, doubled and wrong fields: `error`."""
+    """Huge lengths, deep nesting, trailing or missing bytes, extension types, numbers and bad fields get `error`."""
     answer = node.request("POST", "/insert-val", body, MSGPACK)
     assert (answer.status, answer.body) == (200, b"error")
 
@@ -88,13 +88,13 @@ def test_bodies_that_are_no_command(node: Deployment, body: bytes) -> None:
 def test_bodies_that_are_no_document(
     node: Deployment, body: bytes, content_type: str, status: int, code: str
 ) -> None:
-    """The same where a transaction is expected."""
+    """The transaction route refuses such bodies too."""
     assert_problem(node.request("POST", "/v1/txn", body, {"Content-Type": content_type}), status, code)
 
 
 @pytest.mark.parametrize("name", bad.BOMBS)
 def test_msgpack_that_lies_or_surprises(node: Deployment, name: str) -> None:
-    """What a header claims costs nothing, and nothing becomes something else on the way: 400."""
+    """A length in a msgpack header allocates nothing, and no value is silently converted: 400."""
     before = memory(node)
     wanted = (413, "txn_too_large") if name in bad.TOO_MANY else (400, "malformed_body")
     assert_problem(node.request("POST", "/v1/txn", bad.BOMBS[name], MSGPACK), *wanted)
@@ -105,7 +105,7 @@ def test_msgpack_that_lies_or_surprises(node: Deployment, name: str) -> None:
 
 @pytest.mark.parametrize("name", bad.JSON_BOMBS)
 def test_json_that_surprises(node: Deployment, name: str) -> None:
-    """The same for JSON."""
+    """JSON with such surprises is refused too."""
     wanted = (413, "txn_too_large") if name in bad.TOO_MANY else (400, "malformed_body")
     assert_problem(node.request("POST", "/v1/txn", bad.JSON_BOMBS[name], JSON), *wanted)
 
@@ -127,7 +127,7 @@ def test_json_that_surprises(node: Deployment, name: str) -> None:
     ],
 )
 def test_keys_that_cannot_be(node: Deployment, key: str, code: str) -> None:
-    """Empty, too long, wrongly encoded: the same answer whatever was asked."""
+    """Empty, too long and wrongly encoded keys get the same answer for every kind of request."""
     for method in ("GET", "PUT", "DELETE"):
         assert_problem(node.request(method, f"/v1/kv/{key}", b"x"), 400, code)
     assert node.request("HEAD", f"/v1/kv/{key}").status == 400
@@ -138,7 +138,7 @@ def test_keys_that_cannot_be(node: Deployment, key: str, code: str) -> None:
     ["%00", "..", "../..", "%2F", "%252F", "%2e%2e%2f", "%00kv", "%FF", "\\", "a/../../etc/passwd", "meta", "%01"],
 )
 def test_strange_keys_are_keys(node: Deployment, path: str) -> None:
-    """NUL, dots, slashes, doubled encoding, names of tables, 0xFF: each is a key, and only that one."""
+    """Keys with NUL, dots, slashes, double encoding, table names or 0xFF are valid and distinct."""
     value = f"of {path}".encode()
     assert node.request("GET", f"/v1/kv/strange/{path}").status == 404
     assert node.request("PUT", f"/v1/kv/strange/{path}", value).status == 204
@@ -148,7 +148,7 @@ def test_strange_keys_are_keys(node: Deployment, path: str) -> None:
 
 
 def test_sizes_at_their_limits(node: Deployment) -> None:
-    """The longest key and the largest value are taken, one byte more is not; so for keys made of escapes."""
+    """The longest key and the largest value are accepted, and one byte more is not, even in a key of escapes."""
     for key in ("k" * KEY_BYTES_MAX, "%00" * KEY_BYTES_MAX):
         assert node.request("PUT", f"/v1/kv/{key}", b"v").status == 204
         assert node.request("GET", f"/v1/kv/{key}").body == b"v"
@@ -174,7 +174,7 @@ def test_transactions_beyond_the_limits(node: Deployment, document: Any, status:
 
 
 def test_a_transaction_of_a_million_operations(node: Deployment) -> None:
-    """Is too large as a body, and, written as densely as can be, as a transaction."""
+    """It is too large as a body and, in the densest encoding, too large as a transaction."""
     put = {"op": "put", "key": "a", "value": ""}
     answer = node.request("POST", "/v1/txn", msgpack.packb({"then": [put] * 100_000}), MSGPACK)
     assert_problem(answer, 413, "txn_too_large")
@@ -184,7 +184,7 @@ def test_a_transaction_of_a_million_operations(node: Deployment) -> None:
 
 
 def test_a_command_touches_only_so_much(node: Deployment) -> None:
-    """More than 1,024 keys in one command is 413, all of it or nothing; `end` before `start` is named."""
+    """A command on more than 1,024 keys gets 413 and changes nothing; `end` before `start` gets its own error."""
     keys = [f"many/{number}" for number in range(1_025)]
     for part in (keys[:1_000], keys[1_000:]):
         document = {"then": [{"op": "put", "key": key, "value": ""} for key in part]}
@@ -200,14 +200,14 @@ def test_a_command_touches_only_so_much(node: Deployment) -> None:
 
 @pytest.mark.parametrize(("query", "code"), bad.BAD_READS)
 def test_wrong_read_options(node: Deployment, query: str, code: str) -> None:
-    """Misspelt, doubled, out of range, in the future: 400 with the name."""
+    """A misspelt, duplicate, out-of-range or future option gets 400 with its name."""
     query = query.replace("revision=99", "revision=999999999999")
     assert_problem(node.request("GET", f"/v1/kv/a?{query}"), 400, code)
 
 
 @pytest.mark.parametrize(("query", "code"), bad.BAD_RANGES)
 def test_wrong_ranges(node: Deployment, query: str, code: str) -> None:
-    """The end before the start, limits beyond what a page has, unknown names: 400."""
+    """An end before the start, a limit above the page size and unknown names get 400."""
     query = query.replace("revision=100", "revision=999999999999")
     assert_problem(node.request("GET", f"/v1/kv?{query}"), 400, code)
 
@@ -221,7 +221,7 @@ def test_a_prefix_without_an_end(node: Deployment, prefix: str) -> None:
 
 
 def test_a_range_without_an_end_comes_in_pages(node: Deployment) -> None:
-    """However much there is, one answer has so many rows and bytes."""
+    """One answer has a limited number of rows and bytes, however large the range is."""
     for number in range(6):
         assert node.request("PUT", f"/v1/kv/pages/{number}", b"v" * VALUE_BYTES_MAX).status == 204
     answer = node.request("GET", "/v1/kv?prefix=pages/&limit=1000")
@@ -249,7 +249,7 @@ def test_a_range_without_an_end_comes_in_pages(node: Deployment) -> None:
     ],
 )
 def test_wrong_numbers(node: Deployment, path: str, code: str) -> None:
-    """Revisions, limits and times have bounds wherever they stand."""
+    """Revisions, limits and times have bounds on every route."""
     assert_problem(node.request("GET", path), 400, code)
 
 
@@ -262,14 +262,14 @@ def test_event_ids_that_are_none(node: Deployment, last: bytes) -> None:
 
 @pytest.mark.parametrize("path", ["/v1/kv/a", "/v1/kv"])
 def test_revisions_to_come(node: Deployment, path: str) -> None:
-    """A read that waits for a revision which does not come ends in time and says so; changes after it are refused."""
+    """A read that waits for a future revision times out with an error; changes after that revision are refused."""
     answer = node.request("GET", f"{path}?min_revision={(1 << 63) - 1}&timeout_s=0.1")
     assert_problem(answer, 503, "revision_not_reached")
     assert_problem(node.request("GET", f"/v1/changes?after={(1 << 63) - 1}"), 400, "future_revision")
 
 
 def test_idempotency_keys(node: Deployment) -> None:
-    """Empty or too long is 400; used again with another body, key or kind of request is 422."""
+    """An empty or too long key gets 400. Reusing it with another body, key or kind of request gets 422."""
     for key in ("", "k" * 129):
         answer = node.request("PUT", "/v1/kv/once", b"1", {"Idempotency-Key": key})
         assert_problem(answer, 400, "bad_idempotency_key")
@@ -308,7 +308,7 @@ def test_idempotency_keys(node: Deployment) -> None:
     ],
 )
 def test_routes_that_are_none(node: Deployment, method: str, path: str, status: int) -> None:
-    """Paths are taken literally, and another method is not the same request."""
+    """Paths match literally, and each method is a different request."""
     assert node.request(method, path, b"").status == status
 
 
@@ -345,7 +345,7 @@ PIECES = [
 
 
 def test_requests_with_a_few_wrong_bytes(node: Deployment) -> None:
-    """Whatever one makes of good requests by chance is carried out or refused, and is never a defect."""
+    """A randomly corrupted request is carried out or refused, and never causes an internal error."""
     chance = random.Random(1)
     for _ in range(1_000):
         head = bytearray(chance.choice(TEMPLATES))

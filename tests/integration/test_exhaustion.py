@@ -1,4 +1,4 @@
-"""Clients that dawdle, flood, or are too many for a real node: it fails closed, and recovers."""
+"""A real node refuses clients that are too slow, flood it or are too many, and then recovers."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ keepalive_s = 1.0
 
 @pytest.fixture(scope="module")
 def started_with(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], Deployment]]:
-    """The node that has these settings; the first time, it is started."""
+    """Return the node with these settings, and start it on first use."""
     with ExitStack() as stack:
 
         @cache
@@ -55,14 +55,14 @@ def started_with(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[
 
 @pytest.fixture
 def hasty(started_with: Callable[[str], Deployment]) -> Iterator[Deployment]:
-    """One with small limits that is done quickly with those who dawdle."""
+    """A node with small limits and short timeouts."""
     with unharmed(started_with(HASTY)):
         yield started_with(HASTY)
 
 
 @pytest.fixture
 def small(started_with: Callable[[str], Deployment]) -> Iterator[Deployment]:
-    """One with small limits that is patient with a client held up by the machine."""
+    """A node with small limits, and timeouts long enough for a client on a busy machine."""
     with unharmed(started_with(SMALL)):
         yield started_with(SMALL)
 
@@ -90,7 +90,7 @@ def small(started_with: Callable[[str], Deployment]) -> Iterator[Deployment]:
     ids=["chunks", "chunk extension", "header", "headers", "target", "method"],
 )
 def test_what_never_ends(node: Deployment, start: bytes, piece: bytes, status: int, code: str) -> None:
-    """Is cut off at the limit, and told so if the client listens."""
+    """An endless request is cut off at the limit, with an error if the client reads it."""
     with connect(node) as connection:
         connection.sendall(start)
         sent = 0
@@ -130,7 +130,7 @@ def test_the_slow_are_cut_off(hasty: Deployment, head: bytes, trickle: bytes, co
 
 
 def test_more_connections_than_allowed(hasty: Deployment) -> None:
-    """Ten times as many as a worker takes, all idle: the others are told to come back, and later there is room."""
+    """With ten times the allowed idle connections, the extra ones are asked to retry, and later there is room."""
     with ExitStack() as stack:
         held = [stack.enter_context(connect(hasty)) for _ in range(600)]
         told = [each for each in held if is_refused(each)]
@@ -139,7 +139,7 @@ def test_more_connections_than_allowed(hasty: Deployment) -> None:
 
 
 def is_refused(connection: socket.socket) -> bool:
-    """Whether the server said something to a client that asked for nothing, before it closes everybody's idle one."""
+    """Whether the server sent an error to an idle client, before it closes all idle connections."""
     connection.settimeout(30)
     with suppress(ConnectionResetError):
         return connection.recv(1, socket.MSG_PEEK) == b"H"
@@ -147,12 +147,12 @@ def is_refused(connection: socket.socket) -> bool:
 
 
 def test_idle_watches(hasty: Deployment) -> None:
-    """As many watches as there may be connections: each is answered or told 503, and those who leave make room."""
+    """Each of as many watches as there may be connections is served or gets 503. Closed watches make room."""
     with ExitStack() as stack:
         held = []
         for _ in range(100):
             held.append(stack.enter_context(connect(hasty)))
-            with suppress(ConnectionError):  # at once: who says nothing for a second is cut off
+            with suppress(ConnectionError):  # at once: a client that is silent for a second is cut off
                 held[-1].sendall(b"GET /v1/watch HTTP/1.1\r\n" + HOST + b"\r\n")
         first = set(map(first_words, held))
     assert {b"HTTP/1.1 200", b"HTTP/1.1 503"} <= first <= {b"HTTP/1.1 200", b"HTTP/1.1 503", b""}
@@ -165,7 +165,7 @@ def first_words(connection: socket.socket) -> bytes:
 
 
 def test_a_watcher_that_never_reads(small: Deployment) -> None:
-    """Is cut off; meanwhile the worker keeps little for it, and others are served."""
+    """A watcher that never reads is cut off. Meanwhile the worker buffers little for it, and serves others."""
     before = memory(small)
     with connect(small) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
@@ -182,7 +182,7 @@ def test_a_watcher_that_never_reads(small: Deployment) -> None:
 
 
 def test_bodies_that_never_come(small: Deployment) -> None:
-    """What is promised is counted before it comes: more than fits is 503, and the promises lapse."""
+    """Announced body sizes count before the bodies arrive. Those that do not fit get 503, and the others expire."""
     head = b"PUT /v1/kv/promised HTTP/1.1\r\n" + HOST + b"Content-Length: 4194304\r\n\r\n"
     with ExitStack() as stack:
         for _ in range(8):
@@ -191,7 +191,7 @@ def test_bodies_that_never_come(small: Deployment) -> None:
 
 
 def test_no_file_descriptor_left(small: Deployment) -> None:
-    """A worker that can open nothing more keeps its connections, and takes new ones when it can again."""
+    """A worker without file descriptors keeps its connections, and accepts new ones once it can."""
     (worker,) = workers(small)
     soft, hard = resource.prlimit(worker.pid, resource.RLIMIT_NOFILE)
     with ExitStack() as stack:

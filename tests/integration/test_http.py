@@ -1,4 +1,4 @@
-"""The HTTP API on a real node: LMDB behind it, gunicorn before it, raw sockets where a client would tidy up."""
+"""The HTTP API on a real node with gunicorn and LMDB. Raw sockets are used where a client would normalise."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
 
 
 def raw(node: Deployment, *requests: bytes) -> bytes:
-    """Everything that comes back for the requests, sent as they are, until the server closes."""
+    """Send the requests unchanged, and return everything received until the server closes."""
     with socket.create_connection(("127.0.0.1", node.port), timeout=60) as connection:
         connection.sendall(b"".join(requests))
         connection.shutdown(socket.SHUT_WR)
@@ -70,7 +70,7 @@ def test_management_port(node: Deployment) -> None:
 
 
 def test_every_byte_is_a_key_of_its_own(node: Deployment) -> None:
-    """256 one-byte keys, percent-encoded or raw as far as HTTP lets them, stay distinct through LMDB and back."""
+    """256 one-byte keys, percent-encoded or raw where HTTP allows it, stay distinct through LMDB and back."""
     for byte in range(256):
         assert node.request("PUT", f"/v1/kv/byte-%{byte:02X}", b"%d" % byte).status == 204
     for byte in range(256):
@@ -90,7 +90,7 @@ def test_keys_are_taken_literally(node: Deployment, key: str) -> None:
 
 
 def test_compare_and_set(node: Deployment) -> None:
-    """ETags make a register: create only once, replace only what was read, 304 for what is known."""
+    """ETags allow creating only once and replacing only the value that was read. An unchanged value gets 304."""
     assert node.request("PUT", "/v1/kv/cas", b"1", {"If-None-Match": "*"}).status == 204
     assert node.request("PUT", "/v1/kv/cas", b"2", {"If-None-Match": "*"}).status == 412
     etag = node.request("GET", "/v1/kv/cas").headers["etag"]
@@ -103,7 +103,7 @@ def test_compare_and_set(node: Deployment) -> None:
 
 
 def test_old_revisions_and_idempotency(node: Deployment) -> None:
-    """A key reads as it was; the same idempotency key writes once; another body under it is 422."""
+    """Old revisions can be read. The same idempotency key writes once, and gets 422 with another body."""
     first = int(node.request("PUT", "/v1/kv/past", b"old").headers["raftkv-revision"])
     key = {"Idempotency-Key": "once"}
     second = node.request("PUT", "/v1/kv/past", b"new", key).headers["raftkv-revision"]
@@ -115,7 +115,7 @@ def test_old_revisions_and_idempotency(node: Deployment) -> None:
 
 @pytest.mark.parametrize("level", ["linearizable", "lease", "stale"])
 def test_read_levels_say_what_they_had(node: Deployment, level: str) -> None:
-    """The reply names the level, the revision and the node; after a write each level shows it in the end."""
+    """The reply names the level, the revision and the node. Every level eventually shows a write."""
     revision = int(node.request("PUT", f"/v1/kv/level-{level}", b"1").headers["raftkv-revision"])
     answer = node.request("GET", f"/v1/kv/level-{level}?level={level}&min_revision={revision}")
     assert answer.body == b"1"
@@ -140,7 +140,7 @@ def test_errors_are_problems(node: Deployment) -> None:
 
 
 def test_status_metrics_and_health(node: Deployment) -> None:
-    """What operators look at is there."""
+    """The endpoints for operators answer."""
     status = node.status()
     assert set(status) >= {
         "node_id",
@@ -164,7 +164,7 @@ def test_status_metrics_and_health(node: Deployment) -> None:
 
 
 def test_a_killed_worker_is_replaced_and_reads_go_on(node: Deployment) -> None:
-    """kill -9 of every HTTP worker: gunicorn replaces them, and the data is where it was."""
+    """After kill -9 of every HTTP worker, gunicorn replaces them and the data is unchanged."""
     assert node.process is not None
     assert node.request("PUT", "/v1/kv/worker", b"1").status == 204
 

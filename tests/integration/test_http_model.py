@@ -1,5 +1,4 @@
-"""Random requests at real nodes and at a model of the API: status, headers and documents agree, after each and in the
-end."""
+"""Real nodes and a model of the API give the same status, headers and documents for random requests."""
 
 from __future__ import annotations
 
@@ -52,7 +51,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureReque
 @given(st.data())
 @examples(30)
 def test_all_nodes_answer_as_the_model_does(nodes: list[Node], data: st.DataObject) -> None:
-    """Whatever is asked of whichever node, and in whichever order; in the end all of them show the same past."""
+    """This holds for any requests, nodes and order. At the end, all nodes show the same history."""
     api = emptied(nodes[0])
     requests, places = requests_to(api), st.integers(0, len(nodes) - 1)
     for _ in range(data.draw(weighted((1, st.integers(1, 30)), (3, st.integers(30, 40))), "requests")):
@@ -63,7 +62,7 @@ def test_all_nodes_answer_as_the_model_does(nodes: list[Node], data: st.DataObje
 
 
 def emptied(node: Node) -> Api:
-    """A new model, and a store without keys and leases. Its revision is another each time."""
+    """Remove all keys and leases, and return a new model. The revision differs each time."""
     for lease in ask(node, Request("leases", query={"limit": 1_000})).document["leases"]:
         ask(node, Request("revoke", lease["lease"].encode()))
     ask(node, Request("put", b"a", body=b""))
@@ -81,11 +80,11 @@ def everything(api: Api) -> Iterator[Request]:
 
 
 def here(api: Api) -> dict[str, Any]:
-    """Of a read: what this node has, once it has everything."""
+    """Return options for a read of this node's own data, once it has caught up."""
     return {"level": "stale", "min_revision": api.revision}
 
 
-# ------------------------------------------------------------------ what is asked
+# ------------------------------------------------------------------ generating requests
 
 
 def maybe(**fields: st.SearchStrategy[Any]) -> st.SearchStrategy[dict[str, Any]]:
@@ -101,7 +100,7 @@ def seldom(strategy: st.SearchStrategy[dict[str, Any]]) -> st.SearchStrategy[dic
 
 
 def requests_to(api: Api) -> st.SearchStrategy[Request]:
-    """Drawn by where the model stands; but neither a revision nor a lease decides anything: each run has others."""
+    """Draw requests from the model's state, but not from revisions or lease ids, which differ in each run."""
     keys, names = st.sampled_from(KEYS), st.sampled_from(NAMES)
     values = st.sampled_from([b"", b"1", b"-20", b"\xff\x00", b"9223372036854775807"])
     past = st.integers(0, 5).map(lambda back: max(api.began, api.revision - back))
@@ -196,23 +195,23 @@ def requests_to(api: Api) -> st.SearchStrategy[Request]:
 
 
 def release(api: Api, back: int) -> Request:
-    """A claim that is there, or else one that is not."""
+    """Release an existing claim, or a missing one if there is none."""
     claims = [(key.rpartition(b"/")[0], lease) for lease, key in api.owners.items() if key not in KEYS]
     below, lease = [(NAMES[0], "1"), *claims][-1 - back % (len(claims) + 1)]
     return Request("release", unquote_to_bytes(below), {"lease": lease})
 
 
 def again(api: Api, back: int) -> Request:
-    """A request with an idempotency key, as it was."""
+    """Repeat an earlier request that had an idempotency key."""
     sent = [Request("put", KEYS[0], body=b""), *(request for request, _answer in api.remembered.values())]
     return sent[-1 - back % len(sent)]
 
 
-# ------------------------------------------------------------------ asking
+# ------------------------------------------------------------------ sending requests
 
 
 def agree(api: Api, node: Node, request: Request) -> None:
-    if request.route == "changes":  # they are what this node has by now
+    if request.route == "changes":  # changes come from this node's own data
         ask(node, Request("list", query=here(api)))
     said = ask(node, request)
     expected = api.answer(request, said)
@@ -222,7 +221,7 @@ def agree(api: Api, node: Node, request: Request) -> None:
 
 
 def ask(node: Node, request: Request) -> Answer:
-    """Again while nobody leads, which changes nothing."""
+    """Send a request, and retry while there is no leader; such a failure changes nothing."""
     method, path = ROUTES[request.route]
     path += quote(request.name) if path.endswith("/") else ""
     path += "?" + urlencode(request.query, quote_via=quote) if request.query else ""
@@ -246,7 +245,7 @@ def ask(node: Node, request: Request) -> Answer:
 
 
 def undrawn(document: Any) -> Any:
-    """Without what the server draws for each claim and shows nobody but who reads the claim's key."""
+    """Remove the random part of each claim, which the server shows only to readers of the claim's key."""
     if isinstance(document, dict):
         return {name: undrawn(each) for name, each in document.items()}
     if isinstance(document, (list, tuple)):
@@ -269,14 +268,14 @@ def document_of(route: str, content_type: str, body: bytes) -> Any:
 
 
 def timeless(document: dict[str, Any]) -> dict[str, Any]:
-    """Without the time that leases have left."""
+    """Remove the remaining time of leases."""
     for lease in [document, *document.get("leases", ())]:
         assert 0 < lease.pop("left_s", HOUR_S) <= HOUR_S
     return document
 
 
 def as_json(document: Any) -> Any:
-    """In JSON, bytes stand as text, or under another name as base64."""
+    """Convert bytes as JSON does: to text, or to base64 under another name."""
     if isinstance(document, list):
         return [as_json(each) for each in document]
     if not isinstance(document, dict):

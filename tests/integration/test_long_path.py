@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.lmdb, pytest.mark.http]
 
 @pytest.mark.long
 def test_a_path_of_200_characters_works_throughout(tmp_path: Path) -> None:
-    """The node, its HTTP workers and the command line meet at the node socket all the same, also after kill -9."""
+    """The node, its HTTP workers and the command line still meet at the node socket, also after kill -9."""
     data = tmp_path / ("d" * 99) / ("e" * 99)
     assert len(str(data)) > 200
     backup = tmp_path / "backup"

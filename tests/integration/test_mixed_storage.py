@@ -1,5 +1,5 @@
-"""Nodes of one cluster on different storage engines, one of them from outside: under load, through kills and streams
-from each engine to the next, all hold the same data."""
+"""Nodes with different storage engines, including a third-party one, hold the same data under load, through
+kills, and after streams from each engine to the next."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def nodes(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Nodes]:
 
 @pytest.fixture
 def members(nodes: Nodes) -> list[Node]:
-    """Three, each on an engine of its own."""
+    """Three nodes, each with a different storage engine."""
     made = [node for storage in STORAGES for node in nodes.make(storage, storage=storage)]
     for node in made:
         node.configure(nodes.addresses(), bootstrap=node is made[0], more=PATIENT)
@@ -46,20 +46,20 @@ def members(nodes: Nodes) -> list[Node]:
 
 
 def lead(node: Node) -> None:
-    """Have it lead."""
+    """Make the node the leader."""
     handed = f"/v1/leader?node_id={node.node_id}"
     wait_for(lambda: node.request("POST", handed, port=node.management_port).status == 204, "a hand-over")
     wait_for(lambda: node.status()["role"] == "leader", f"{node.node_id} leads")
 
 
 def applied_all(node: Node, others: Sequence[Node]) -> None:
-    """It has applied what they have committed by now."""
+    """Wait until the node has applied everything that the others have committed by now."""
     wanted = max(other.status()["commit_index"] for other in others)
     wait_for(lambda: node.status()["applied_index"] >= wanted, f"{node.node_id} has caught up", PATIENCE_S)
 
 
 def compare(members: Sequence[Node]) -> None:
-    """All have applied the same, hold the same, and have found nothing against each other."""
+    """Check that all members applied the same entries, hold the same data and report no difference."""
 
     def at_rest() -> list[dict[str, object]]:
         said = [node.status() for node in members]
@@ -71,7 +71,7 @@ def compare(members: Sequence[Node]) -> None:
 
 
 def unharmed(ledger: Ledger, members: Sequence[Node]) -> None:
-    """What was acknowledged is there, and what was refused is not, whichever storage is asked."""
+    """Check that every storage has all acknowledged writes and no refused ones."""
     assert ledger.acknowledged > COMPARED_EVERY
     for node in members:
         assert ledger.faults(rows(node)) == [], node.node_id
@@ -79,8 +79,8 @@ def unharmed(ledger: Ledger, members: Sequence[Node]) -> None:
 
 @pytest.mark.long
 def test_different_storages_agree_through_kills(members: list[Node]) -> None:
-    """A follower of each engine is killed with all its processes and comes back, while clients write at all nodes.
-    Members go on to find that they agree."""
+    """A follower of each engine is killed with all its processes and comes back, while clients write at all
+    nodes. The members' digests keep agreeing."""
     with ExitStack() as stack:
         loads = [stack.enter_context(Load(node, node.node_id, clients=1)) for node in members]
         for number, victim in enumerate(members):
@@ -109,7 +109,7 @@ def test_different_storages_agree_through_kills(members: list[Node]) -> None:
 
 
 def test_a_stream_goes_from_any_storage_to_another(nodes: Nodes, members: list[Node]) -> None:
-    """While clients write, a newcomer of the next engine gets the store of a leader of each, and serves it."""
+    """While clients write, a leader on each engine streams its store to a new member on the next, which serves it."""
     with Load(members[0], clients=8) as load:
         load.wait_for(COMPARED_EVERY, 240.0)
         for leader, storage in zip(members, [*STORAGES[1:], STORAGES[0]], strict=True):

@@ -1,4 +1,4 @@
-"""The one test of the whole that runs on every interpreter."""
+"""The only end-to-end test that runs on every interpreter."""
 
 from __future__ import annotations
 
@@ -14,5 +14,5 @@ from tools.start_write_restart import start_write_restart
 @pytest.mark.http
 @pytest.mark.smoke
 def test_what_was_written_is_there_after_a_restart(tmp_path: Path) -> None:
-    """`raftkv up`, a PUT, Ctrl-C, `raftkv up`: the value is there, and both ends were clean."""
+    """After `raftkv up`, a PUT, Ctrl-C and `raftkv up`, the value is there, and both runs exit cleanly."""
     start_write_restart(Path(sys.executable).parent / "raftkv", tmp_path)

@@ -1,4 +1,4 @@
-"""`raftkv serve` on a data directory that is in use, another's, or put together from two: refused, by name."""
+"""`raftkv serve` refuses a data directory that is in use, belongs to another node, or is mixed from two."""
 
 from __future__ import annotations
 
@@ -23,8 +23,7 @@ OTHER_CLUSTER = "0123456789abcdef" * 2
 
 @pytest.fixture(scope="module")
 def lives(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Two data directories: `first`, and `second`, which was restored from its backup and so has another history
-    and another cluster."""
+    """Two data directories: `first`, and `second`, restored from its backup into another history and cluster."""
     folder = tmp_path_factory.mktemp("lives")
     first = Deployment(folder / "1", storage="lmdb", data=folder / "first")
     second = Deployment(folder / "2", storage="lmdb", data=folder / "second")
@@ -50,7 +49,7 @@ def data(lives: Path, tmp_path: Path) -> Path:
 
 
 def refused(node: Deployment, status: int = REFUSED) -> str:
-    """What `serve` said, in one line, when it ended with this status; nothing that holds data has changed."""
+    """Return the line that `serve` printed, after checking its exit status and that no data file changed."""
     before = contents(node.data)
     said_before = len(node.output()) if node.log.exists() else 0
     node.start(wait=False)
@@ -66,14 +65,14 @@ def refused(node: Deployment, status: int = REFUSED) -> str:
 
 
 def contents(data: Path) -> dict[str, str]:
-    """Every file but what tells who runs: the lock, LMDB's table of readers, `run`."""
+    """Return every file except those about running processes: the lock, LMDB's table of readers, and `run`."""
     passing = {"lock", "lock.mdb", "node.pid", "resolved.json", "socket"}
     files = (path for path in data.rglob("*") if path.is_file() and path.name not in passing)
     return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
 def test_a_second_node_is_refused_while_the_first_goes_on(data: Path, tmp_path: Path) -> None:
-    """It is told which process to stop, touches nothing, and takes no port."""
+    """The second node names the process to stop, changes nothing and binds no port."""
     with Deployment(tmp_path / "1", storage="lmdb", data=data).started() as first:
         second = Deployment(tmp_path / "2", storage="lmdb", data=data)
         assert first.process is not None
@@ -90,8 +89,7 @@ def test_a_second_node_is_refused_while_the_first_goes_on(data: Path, tmp_path: 
 
 
 def test_another_node_cluster_or_engine_is_refused(data: Path, tmp_path: Path) -> None:
-    """Each refusal names whose the directory is, who came, and which line of the file to change; its owner starts
-    on it afterwards."""
+    """Each error names the owner, the intruder and the setting to change. The owner can still start."""
     cluster = json.loads((data / "identity.json").read_text())["cluster_id"]
     for wrong, what, there, here, key in (
         (Deployment(tmp_path / "n", storage="lmdb", node_id="node2", data=data), "node", "node1", "node2", "node.id"),
@@ -111,7 +109,7 @@ def test_another_node_cluster_or_engine_is_refused(data: Path, tmp_path: Path) -
 
 
 def test_folders_of_two_histories_are_refused(lives: Path, data: Path, tmp_path: Path) -> None:
-    """A log beside a store of another history, or a store of another cluster: both ids are named."""
+    """For a log and a store of different histories, or a store of another cluster, the error names both ids."""
     (first, log), (second, other_log) = ids(lives / "first"), ids(lives / "second")
     node = Deployment(tmp_path, storage="lmdb", data=data)
     shutil.move(data / "log", tmp_path / "log")
@@ -126,14 +124,15 @@ def test_folders_of_two_histories_are_refused(lives: Path, data: Path, tmp_path:
 
 
 def ids(data: Path) -> tuple[str, str]:
-    """The cluster's, from the identity, and the history's, from the log."""
+    """Return the cluster id from the identity, and the history id from the log."""
     pointer = PointerFile.load(RealDisk(), data / "log")
     assert pointer is not None
     return json.loads((data / "identity.json").read_text())["cluster_id"], pointer.value.history_id.hex()
 
 
 def test_a_lost_log_or_identity_is_refused(data: Path, tmp_path: Path) -> None:
-    """A store whose log is gone may lack what was acknowledged last; a store without identity is nobody's."""
+    """A store without its log may lack the last acknowledged writes; a store without an identity has no
+    known owner."""
     node = Deployment(tmp_path, storage="lmdb", data=data)
     (data / "identity.json").rename(tmp_path / "identity")
     assert "holds data but no identity.json" in refused(node)

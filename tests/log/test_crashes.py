@@ -1,4 +1,4 @@
-"""After a crash at any call, the log is what a model of its promises allows, and nothing else."""
+"""After a crash at any call, the log is in a state that a model of its guarantees allows."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftkv_core.testing.log import SimulatedLog, entries
 
 
 class View(NamedTuple):
-    """What the log must say after one call: entries above `origin`, trimming aside."""
+    """The log's expected contents after one call: the entries above `origin`, ignoring trims."""
 
     number: int
     epoch: int
@@ -40,14 +40,14 @@ class View(NamedTuple):
 
 
 class Checked:
-    """A log and the views that it may come back with: those since the last one known to be durable."""
+    """A log, and the views that it may have after a crash: the last durable one and all later ones."""
 
     def __init__(self, **options: object) -> None:
         self.sim = SimulatedLog(**options)  # type: ignore[arg-type]
         self.view = View(0, 0, Position(0, 0), (), Ballot(0, None), b"")
         self.views = [self.view]
         self.durable = 0
-        """The number of the newest view that a barrier called durable."""
+        """The number of the newest view that a barrier reported as durable."""
         self.trimmed = 0
         self.other_history: bytes | None = None
 
@@ -107,7 +107,7 @@ class Checked:
         return self.views
 
     def check_live(self) -> None:
-        """What the log says while it is open is the newest view."""
+        """Check that the open log matches the newest view."""
         log, view = self.log, self.view
         assert view.origin.index <= log.base.index <= max(self.trimmed, view.origin.index)
         assert log.last_index == view.last
@@ -123,7 +123,7 @@ class Checked:
         assert log.base.index <= log.synced_index <= log.last_index
 
     def recover(self, restart: Callable[[], None]) -> None:
-        """Restart, compare with the views, go on with the one that came back."""
+        """Restart, compare the log with the views, and continue from the one that it matches."""
         candidates = self.candidates()
         synced, resetting, view = self.log.synced_index, self.resetting, self.view
         restart()
@@ -164,7 +164,7 @@ class Checked:
 
 
 def scenario(checked: Checked) -> None:
-    """Everything a log does, once, with some of it overlapping."""
+    """Use each of the log's operations once, some of them overlapping."""
     run = checked.sim.executor.run
     step = checked.sim.executor.step
     checked.set_state(1, "a")
@@ -214,7 +214,7 @@ def scenario_length() -> tuple[int, int]:
 
 @pytest.mark.parametrize("choice", [None, 1, *(pytest.param(choice, marks=pytest.mark.long) for choice in (2, 3))])
 def test_a_crash_at_every_call_leaves_what_was_promised(choice: int | None) -> None:
-    """Wherever the power goes in a life that uses everything, all that was called durable comes back."""
+    """Wherever the power fails in the scenario, everything that was reported as durable survives."""
     start, end = scenario_length()
     assert end - start > 150
     for call in range(start, end):
@@ -279,7 +279,7 @@ def test_a_crash_at_every_call_of_creation_leaves_a_new_log() -> None:
 
 
 class SimulatedLogThatCrashes(SimulatedLog):
-    """Keeps itself, because its constructor does not return."""
+    """Keeps a reference to itself, because its constructor does not return."""
 
     last: SimulatedLogThatCrashes
 
@@ -293,7 +293,7 @@ class SimulatedLogThatCrashes(SimulatedLog):
 
 
 class Life(Checked):
-    """Moves that are valid whatever came before, from small numbers."""
+    """Turns small numbers into moves that are valid in any state."""
 
     def grow(self, rises: list[bool], size: int) -> None:
         term = max(self.log.last.term, self.log.term)
@@ -320,7 +320,7 @@ class Life(Checked):
             self.set_history(history)
 
     def work_meanwhile(self, calls: int, move: Callable[[], None]) -> None:
-        """The loop makes a move in the middle of the writer's work."""
+        """Let the event loop make a move in the middle of the writer's work."""
 
         def on_call(*_: object) -> None:
             nonlocal calls
@@ -365,7 +365,7 @@ HISTORIES = [b"j" * 16, b"k" * 16]
 
 
 class CrashingLog(RuleBasedStateMachine):
-    """Any moves in any order, as Hypothesis finds them and makes them small."""
+    """Lets Hypothesis generate and shrink any sequence of moves."""
 
     @initialize(segment_bytes=st.sampled_from(SEGMENT_BYTES), cache_bytes=st.sampled_from(CACHE_BYTES))
     def begin(self, segment_bytes: int, cache_bytes: int) -> None:
@@ -441,7 +441,7 @@ TestCrashingLog.settings = settings(
 
 
 def wander(seed: int, steps: int) -> None:
-    """Random moves in proportions that bring a log into every corner."""
+    """Make random moves, weighted so that the log reaches its rare states."""
     source = random.Random(seed)
     pick, some = source.choice, source.randrange
     life = Life(segment_bytes=pick(SEGMENT_BYTES), cache_bytes=pick(CACHE_BYTES))
@@ -469,13 +469,13 @@ def wander(seed: int, steps: int) -> None:
 
 @pytest.mark.parametrize("seed", range(50))
 def test_a_random_life_keeps_what_was_promised(seed: int) -> None:
-    """Long lives with many crashes: what Hypothesis seldom reaches."""
+    """Long runs with many crashes reach states that Hypothesis seldom does."""
     wander(seed, 150)
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_without_sync_a_power_loss_leaves_a_prefix(seed: int) -> None:
-    """A log that does not sync may lose its end, but opens, and what is left has no gap."""
+    """A log that does not sync may lose its end, but it opens, and the rest has no gap."""
     source = random.Random(seed)
     sim = SimulatedLog(sync=False)
     views: list[list[Entry]] = [[]]

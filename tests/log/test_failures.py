@@ -14,7 +14,7 @@ from raftkv_core.testing.log import SimulatedLog, entries
 
 @pytest.mark.parametrize("operation", ["write", "sync"])
 def test_a_failed_write_or_sync_is_never_retried(operation: Operation) -> None:
-    """One failure ends it: a second sync would succeed without having written anything."""
+    """One failure stops the log, because a second sync would succeed without having written anything."""
     sim = SimulatedLog()
     sim.append_synced(1)
     acknowledged = []
@@ -40,7 +40,7 @@ def test_a_failed_write_or_sync_is_never_retried(operation: Operation) -> None:
 
 
 def test_the_writer_stops_by_itself() -> None:
-    """Work that is waiting is not begun in the time before the loop hears of the failure."""
+    """The writer starts no queued work while the failure is on its way to the event loop."""
     sim = SimulatedLog()
     sim.executor.run()
     sim.append(1)
@@ -69,7 +69,7 @@ def test_what_a_killed_process_left_in_memory_is_made_durable_before_it_is_built
 
 
 def test_what_a_failed_sync_left_in_memory_is_made_durable_or_not_shown() -> None:
-    """After a failed sync the pages count as clean. A log opened on them does not believe it."""
+    """After a failed sync the kernel treats the pages as clean. A log that opens on them does not trust that."""
     sim = SimulatedLog()
     sim.append_synced(1)
     sim.executor.run()
@@ -85,7 +85,7 @@ def test_what_a_failed_sync_left_in_memory_is_made_durable_or_not_shown() -> Non
 
 
 def test_whoever_waits_is_told_of_the_failure() -> None:
-    """A coroutine that waits for a sync ends with the reason."""
+    """A coroutine that waits for a sync gets an error with the reason."""
 
     async def main() -> None:
         sim = SimulatedLog()
@@ -104,7 +104,7 @@ def test_whoever_waits_is_told_of_the_failure() -> None:
 
 
 def test_a_full_disk_is_a_failure_when_room_is_needed() -> None:
-    """What fits into room that was taken ahead is written; the first group that does not fit ends it."""
+    """Groups that fit into preallocated space are written; the first one that does not fit stops the log."""
     sim = SimulatedLog()
     sim.executor.run()
     sim.disk.capacity_bytes = 1
@@ -124,7 +124,7 @@ def test_a_full_disk_is_a_failure_when_room_is_needed() -> None:
 
 
 def test_room_that_comes_back_in_time_is_used() -> None:
-    """No room for the next segment is no failure before that segment is needed."""
+    """Lack of room for the next segment is not a failure until that segment is needed."""
     sim = SimulatedLog(segment_bytes=16 << 10)
     sim.executor.run()
     sim.disk.capacity_bytes = 1
@@ -137,7 +137,7 @@ def test_room_that_comes_back_in_time_is_used() -> None:
 
 
 def test_a_log_wants_room_for_a_segment_until_it_has_one_to_spare() -> None:
-    """What was made ahead, or let go by a trim, is begun without more room."""
+    """A preallocated or trimmed segment can be used without more disk space."""
     sim = SimulatedLog(segment_bytes=16 << 10)
     assert sim.log.wanted_bytes == 16 << 10
     sim.executor.run()
@@ -153,7 +153,7 @@ def test_a_log_wants_room_for_a_segment_until_it_has_one_to_spare() -> None:
 
 
 def test_trimming_waits_for_room() -> None:
-    """A disk too full to note a trim is no failure; the next one takes its segments too."""
+    """A disk too full to record a trim is not a failure; the next trim removes those segments too."""
     sim = SimulatedLog()
     for _ in range(12):
         sim.append_synced(1, size=3000)
@@ -173,7 +173,7 @@ def test_trimming_waits_for_room() -> None:
 
 
 def test_the_reserve_makes_room_to_go_on() -> None:
-    """A log that met a full disk goes on after a restart once the reserve is given up."""
+    """After a full disk, the log continues after a restart once the reserve is released."""
     sim = SimulatedLog(reserve_bytes=64 << 10)
     sim.executor.run()
     sim.disk.capacity_bytes = 0
@@ -210,7 +210,7 @@ def test_a_disk_that_hangs_is_noticed() -> None:
 
 
 def test_a_process_that_stood_still_reads_the_answer_first() -> None:
-    """Time went by while it was suspended, and the disk answered long ago."""
+    """Time passed while the process was suspended, but the disk answered long ago."""
     sim = SimulatedLog(stall_s=30.0)
     sim.append_synced(1)
     sim.executor.stalled = True
@@ -232,7 +232,7 @@ def test_a_process_that_stood_still_reads_the_answer_first() -> None:
 
 
 def test_a_slow_disk_that_answers_is_no_failure() -> None:
-    """The deadline is for one answer, not for the queue to be empty."""
+    """The deadline applies to each answer, not to emptying the queue."""
     sim = SimulatedLog(stall_s=30.0)
     for _ in range(10):
         sim.append(1)
@@ -245,7 +245,7 @@ def test_a_slow_disk_that_answers_is_no_failure() -> None:
 
 
 def test_a_history_that_cannot_be_written_is_a_failure() -> None:
-    """`set_history` promises durability when it returns, so it does not return."""
+    """`set_history` promises durability when it returns, so it raises instead."""
     sim = SimulatedLog()
     sim.executor.run()
     sim.disk.fail("sync")
@@ -260,7 +260,7 @@ def test_a_history_that_cannot_be_written_is_a_failure() -> None:
 
 
 def test_the_entry_that_began_a_history_is_as_durable_as_the_history() -> None:
-    """Without sync a power loss takes entries, but never the first one of a history that the log remembers:
+    """Without sync a power loss takes entries, but never the first entry of the log's recorded history, because
     no other history could begin there."""
     sim = SimulatedLog(sync=False)
     sim.log.append(entries(1, 1))
@@ -301,7 +301,7 @@ def test_an_error_of_our_own_stops_the_log_too() -> None:
 
 
 def test_closing_after_a_failure_writes_nothing() -> None:
-    """An end in disorder does not try again either."""
+    """Closing a failed log does not retry the write either."""
     sim = SimulatedLog()
     sim.executor.run()
     sim.disk.fail("sync")
@@ -314,7 +314,7 @@ def test_closing_after_a_failure_writes_nothing() -> None:
 
 
 def test_a_failure_while_closing_is_not_reported_to_nobody() -> None:
-    """Closing ends in any case."""
+    """`close` returns even if the disk fails meanwhile."""
     sim = SimulatedLog()
     sim.append(1)
     sim.disk.fail("sync")
@@ -324,7 +324,7 @@ def test_a_failure_while_closing_is_not_reported_to_nobody() -> None:
 
 
 def test_the_simulated_crash_is_not_caught() -> None:
-    """The writer's own error handling does not swallow the end of the world."""
+    """The writer's error handling does not swallow a simulated crash."""
     sim = SimulatedLog()
     sim.append(1)
     sim.disk.crash_at = sim.disk.calls

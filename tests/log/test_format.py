@@ -1,4 +1,4 @@
-"""Frames survive the way to disk and back, and nothing else is taken for one."""
+"""Frames survive a round trip to disk, and no other bytes pass for a frame."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ NUMBERS = st.integers(0, 2**64 - 1)
     prior_synced=st.booleans(),
 )
 def test_a_frame_reads_back(sequence, first, records, base, state, prior_synced) -> None:
-    """Whatever a frame holds comes back as it was, and its header says how long it is."""
+    """A frame decodes to its original contents, and its header gives its length."""
     group = [Entry(first + place, *record) for place, record in enumerate(records)]
     base = None if base is None else Position(*base)
     state = None if state is None else Ballot(*state)
@@ -56,7 +56,7 @@ def test_a_frame_reads_back(sequence, first, records, base, state, prior_synced)
 
 
 def test_every_flipped_bit_of_a_frame_is_noticed() -> None:
-    """A frame of which any byte changed is not a frame."""
+    """A frame with any changed byte is invalid."""
     frame = encode_frame(SEED, 5, 1, entries(1, 1, 1, size=50), base=Position(0, 0), state=Ballot(1, "a"))
     header = decode_header(SEED, bytes(frame))
     assert header is not None
@@ -70,7 +70,7 @@ def test_every_flipped_bit_of_a_frame_is_noticed() -> None:
 
 
 def test_a_frame_belongs_to_one_segment_of_one_log() -> None:
-    """The same bytes mean nothing under another log id or segment number, and zeros mean nothing at all."""
+    """The same bytes are invalid under another log id or segment number, and zeros are never valid."""
     frame = bytes(encode_frame(SEED, 5, 1, entries(1, 1)))
     assert decode_header(SEED, frame) is not None
     assert decode_header(segment_seed(b"x" * 16, 8), frame) is None
@@ -82,7 +82,7 @@ def test_a_frame_belongs_to_one_segment_of_one_log() -> None:
 
 @given(st.lists(st.tuples(st.sampled_from(["append", "cut", "trim"]), st.integers(0, 5)), max_size=30))
 def test_terms_are_those_of_the_entries(steps: list[tuple[str, int]]) -> None:
-    """Every index from the base to the end has its own term, whatever was cut off at either side."""
+    """Every index from the base to the end has the right term, after any cut at either end."""
     terms, model = Terms(Position(0, 0)), {0: 0}
     for what, amount in steps:
         first, last = min(model), max(model)
@@ -101,7 +101,7 @@ def test_terms_are_those_of_the_entries(steps: list[tuple[str, int]]) -> None:
 
 
 def test_entries_in_memory_are_bounded_but_for_those_not_written() -> None:
-    """The oldest go first, and none that is not on disk yet."""
+    """The oldest entries are evicted first, but none that is not on disk yet."""
     recent = RecentEntries(100)
     recent.append(entries(1, *[1] * 10, size=30))
     recent.evict(0)
@@ -119,7 +119,7 @@ def test_entries_in_memory_are_bounded_but_for_those_not_written() -> None:
 
 
 class TestSimDisk:
-    """The simulated disk does what a disk may do."""
+    """The simulated disk fails in the ways that a real one may."""
 
     path = Path("/d/file")
 
@@ -144,7 +144,7 @@ class TestSimDisk:
         assert disk.content(self.path) == b"a" * 600
 
     def test_it_keeps_any_part_of_the_rest(self) -> None:
-        """Of writes that were not synced, sectors survive in any combination, and some are torn."""
+        """Sectors of unsynced writes survive in any combination, and some are torn."""
         outcomes = set()
         for seed in range(200):
             disk = self.disk()
@@ -176,7 +176,7 @@ class TestSimDisk:
         assert disk.content(self.path) == b""
 
     def test_a_file_of_a_dead_process_is_closed(self) -> None:
-        """Nothing of an earlier life can write any more."""
+        """A dead process can no longer write."""
         disk = self.disk()
         file = disk.open(self.path, create=True)
         disk.kill()

@@ -1,4 +1,4 @@
-"""What an engine sees of the log while nothing goes wrong."""
+"""The log as an engine sees it, without faults."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_a_new_log_is_empty() -> None:
 
 
 def test_what_was_appended_is_readable_at_once_and_synced_later() -> None:
-    """Entries are visible from the moment they are handed over; `on_synced` tells when they are safe."""
+    """Entries are readable as soon as they are appended; `on_synced` reports when they are durable."""
     sim = SimulatedLog()
     new = sim.append(1, 1, 2)
     assert sim.all_entries() == new
@@ -37,7 +37,7 @@ def test_what_was_appended_is_readable_at_once_and_synced_later() -> None:
 
 
 def test_what_arrives_during_a_sync_shares_the_next_one() -> None:
-    """One group is one sync, whatever number of calls it gathers."""
+    """One group takes one sync, however many calls it gathers."""
     sim = SimulatedLog()
     sim.executor.run()
     sim.append(1)
@@ -57,7 +57,7 @@ def test_what_arrives_during_a_sync_shares_the_next_one() -> None:
 
 
 def test_a_lone_entry_takes_one_job() -> None:
-    """With nothing left to prepare, the thread that writes it rests at once."""
+    """With nothing left to prepare, the writer goes idle right after the entry."""
     sim = SimulatedLog()
     sim.executor.run()
     sim.append(1)
@@ -68,7 +68,7 @@ def test_a_lone_entry_takes_one_job() -> None:
 
 
 def test_a_group_has_a_bound() -> None:
-    """A long queue goes out in several frames, a large entry in one of its own."""
+    """A long queue is written in several frames, and a large entry gets its own."""
     sim = SimulatedLog(segment_bytes=4 << 20)
     new = sim.append(*[1] * 5, size=GROUP_BYTES_MAX // 2) + sim.append(1, size=3 * GROUP_BYTES_MAX)
     flushed, durable = [], []
@@ -82,7 +82,7 @@ def test_a_group_has_a_bound() -> None:
 
 
 def test_an_entry_larger_than_a_segment_gets_one_of_its_own() -> None:
-    """The size of a segment is no limit for an entry."""
+    """The segment size does not limit the size of an entry."""
     sim = SimulatedLog(segment_bytes=16 << 10)
     new = sim.append_synced(1) + sim.append_synced(1, size=100_000) + sim.append_synced(1)
     assert sim.log.figures()["segments"] == 3
@@ -118,7 +118,7 @@ def test_read_takes_entries_up_to_a_size_but_at_least_one() -> None:
 
 
 def test_recent_entries_are_read_from_memory_and_older_ones_from_disk() -> None:
-    """Reading what was just appended asks no disk; memory holds no more than its bound."""
+    """Reading recent entries does not touch the disk, and the cache stays within its limit."""
     sim = SimulatedLog(cache_bytes=10_000, segment_bytes=64 << 10)
     new = [entry for _ in range(8) for entry in sim.append_synced(1, size=3000)]
     reads = sim.disk.done["read"]
@@ -144,7 +144,7 @@ def test_truncated_entries_are_gone_and_their_indexes_free() -> None:
 
 
 def test_a_truncation_alone_is_durable() -> None:
-    """Dropping a suffix needs no entry after it to be remembered."""
+    """A truncation is durable even if no entry follows it."""
     sim = SimulatedLog()
     kept = sim.append_synced(1, 1, 1)[:1]
     sim.log.truncate(2)
@@ -154,7 +154,7 @@ def test_a_truncation_alone_is_durable() -> None:
 
 
 def test_an_entry_that_was_replaced_while_it_was_synced_is_not_called_synced() -> None:
-    """`synced_index` speaks of the entries that are in the log now."""
+    """`synced_index` refers to the entries that are in the log now."""
     sim = SimulatedLog()
     sim.append(1, 1, 1)
     sim.executor.work()
@@ -167,7 +167,7 @@ def test_an_entry_that_was_replaced_while_it_was_synced_is_not_called_synced() -
 
 
 def test_truncating_beyond_the_ends() -> None:
-    """Nothing is dropped above the last entry; nothing may be at or below the base."""
+    """Truncating above the last entry does nothing; truncating at or below the base is an error."""
     sim = SimulatedLog()
     kept = sim.append_synced(1, 1)
     sim.log.truncate(3)
@@ -177,7 +177,7 @@ def test_truncating_beyond_the_ends() -> None:
 
 
 def test_trim_removes_whole_segments_and_keeps_the_term_of_the_base() -> None:
-    """What may go goes in whole segments; the entry before the first is still known by its term."""
+    """A trim removes whole segments, and the term of the entry before the first stays known."""
     sim = SimulatedLog()
     new = [entry for term in range(1, 13) for entry in sim.append_synced(term, size=3000)]
     files = len(sim.segment_paths())
@@ -197,7 +197,7 @@ def test_trim_removes_whole_segments_and_keeps_the_term_of_the_base() -> None:
 
 
 def test_what_lies_behind_so_many_bytes_can_be_trimmed() -> None:
-    """The log tells up to where it may be trimmed so that a number of bytes is left, and less than a segment more."""
+    """The log reports the trim index that leaves the given number of bytes, plus less than one segment."""
     sim = SimulatedLog()
     assert sim.log.index_behind(0) == 0
     sim.append_synced(*[1] * 3, size=3000)
@@ -222,7 +222,7 @@ def test_what_lies_behind_so_many_bytes_can_be_trimmed() -> None:
 
 
 def test_trim_keeps_what_is_not_synced() -> None:
-    """Trimming past the end of what is synced removes nothing of the rest."""
+    """Trimming past the synced index removes no unsynced entry."""
     sim = SimulatedLog()
     sim.append_synced(*[1] * 6, size=3000)
     new = sim.append(1, 1, size=3000)
@@ -232,7 +232,7 @@ def test_trim_keeps_what_is_not_synced() -> None:
 
 
 def test_a_trimmed_segment_is_used_again_without_its_old_entries() -> None:
-    """Segments are recycled: what an earlier life left in one is not read."""
+    """A reused segment's old entries are never read."""
     sim = SimulatedLog()
     for _ in range(30):
         sim.append_synced(1, size=3000)
@@ -288,7 +288,7 @@ def test_a_segment_whose_base_was_truncated_is_not_where_the_log_begins() -> Non
         sim.append_synced(1, 1, 1, 1)
         while len(sim.segment_paths()) < 3:
             sim.append_synced(1, size=3000)
-        begins = sim.log.last_index - 1  # the entry that the newest segment goes on from
+        begins = sim.log.last_index - 1  # the last entry before the newest segment
         sim.log.truncate(begins - 1)
         sim.append_synced(2, 2, 2)
         if restart:
@@ -304,7 +304,7 @@ def test_a_segment_whose_base_was_truncated_is_not_where_the_log_begins() -> Non
 
 
 def test_a_segment_that_is_truncated_while_it_is_opened_is_not_where_the_log_begins() -> None:
-    """The same, when the truncation comes while the segment's first frame is on its way."""
+    """This also holds if the truncation comes while the segment's first frame is being written."""
     sim = SimulatedLog()
     new = sim.append_synced(*[1] * 3, size=3000)
     segments = sim.log.figures()["segments"]
@@ -350,7 +350,7 @@ def test_the_history_is_kept() -> None:
 
 
 def test_a_history_is_not_set_in_the_middle_of_a_reset() -> None:
-    """Which log a history would be written into is not left open."""
+    """During a reset it would be unclear which log the history belongs to."""
     sim = SimulatedLog()
     sim.log.reset(Position(5, 1), b"h" * 16)
     sim.log.set_history(b"h" * 16)
@@ -396,7 +396,7 @@ def test_the_term_never_goes_back() -> None:
 
 
 def test_waiting_for_what_was_handed_over() -> None:
-    """Coroutines wait for what had been handed over when they asked, and for nothing after it."""
+    """A coroutine waits for the changes made before its call, and for no later ones."""
 
     async def main() -> list[str]:
         sim = SimulatedLog()
@@ -425,7 +425,7 @@ def test_waiting_for_what_was_handed_over() -> None:
 
 
 def test_closing_writes_what_was_handed_over() -> None:
-    """An orderly end loses nothing, and calls nobody back."""
+    """A clean close loses nothing and runs no callbacks."""
 
     async def main() -> None:
         sim = SimulatedLog()
@@ -445,7 +445,7 @@ def test_closing_writes_what_was_handed_over() -> None:
 
 
 def test_the_reserve_is_held_and_released() -> None:
-    """Disk space is held back by a file, and given up on request."""
+    """A file reserves disk space, which is released on request."""
     sim = SimulatedLog(reserve_bytes=50_000)
     reserve = sim.directory / "reserve"
     assert len(sim.disk.content(reserve)) == 50_000
@@ -461,7 +461,7 @@ def test_the_reserve_is_held_and_released() -> None:
 
 
 def test_figures_are_numbers() -> None:
-    """Every figure is a number, and those that people look for are there."""
+    """Every figure is a number, and the important ones exist."""
     sim = SimulatedLog()
     sim.append_synced(1, 1)
     figures = sim.log.figures()

@@ -33,7 +33,7 @@ def open_log(directory: Path, **options: object) -> DurableLog:
 
 
 def test_a_life_on_real_files(tmp_path: Path) -> None:
-    """Appending, truncating, trimming and resetting work with a real thread, over several lives."""
+    """Appending, truncating, trimming and resetting work with a real thread, across several restarts."""
 
     async def main() -> None:
         kept: list[Entry] = []
@@ -69,7 +69,7 @@ def test_a_life_on_real_files(tmp_path: Path) -> None:
 
 
 def test_synced_is_told_on_the_loop(tmp_path: Path) -> None:
-    """`on_synced` runs in the loop's thread, in order, and reaches what was appended."""
+    """`on_synced` runs in the loop's thread, in order, and reaches the last appended index."""
     import threading
 
     async def main() -> None:
@@ -98,7 +98,7 @@ def test_synced_is_told_on_the_loop(tmp_path: Path) -> None:
 
 
 def test_without_sync_nothing_is_synced_and_a_killed_process_loses_nothing(tmp_path: Path) -> None:
-    """`sync=False` writes all the same."""
+    """With `sync=False` the log still writes every entry."""
 
     async def main() -> None:
         log = open_log(tmp_path, sync=False)
@@ -115,13 +115,13 @@ def test_without_sync_nothing_is_synced_and_a_killed_process_loses_nothing(tmp_p
 
 
 def test_new_segments_are_filled_ahead(tmp_path: Path) -> None:
-    """An idle log takes and fills the room for what comes, so that no group waits for the file system's notes."""
+    """An idle log preallocates and fills space, so that no group waits for file system metadata."""
 
     async def main() -> None:
         log = open_log(tmp_path)
         log.append(entries(1, 1))
         await log.wait_flushed()
-        while not log.figures()["segments_prepared"]:  # noqa: ASYNC110 - nobody is told of it
+        while not log.figures()["segments_prepared"]:  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(0.001)
         log.close()
         names = [name for name in RealDisk().names(tmp_path) if name.endswith("segment")]
@@ -132,7 +132,7 @@ def test_new_segments_are_filled_ahead(tmp_path: Path) -> None:
 
 
 def test_a_flipped_bit_in_a_file_is_refused(tmp_path: Path) -> None:
-    """Damage in a real file is named."""
+    """Damage in a real file raises an error that names it."""
 
     async def main() -> None:
         log = open_log(tmp_path)
@@ -196,7 +196,7 @@ def test_killed_processes_lose_nothing_that_was_called_synced(tmp_path: Path) ->
         async def check(life: int = life, synced: int = synced) -> None:
             log = open_log(tmp_path)
             assert (log.term, log.vote) == (life, f"node{life}")
-            # The entry called synced last may have been the one that was truncated after it.
+            # The last entry reported as synced may have been truncated afterwards.
             assert log.last_index >= synced - 1
             stored = log.read(log.first_index, 1 << 30)
             assert [entry.index for entry in stored] == list(range(log.first_index, log.last_index + 1))
@@ -214,8 +214,8 @@ def test_killed_processes_lose_nothing_that_was_called_synced(tmp_path: Path) ->
 def test_a_write_reads_back_whichever_way_it_went(
     tmp_path: Path, refused: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Aligned or not, large or small, synced or not, over what another way had written; also where the file system
-    has no way past its cache, and says so when a file is opened or not before it is written to."""
+    """Writes work aligned or not, large or small, synced or not, and over data written another way. They also
+    work if the file system refuses direct I/O, at the open or at the first write."""
     opened, written, direct = os.open, os.pwrite, set[int]()
 
     def opening(path: Path, flags: int, *mode: int) -> int:

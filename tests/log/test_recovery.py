@@ -1,4 +1,4 @@
-"""A crash is repaired, damage is refused, and one is not taken for the other."""
+"""The log repairs a crash, refuses damage, and never confuses the two."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftkv_core.testing.log import SimulatedLog, entries
 
 
 def frames(sim: SimulatedLog, path: Path) -> list[int]:
-    """Where frames begin in a segment that was never used before."""
+    """Return the offsets of the frames in a segment that was not reused."""
     content = sim.disk.content(path)
     return [offset for offset in range(0, len(content), FRAME_ALIGN) if content[offset : offset + 4] == b"RKLF"]
 
@@ -32,12 +32,12 @@ def filled_log(groups: int = 9, **options: object) -> SimulatedLog:
 
 @pytest.mark.parametrize("byte", [0, 5, 9, 17, 25, 33, HEADER_BYTES, HEADER_BYTES + 100, 3000])
 def test_a_flipped_bit_below_the_last_frame_is_refused(byte: int) -> None:
-    """Damage to what was synced is named with file and offset, wherever it is, and nothing is changed."""
+    """Damage anywhere in synced data raises an error with file and offset, and nothing is changed."""
     sim = filled_log()
     places = [(path, offset) for path in sim.segment_paths() for offset in frames(sim, path)]
     assert len({path for path, _ in places}) > 2
     if byte > HEADER_BYTES:
-        del places[0]  # the first frame has no entries; what follows it is padding
+        del places[0]  # the first frame has no entries, and padding follows it
     for path, offset in places[:-1]:
         sim.disk.damage(path, offset + byte)
         before = {path: sim.disk.content(path) for path in sim.segment_paths()}
@@ -52,7 +52,7 @@ def test_a_flipped_bit_below_the_last_frame_is_refused(byte: int) -> None:
 
 @pytest.mark.parametrize("byte", [0, 5, 20, HEADER_BYTES + 100])
 def test_a_bad_last_frame_is_cut(byte: int) -> None:
-    """A frame that a crash spoiled was never promised: it goes, and the log goes on in its place."""
+    """A frame that a crash spoiled was never acknowledged, so it is cut and the log continues there."""
     sim = filled_log()
     path = sim.segment_paths()[-2]
     offset = frames(sim, path)[-1]
@@ -68,7 +68,7 @@ def test_a_bad_last_frame_is_cut(byte: int) -> None:
 
 
 def test_a_cut_frame_does_not_come_back() -> None:
-    """What was cut once leaves nothing that a later crash could take for a frame, or for damage."""
+    """A cut frame leaves nothing that a later recovery could mistake for a frame or for damage."""
     for seed in range(60):
         choice = random.Random(seed)
         sim = filled_log(groups=choice.randrange(1, 4))
@@ -115,7 +115,7 @@ def test_a_missing_pointer_is_refused_while_there_are_entries() -> None:
 
 
 def test_a_damaged_pointer_is_refused() -> None:
-    """A flipped bit in the pointer file is named."""
+    """A flipped bit in the pointer file raises an error that names it."""
     sim = filled_log()
     pointer = sim.directory / "pointer"
     for offset in range(len(sim.disk.content(pointer))):
@@ -152,7 +152,7 @@ def test_a_frame_of_another_format_is_refused() -> None:
 
 
 def test_a_frame_that_does_not_fit_is_refused() -> None:
-    """A frame with good checksums that leaves a gap is named, not applied."""
+    """A frame with valid checksums that leaves a gap raises an error, and is not applied."""
     sim = filled_log(2)
     path = sim.segment_paths()[0]
     last = frames(sim, path)[-1]
@@ -169,7 +169,7 @@ def test_an_entry_that_looks_like_a_frame_is_not_one() -> None:
     """Data that holds a copy of the log's own frames is data."""
     sim = filled_log(2, segment_bytes=64 << 10)
     copy = sim.disk.content(sim.segment_paths()[0])[: 4 * FRAME_ALIGN]
-    # As many bytes before it as make the copy lie where frames lie.
+    # Pad the entry so that the copy starts at a frame boundary.
     sim.log.append([entries(3, 1)[0]._replace(data=bytes(FRAME_ALIGN - HEADER_BYTES - 13) + copy)])
     sim.disk.crash_at = sim.disk.calls + 2
     with pytest.raises(SimulatedCrash):
@@ -185,7 +185,7 @@ def test_an_entry_that_looks_like_a_frame_is_not_one() -> None:
 
 
 def test_an_entry_is_checked_again_when_it_is_read() -> None:
-    """What went bad after the log was opened is noticed by whoever reads it, with file and offset."""
+    """A read reports damage that happened after the log was opened, with file and offset."""
     sim = filled_log(cache_bytes=0)
     path = sim.segment_paths()[0]
     offset = frames(sim, path)[1]
@@ -196,7 +196,7 @@ def test_an_entry_is_checked_again_when_it_is_read() -> None:
 
 
 def test_leftovers_of_an_unfinished_trim_are_no_part_of_the_log() -> None:
-    """Segments below the first one named by the pointer go away, whichever of them a crash left."""
+    """Opening removes any segments that a crash left below the first one that the pointer names."""
     for seed in range(20):
         sim = filled_log(16)
         new = sim.all_entries()
@@ -241,7 +241,7 @@ def test_opening_on_a_full_disk_works() -> None:
 
 
 def test_a_log_that_cannot_begin_for_want_of_room_says_so() -> None:
-    """It is told apart from a disk that fails, because it mends itself; with room it begins."""
+    """A full disk gets its own error, unlike a failed one, because the log starts once there is room."""
     disk = SimDisk(capacity_bytes=0)
     with pytest.raises(DirectoryFull, match="free some space"):
         SimulatedLog(disk)

@@ -17,7 +17,7 @@ _PARAMS = [pytest.param(kind, marks=[pytest.mark.lmdb] if kind == "lmdb" else []
 
 @pytest.fixture(scope="module", params=_PARAMS)
 def storages(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Storages]:
-    """A maker of storages, of each kind that this environment must test."""
+    """Make storages of each kind that this environment must test."""
     made = Storages(request.param, tmp_path_factory.mktemp("storages"))
     yield made
     made.close()
@@ -38,8 +38,8 @@ def begun(node: Node) -> Node:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """A random test that failed may take some minutes more, to find its smallest example. Those on LMDB are `long`:
-    its contract has random tests of its own."""
+    """Give failed random tests some more minutes to shrink. Mark those on LMDB `long`, because its contract has
+    its own random tests."""
     for item in items:
         if getattr(getattr(item, "obj", None), "is_hypothesis_test", False):
             item.add_marker(pytest.mark.timeout(1_800))

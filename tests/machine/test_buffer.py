@@ -1,4 +1,4 @@
-"""The write buffer: reads through two layers as if every write were in storage already."""
+"""The write buffer reads through its two layers as if every write were already in storage."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ steps = weighted(
 
 @pytest.fixture(autouse=True, scope="module")
 def every_gap_is_remembered() -> Iterator[None]:
-    """However short."""
+    """Make the buffer remember even the shortest gaps."""
     with mock.patch.object(buffer_module, "GAP_ROWS_LEAST", 1):
         yield
 
@@ -41,7 +41,7 @@ def every_gap_is_remembered() -> Iterator[None]:
 @given(long_lists(steps, 60))
 @examples(150)
 def test_it_reads_like_a_dictionary(storages: Storages, plan: list[tuple[Any, ...]]) -> None:
-    """Get and scan see every pending write of both layers, deletions included, and undo takes back."""
+    """Get and scan see every pending write of both layers, deletions included, and undo reverts them."""
     storage = storages.new()
     buffer = WriteBuffer(storage)
     expected: dict[bytes, bytes] = {}
@@ -95,7 +95,7 @@ def test_it_reads_like_a_dictionary(storages: Storages, plan: list[tuple[Any, ..
 
 
 def test_pending_bytes_bound_what_is_held(storages: Storages) -> None:
-    """They count rows and overhead of both layers, also of rows that were put twice, until the commit ends."""
+    """Pending bytes count rows and overhead in both layers, including rows put twice, until the commit ends."""
     storage = storages.new()
     buffer = WriteBuffer(storage)
     assert buffer.pending_bytes == 0
@@ -115,7 +115,7 @@ def test_pending_bytes_bound_what_is_held(storages: Storages) -> None:
 
 
 class Watched(Storage):
-    """Another storage's read transactions, with a look at what happens while one begins."""
+    """Wraps another storage, and observes the start of its read transactions."""
 
     def __init__(self, inner: Storage) -> None:  # no directory: it opens nothing
         self.inner = inner
@@ -147,7 +147,7 @@ class Watched(Storage):
 
 
 def test_the_committing_generation_is_dropped_only_when_a_newer_snapshot_is_open(storages: Storages) -> None:
-    """At no moment does apply see an older row than it wrote, and a snapshot that cannot be had loses nothing."""
+    """Apply never sees an older row than it wrote, and a failure to open a snapshot loses nothing."""
     storage = Watched(storages.new())
     buffer = WriteBuffer(storage)
     buffer.put("kv", b"a", b"new")
@@ -199,8 +199,8 @@ def test_a_transaction_reads_what_the_same_entry_wrote_before_and_after_a_commit
 
 
 def test_deleted_keys_are_stepped_over_once(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Found by review: each read of a range stepped over every key that was deleted and not committed yet, so one
-    transaction of 1,024 reads behind 100,000 deletions held up every node for minutes."""
+    """Range reads skip uncommitted deletions once. Otherwise a transaction of 1,024 reads behind 100,000
+    deletions would hold up every node for minutes."""
     monkeypatch.setattr(buffer_module, "GAP_ROWS_LEAST", 16)
     names = [b"k%04d" % number for number in range(2_000)]
     for at in range(0, 2_000, 200):
@@ -236,7 +236,7 @@ def test_deleted_keys_are_stepped_over_once(begun: Node, monkeypatch: pytest.Mon
 
 
 def test_what_a_refused_command_deleted_is_found_again(begun: Node) -> None:
-    """It deleted a range, saw that it was empty, and was refused: the next scan finds everything."""
+    """A command deletes a range, sees it empty and is refused. The next scan finds all keys again."""
     names = [b"k%02d" % number for number in range(40)]
     begun.do(*(commands.put(name, b"") for name in names))
     see = commands.op_get(b"k", b"l")

@@ -1,4 +1,4 @@
-"""Idempotency keys and the clock: a retry is answered from memory, and nothing is forgotten early."""
+"""Idempotency keys and the clock: a retry gets the remembered answer, and no key is forgotten early."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_a_retry_gets_the_first_answer(begun: Node) -> None:
 
 
 def test_a_key_with_another_request_is_a_mismatch(begun: Node) -> None:
-    """Any other byte makes another request, and it is refused."""
+    """A request that differs in any byte is refused."""
     one(begun, commands.put(b"a", b"1", idempotency_key=b"i"))
     outcome = one(begun, commands.put(b"a", b"2", idempotency_key=b"i"))
     assert (outcome.status, outcome.revision) == (Status.IDEMPOTENCY_MISMATCH, 1)
@@ -67,7 +67,7 @@ def test_the_size_of_a_remembered_answer_is_exact(begun: Node, size: int, kept: 
 
 
 def test_when_too_many_keys_are_remembered_new_ones_are_refused(begun: Node) -> None:
-    """Retries are still answered, and when keys have expired new ones are taken again."""
+    """Retries are still answered, and new keys are accepted again once old ones have expired."""
     begun.do(commands.settings({"dedupe_keys": 2, "dedupe_ttl_ms": 1_000}))
     one(begun, commands.put(b"a", b"", idempotency_key=b"1"))
     one(begun, commands.put(b"a", b"", idempotency_key=b"2"))
@@ -81,7 +81,7 @@ def test_when_too_many_keys_are_remembered_new_ones_are_refused(begun: Node) -> 
 
 
 def test_when_too_many_bytes_are_remembered_new_keys_are_refused(begun: Node) -> None:
-    """Found by review: 100,000 keys with answers of 4 KiB each are 400 MB, and only the number was bounded."""
+    """The total size is limited too: 100,000 keys with answers of 4 KiB each would take 400 MB."""
     begun.do(commands.put(b"a", b"x" * 1_000))
     bare = commands.put(b"b", b"", idempotency_key=b"1")
     one(begun, bare)
@@ -121,7 +121,7 @@ def test_no_key_is_forgotten_early(begun: Node) -> None:
 
 
 def test_a_tick_of_another_term_is_ignored(begun: Node) -> None:
-    """A leader that lost its place moves nobody's clock."""
+    """A deposed leader's tick does not move the clock."""
     begun.do(commands.put(b"a", b"", idempotency_key=b"i"), commands.settings({"tick_ms": 60_000}))
     one(begun, commands.tick(1, 1_000))
     clock, before = begun.machine.state.clock_ms, begun.machine.digest_local
@@ -134,8 +134,8 @@ def test_a_tick_of_another_term_is_ignored(begun: Node) -> None:
 
 
 def test_a_tick_moves_by_the_interval_that_was_waited(begun: Node) -> None:
-    """Found by review: when the setting was raised while a tick was under way, the tick moved the clock by the
-    new interval, and keys expired almost a minute early."""
+    """If the setting is raised while a tick is in flight, the tick still moves the clock by the old interval.
+    Otherwise keys could expire almost a minute early."""
     waited = commands.tick(1, 1_000)
     begun.do(commands.settings({"tick_ms": 60_000}))
     begun.do(waited)
@@ -143,8 +143,8 @@ def test_a_tick_moves_by_the_interval_that_was_waited(begun: Node) -> None:
 
 
 def test_a_tick_never_moves_by_more_than_expiries_allow_for(begun: Node) -> None:
-    """The setting was lowered, a key was remembered, the setting was raised again, all while a tick was under
-    way: the key, which expires one short interval after its time, is not forgotten early."""
+    """While a tick is in flight, the setting is lowered, a key is remembered and the setting is raised again. The
+    key, which allows for only the short interval, is not forgotten early."""
     begun.do(commands.settings({"tick_ms": 60_000}))
     begun.do(commands.tick(1, 1_000))
     under_way = commands.tick(1, 60_000)
@@ -162,7 +162,7 @@ def test_a_tick_never_moves_by_more_than_expiries_allow_for(begun: Node) -> None
 
 
 def test_a_tick_forgets_a_bounded_number(begun: Node) -> None:
-    """256 keys at most, the oldest first; the rest with the ticks after it."""
+    """A tick forgets at most 256 keys, the oldest first; later ticks forget the rest."""
     begun.do(commands.settings({"dedupe_ttl_ms": 1_000}))
     batch = [commands.put(b"a", b"", idempotency_key=b"%04d" % number) for number in range(600)]
     for at in range(0, 600, 200):
@@ -180,7 +180,7 @@ def test_a_tick_forgets_a_bounded_number(begun: Node) -> None:
 
 
 def test_an_expired_key_that_is_still_there_is_still_remembered(begun: Node) -> None:
-    """Until a tick removes it, whatever its expiry says: answering from memory is never wrong."""
+    """An expired key answers retries until a tick removes it, because a remembered answer is never wrong."""
     begun.do(commands.settings({"dedupe_ttl_ms": 1_000}))
     with small_bounds(tick_removes=1):
         first, second = (commands.put(b"a", b"", idempotency_key=key) for key in (b"1", b"2"))
@@ -191,7 +191,7 @@ def test_an_expired_key_that_is_still_there_is_still_remembered(begun: Node) -> 
 
 
 def test_expiry_follows_the_settings_of_the_moment(begun: Node) -> None:
-    """A key that was remembered for long stays for long when the setting shrinks, and the other way round."""
+    """A key keeps the expiry that it got, whether the setting later shrinks or grows."""
     long_lived, short_lived = (commands.put(b"a", b"", idempotency_key=key) for key in (b"1", b"2"))
     begun.do(commands.settings({"dedupe_ttl_ms": 5_000}), long_lived)
     begun.do(commands.settings({"dedupe_ttl_ms": 1_000}), short_lived)

@@ -54,7 +54,7 @@ schedules = st.lists(st.tuples(st.booleans(), interruptions), min_size=1, max_si
 
 
 def make(first: dict[str, int], plan: list[tuple[Any, int]]) -> list[tuple[Command, int]]:
-    """Bytes and term of each command."""
+    """Return the bytes and term of each command."""
     sender = Sender(small_model())
     opening = Command(genesis(first))
     sender.model.execute(opening.data, 1)
@@ -69,7 +69,7 @@ def make(first: dict[str, int], plan: list[tuple[Any, int]]) -> list[tuple[Comma
 
 
 class Run:
-    """What one node made of the commands: outcomes, and the state at the entries' ends."""
+    """One node's results for the commands: outcomes, and the state after each entry."""
 
     def __init__(self, node: Node, sent: list[tuple[Command, int]], schedule: list[tuple[bool, tuple]]) -> None:
         self.node = node
@@ -102,7 +102,7 @@ class Run:
             for index, applied in enumerate(again, node.machine.applied.index - len(again) + 1):
                 assert applied.outcomes == by_index[index]
         elif name == "install":
-            if rest[0] == 0:  # else some history above C, and some below it, is there still
+            if rest[0] == 0:  # otherwise some history above C, and some below it, still exists
                 node.commit()
             node.install(node.stream())
         else:
@@ -114,7 +114,7 @@ class Run:
 def test_grouping_commits_restarts_and_engines_change_nothing(
     storages: Storages, first: dict[str, int], plan: list, schedule: list, other: list
 ) -> None:
-    """Outcomes, digests, compacted revision and every row above it are equal on nodes that lived differently."""
+    """Nodes with different schedules have equal outcomes, digests, compacted revisions and rows above those."""
     sent = make(first, plan)
     with small_bounds(), Node(Storages("memory", storages.root)) as plain:
         expected = Run(plain, sent, [(False, ("nothing",))])
@@ -137,7 +137,7 @@ def test_grouping_commits_restarts_and_engines_change_nothing(
 def test_trimming_catches_up_and_leaves_nothing_behind(
     storages: Storages, first: dict[str, int], plan: list, schedule: list
 ) -> None:
-    """When a node has been idle for long enough, its tables hold what is above C and not one row more."""
+    """After a node has been idle for long enough, its tables hold exactly the rows above C."""
     with small_bounds(), Node(storages) as node:
         Run(node, make(first, plan), schedule)
         node.commit()
@@ -157,14 +157,14 @@ def test_trimming_catches_up_and_leaves_nothing_behind(
 def test_puts_that_share_an_entry_leave_what_single_ones_do(
     storages: Storages, first: dict[str, int], sent: list[bytes], at_once: int
 ) -> None:
-    """Writers hear the same, and readers of every revision see the same, however many put at the same time."""
+    """Writers get the same outcomes and readers see the same revisions, however many puts are applied together."""
     with Node(storages) as together, Node(storages) as alone:
         together.begin(first)
         alone.begin(first)
         outcomes = []
         for start in range(0, len(sent), at_once):
             outcomes += together.do(*sent[start : start + at_once])
-        with mock.patch.object(WriteBuffer, "unordered", return_value=None):  # each by itself
+        with mock.patch.object(WriteBuffer, "unordered", return_value=None):  # apply each put separately
             assert [outcome for command in sent for outcome in alone.do(command)] == outcomes
         assert logical(Pending(together.machine)) == logical(Pending(alone.machine))
         assert together.machine.pending_bytes == alone.machine.pending_bytes
@@ -173,7 +173,7 @@ def test_puts_that_share_an_entry_leave_what_single_ones_do(
 @given(st.lists(transactions, min_size=1, max_size=20), st.integers(0, 5))
 @examples(40)
 def test_puts_of_a_transaction_come_to_the_same_at_once(storages: Storages, sent: list[bytes], commit: int) -> None:
-    """However many keys a transaction sets, and whatever they held, it leaves what its puts leave one by one."""
+    """A transaction's puts have the same effect together as one by one, for any number of keys and old values."""
     with small_bounds(), Node(storages) as together, Node(storages) as alone:
         for node in (together, alone):
             node.do(genesis({"history_revisions": 4}))

@@ -35,7 +35,7 @@ def test_a_history_begins(node: Node) -> None:
 
 
 def test_commands_beside_a_bad_genesis_are_refused(node: Node) -> None:
-    """In an entry whose genesis is malformed, the rest finds a store without a history."""
+    """If an entry's genesis is malformed, its other commands find a store without a history."""
     bad = genesis()[:-1] + b"\xc0"
     assert [o.status for o in node.do(bad, commands.put(b"a", b"1"))] == [Status.INVALID, Status.NO_GENESIS]
     assert node.machine.revision == 0
@@ -54,8 +54,8 @@ def test_a_second_genesis_is_refused(begun: Node) -> None:
 
 
 def test_a_second_genesis_with_an_id_of_its_own_is_refused_and_stops_nobody(begun: Node) -> None:
-    """Found by review: a leader that did not hear of its genesis proposes another, with a new history id; where
-    both were committed, every member stopped with a fault, and again at each replay."""
+    """A leader that missed the outcome of its genesis proposes another, with a new history id. If both are
+    committed, no member may stop with a fault, now or at a replay."""
     (outcome,) = begun.do(genesis(history=OTHER), history=OTHER)
     assert outcome.status == Status.NO_GENESIS
     assert begun.machine.history_id == HISTORY
@@ -63,7 +63,7 @@ def test_a_second_genesis_with_an_id_of_its_own_is_refused_and_stops_nobody(begu
 
 
 def test_nothing_hides_behind_a_second_genesis(begun: Node) -> None:
-    """Other commands of another history stay a fault, also in one entry with its genesis."""
+    """Other commands of a foreign history are still a fault, even in the same entry as its genesis."""
     with pytest.raises(MachineFault, match="history"):
         begun.do(genesis(history=OTHER), commands.put(b"a", b"1"), history=OTHER)
     with pytest.raises(MachineFault, match="history"):
@@ -71,7 +71,7 @@ def test_nothing_hides_behind_a_second_genesis(begun: Node) -> None:
 
 
 def restored(storages: Storages, history_bytes: int = 1 << 30, *, copied: bool = False) -> tuple[Node, Model]:
-    """A node on the data of another history, before its genesis, and the model of it. `copied`: as from a backup."""
+    """Return a node on another history's data, before its genesis, and its model. `copied`: as from a backup."""
     node, model = Node(storages), Model()
     sent = [
         genesis({"history_bytes": history_bytes}),
@@ -162,8 +162,8 @@ def test_history_bounds_hold_across_a_restore(storages: Storages, history_bytes:
 
 @pytest.mark.parametrize("field", Base._fields)
 def test_members_whose_base_differs_in_anything_refuse(storages: Storages, field: str) -> None:
-    """Found by review: keys alone were compared, so members restored from backups with equal keys and other
-    idempotency keys, or another clock, went on together and later answered retries differently."""
+    """Members compare more than their keys. Backups with equal keys but different idempotency keys or clocks
+    would later answer retries differently."""
     node, model = restored(storages)
     with node:
         mine = node.machine.state.base
@@ -178,7 +178,7 @@ def test_members_whose_base_differs_in_anything_refuse(storages: Storages, field
 
 
 def test_backups_with_equal_keys_and_other_idempotency_keys_do_not_mix(storages: Storages) -> None:
-    """The same write with a key to remember and without one: equal records, and yet not the same base."""
+    """The same write with and without an idempotency key gives equal records, but a different base."""
     bases = []
     for key in (None, b"i", b"j"):
         with Node(storages) as node:
@@ -190,8 +190,8 @@ def test_backups_with_equal_keys_and_other_idempotency_keys_do_not_mix(storages:
 
 
 def test_an_empty_store_says_that_it_needs_a_stream(storages: Storages, node: Node) -> None:
-    """A joiner that is handed the log of a history on restored data from its first entry: no other backup is to
-    blame, and no log could make this store."""
+    """A joiner gets the log of a history on restored data from entry 1. The error asks for a stream and blames no
+    backup, since no log could build this store."""
     source, model = restored(storages)
     with source:
         opening = genesis(
@@ -209,7 +209,7 @@ def test_an_empty_store_says_that_it_needs_a_stream(storages: Storages, node: No
 
 
 def test_history_totals_begin_anew_with_a_history(storages: Storages) -> None:
-    """Two ways to the same records: what they left in history differs, and no row after the genesis shows it."""
+    """Two stores reach the same records through different histories. After the genesis, no row differs."""
     streams = []
     for replaced in (b"short", b"longer than that"):
         with Node(storages) as node:

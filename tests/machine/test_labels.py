@@ -1,4 +1,4 @@
-"""What a backup says of itself, in a stream that every release restores."""
+"""A backup's label describes it, in a stream that every release can restore."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def labelled(stream: bytes, label: Label, piece: int = 1 << 20) -> bytes:
 
 @pytest.mark.parametrize("piece", [1, 100, 1 << 20])
 def test_a_backup_with_a_label_is_a_whole_stream(begun: Node, piece: int) -> None:
-    """It restores like one without, however it was cut on its way, and a later backup of that store has its own."""
+    """A labelled backup restores like any other, in chunks of any size, and a later backup gets its own label."""
     begun.do(commands.put(b"key", b"value" * 100))
     digest = begun.machine.digest
     backup = labelled(begun.stream(), Label(1_000, None), piece)
@@ -32,14 +32,14 @@ def test_a_backup_with_a_label_is_a_whole_stream(begun: Node, piece: int) -> Non
 
 
 def test_the_label_of_an_older_backup_is_not_taken_for_a_new_one(begun: Node) -> None:
-    """Releases without labels restore them into the store, where they stay while it goes on in another history."""
+    """A release without labels restores the label into the store, where it stays during the new history."""
     backup = labelled(begun.stream(), Label(1_000, 1_000))
     other = backup.replace(HISTORY, b"another history!", 1)
     assert (read_label(backup), read_label(other)) == (Label(1_000, 1_000), None)
 
 
 def test_a_damaged_label_is_refused_by_name(begun: Node) -> None:
-    """Not with an error that nobody expects."""
+    """A damaged label raises the documented error, not an unexpected one."""
     backup = bytearray(labelled(begun.stream(), Label(1_000, 1_000)))
     backup[backup.index(b"backup") + len(b"backup") + 2] ^= 0xFF
     with pytest.raises(StreamInvalid, match="its label does not read"):
@@ -48,7 +48,7 @@ def test_a_damaged_label_is_refused_by_name(begun: Node) -> None:
 
 @pytest.mark.parametrize("at", [-1, 200, -400])
 def test_damage_on_the_way_is_noticed(begun: Node, at: int) -> None:
-    """The new checksum must not hide what the old one shows."""
+    """The new checksum must not hide damage that the old one shows."""
     begun.do(commands.put(b"key", b"value" * 100))
     stream = bytearray(begun.stream())
     stream[at] ^= 1

@@ -1,4 +1,4 @@
-"""Random commands: the state machine and a model that forgets nothing say the same, at every step."""
+"""The state machine and a model that forgets nothing agree after each of many random commands."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ steps = weighted(
 def test_the_machine_agrees_with_a_model_that_forgets_nothing(
     storages: Storages, first: dict[str, int], plan: list[tuple], seed: int
 ) -> None:
-    """Outcomes, reads of today and of every kept revision, changes, counters and digests are the model's."""
+    """Outcomes, reads of the newest and every kept revision, changes, counters and digests match the model."""
     random = Random(seed)
     sender = Sender(small_model())
     model = sender.model
@@ -73,7 +73,7 @@ def test_the_machine_agrees_with_a_model_that_forgets_nothing(
 
 
 def _apply(node: Node, sender: Sender, batch: list, term: int) -> None:
-    """One entry on both. The model runs first: what the commands say depends on where it stands."""
+    """Apply one entry to both. The model runs first, because the commands depend on its state."""
     encoded, expected = [], []
     model = sender.model
     for action in batch:

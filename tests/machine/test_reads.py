@@ -1,4 +1,4 @@
-"""Reading a snapshot: examples that people can follow, beside the random ones."""
+"""Reading a snapshot: readable examples, in addition to the random tests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def value(node: Node, key: bytes, revision: int | None = None) -> bytes | None:
 
 
 def test_a_key_deleted_and_made_again_is_two_keys_in_time(begun: Node) -> None:
-    """Each revision shows its own life; versions begin at 1 again."""
+    """Each revision shows the key as it was then, and versions restart at 1."""
     begun.do(commands.put(b"a", b"1"), commands.put(b"a", b"2"), commands.delete(b"a"), commands.put(b"a", b"3"))
     assert [value(begun, b"a", revision) for revision in range(5)] == [None, b"1", b"2", None, b"3"]
     assert reads.get(Pending(begun.machine), b"a") == Record(4, 4, 1, 0, b"3", None)
@@ -41,7 +41,7 @@ def test_several_changes_of_one_key_in_one_transaction_are_one_revision(begun: N
 
 
 def test_the_compacted_revision_itself_can_be_read(begun: Node) -> None:
-    """C is the oldest that can be read, and changes can be followed from it; one less is gone."""
+    """C is the oldest readable revision, and changes can be read from it; C - 1 is gone."""
     for number in range(1, 6):
         begun.do(commands.put(b"a", b"%d" % number))
     begun.do(commands.delete(b"a"), commands.compact(3))
@@ -59,7 +59,7 @@ def test_the_compacted_revision_itself_can_be_read(begun: Node) -> None:
 
 
 def test_everything_compacted_leaves_the_newest(begun: Node) -> None:
-    """Without any history the present can still be read, by its revision too."""
+    """Without any history, the newest state can still be read, also by its revision."""
     begun.do(commands.put(b"a", b"1"), commands.put(b"b", b"2"), commands.delete(b"b"), commands.compact(3))
     assert (value(begun, b"a", 3), value(begun, b"b", 3), value(begun, b"a")) == (b"1", None, b"1")
     assert reads.changes(Pending(begun.machine), 3) == ([], 3)
@@ -68,14 +68,14 @@ def test_everything_compacted_leaves_the_newest(begun: Node) -> None:
 
 
 def test_the_future_is_refused_by_name(begun: Node) -> None:
-    """A revision that does not exist yet is no empty answer."""
+    """Reading a future revision is an error, not an empty answer."""
     with pytest.raises(InvalidRequest, match="future") as raised:
         reads.get(Pending(begun.machine), b"a", 1)
     assert raised.value.code == "future_revision"
 
 
 def test_ranges_have_an_inclusive_start_and_an_exclusive_end(begun: Node) -> None:
-    """Also at the edges: the first key, the last key, the same key, the wrong way round."""
+    """This includes the edge cases: the first key, the last key, equal bounds and inverted bounds."""
     for key in (b"\x00", b"a", b"b", b"\xff" * 480):
         begun.do(commands.put(key, b""))
 
@@ -104,7 +104,7 @@ def test_keys_of_a_range_can_be_had_without_values_and_counted(begun: Node) -> N
 
 
 def test_a_page_of_changes_outside_the_key_range_still_gets_on(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A watcher of few keys in a busy store has empty pages, and each covers some revisions more."""
+    """A watcher of few keys in a busy store gets empty pages, and each one advances the revision."""
     monkeypatch.setattr(reads, "_LOOKED_AT", 4)
     for number in range(10):
         begun.do(commands.put(b"busy", b"%d" % number))
@@ -119,7 +119,7 @@ def test_a_page_of_changes_outside_the_key_range_still_gets_on(begun: Node, monk
 
 
 def test_a_page_of_large_changes_is_short(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It ends with the revision that reaches the size, old values counted; nothing is left out."""
+    """A page ends with the revision that reaches the size limit, counting old values. No change is left out."""
     monkeypatch.setattr(reads, "_PAGE_BYTES", 20)
     begun.do(*(commands.put(b"a", bytes(8)) for _ in range(5)))
     pages = []
@@ -129,7 +129,7 @@ def test_a_page_of_large_changes_is_short(begun: Node, monkeypatch: pytest.Monke
 
 
 def test_a_store_that_contradicts_itself_is_named_as_such(begun: Node) -> None:
-    """A change that must be there and is not is a fault of the store, and no missing key."""
+    """A missing change is reported as a fault of the store, not as a missing key."""
     begun.do(commands.put(b"a", b"1"), commands.put(b"a", b"2"), commands.put(b"a", b"3"))
     begun.commit()
     with begun.storage.write() as txn:

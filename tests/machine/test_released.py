@@ -1,6 +1,6 @@
-"""Entries of the first release: what it acknowledged is never refused when its log is replayed.
+"""Replaying the first release's log never refuses a write that it acknowledged.
 
-Its data as a whole is opened by `tests/released/test_stored_data.py`.
+`tests/released/test_stored_data.py` opens its complete data directories.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ MANY = [commands.compare(b"a", Target.VALUE, Operator.NOT_EQUAL, b"") for _ in r
 
 @pytest.mark.parametrize(("released", "status"), [(True, Status.OK), (False, Status.TOO_LARGE)])
 def test_compares_had_no_bound(begun: Node, released: bool, status: Status) -> None:
-    """A transaction that compares more than is allowed today was carried out then, and is at a replay."""
+    """A transaction that exceeds today's limit on compares succeeded then, and still does in a replay."""
     with small_bounds():
         begun.do(commands.put(b"a", b"v" * 100))
         assert do(begun, commands.txn(MANY, [commands.op_put(b"b", b"")]), released=released) == status
@@ -25,7 +25,7 @@ def test_compares_had_no_bound(begun: Node, released: bool, status: Status) -> N
 
 @pytest.mark.parametrize(("released", "status"), [(True, Status.OK), (False, Status.DEDUPE_FULL)])
 def test_idempotency_keys_were_not_bounded_in_bytes(node: Node, released: bool, status: Status) -> None:
-    """A write whose key would be one too many today was acknowledged then."""
+    """A write whose idempotency key exceeds today's limit was acknowledged then."""
     node.begin({"dedupe_bytes": 0})
     assert do(node, commands.put(b"a", b"1", idempotency_key=b"k"), released=released) == status
 

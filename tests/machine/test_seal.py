@@ -1,4 +1,4 @@
-"""The end of a history: after a seal nothing changes, and every member goes on with the same data."""
+"""A seal ends a history: nothing changes after it, and every member continues with the same data."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def fill(node: Node) -> None:
 
 
 def test_how_a_seal_is_written() -> None:
-    """Commands and rows are the format's: other bytes would be another release's."""
+    """The command and the rows are part of the format, so their bytes must not change."""
     assert commands.seal(NEXT_HISTORY) == bytes.fromhex("9309c0c410") + NEXT_HISTORY
     assert encode_seal(NEXT_HISTORY) == b"\x01\x00" + NEXT_HISTORY
     with pytest.raises(InvalidRequest, match="16 bytes"):
@@ -56,7 +56,7 @@ def test_how_a_seal_is_written() -> None:
 
 
 def test_a_seal_says_where_and_for_what(begun: Node) -> None:
-    """Its own position and the next history's id are in the store; the data's digests say nothing of it."""
+    """The store records the seal's position and the next history's id. The data's digests do not change."""
     fill(begun)
     before = begun.machine.digest, begun.machine.digest_local
     assert (begun.machine.state.sealed, begun.machine.next_history_id) == (Position(0, 0), b"")
@@ -69,7 +69,7 @@ def test_a_seal_says_where_and_for_what(begun: Node) -> None:
 
 @pytest.mark.parametrize("command", EVERYTHING, ids=lambda command: commands.Op(command[1]).name.lower())
 def test_after_a_seal_only_the_position_moves(begun: Node, command: bytes) -> None:
-    """Whatever comes, also in the entry of the seal itself, is refused and leaves no trace."""
+    """Every later command, even in the seal's own entry, is refused and leaves no trace."""
     fill(begun)
     first, second = begun.do(commands.seal(NEXT_HISTORY), command, term=2)
     sealed = begun.machine.state.sealed
@@ -88,7 +88,8 @@ def test_after_a_seal_only_the_position_moves(begun: Node, command: bytes) -> No
 
 
 def test_a_retry_after_the_seal_hears_what_was_done_before_it(begun: Node) -> None:
-    """`sealed` says that nothing was applied, which would be a lie; another request under that key stays refused."""
+    """A retry gets its answer, as `sealed` would wrongly mean "not applied". Other requests with its key
+    are refused."""
     fill(begun)
     begun.do(commands.seal(NEXT_HISTORY))
     (outcome,) = begun.do(commands.put(b"a", b"1", idempotency_key=b"i"))
@@ -98,14 +99,14 @@ def test_a_retry_after_the_seal_hears_what_was_done_before_it(begun: Node) -> No
 
 
 def test_a_history_is_not_sealed_for_itself(begun: Node) -> None:
-    """Nodes that were left behind could not be told apart."""
+    """The next history needs a new id, or nodes that were left behind could not be recognised."""
     (outcome,) = begun.do(commands.seal(HISTORY))
     assert outcome.status == Status.INVALID
     assert begun.do(commands.put(b"a", b"1"))[0].status == Status.OK
 
 
 def test_a_seal_outlives_restarts_and_travels_in_streams(begun: Node, storages: Storages) -> None:
-    """It is in the same transaction as the position, and a joiner of a sealed cluster is sealed too."""
+    """The seal is committed with the position, and a node that joins a sealed cluster is sealed too."""
     fill(begun)
     begun.do(commands.seal(NEXT_HISTORY))
     sealed = begun.machine.state.sealed
@@ -137,7 +138,7 @@ def test_a_restored_store_is_not_sealed(begun: Node) -> None:
 
 
 def go_on(node: Node) -> None:
-    """What `raftkv migrate` does to a store."""
+    """Change the store as `raftkv migrate` does."""
     node.commit()
     with node.storage.write() as txn:
         continue_after_seal(txn)
@@ -151,8 +152,8 @@ def go_on(node: Node) -> None:
 def test_every_member_goes_on_with_the_same_data(
     storages: Storages, before: list[Action], here: list[Action], there: list[Action], after: list[Action]
 ) -> None:
-    """Two members that were handed different things after the seal: the same store, the same rows of history, and
-    indexes, revisions and reads that continue."""
+    """Two members that got different entries after the seal have the same store and history rows. Indexes,
+    revisions and reads continue."""
     sender = Sender(small_model())
     model = sender.model
     with small_bounds(), Node(storages) as one, Node(storages) as other:

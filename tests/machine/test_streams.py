@@ -1,4 +1,4 @@
-"""Streams: exact in length, the same state on the other side, and nothing damaged gets in."""
+"""Streams have an exact length and reproduce the state, and damaged ones are refused."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.machine.strategies import KEYS, Sender, actions, examples, long_lists
 
 
 def forged(body: bytes) -> bytes:
-    """A stream whose checksum is right, whatever it says."""
+    """Return a stream with any content and a valid checksum."""
     return body + END.pack(255, xxhash.xxh3_64_intdigest(body))
 
 
@@ -37,7 +37,7 @@ def rows_of(stream: bytes) -> list[bytes]:
 
 
 def receive(storages: Storages, stream: bytes, piece: int = 1 << 16) -> Meta:
-    """Verify a stream on a store beside an empty one, and throw it away."""
+    """Verify a stream by restoring it next to an empty store, then discard it."""
     restore = storages.scratch().begin_restore()
     try:
         return install((stream[at : at + piece] for at in range(0, len(stream), piece)), restore)
@@ -67,7 +67,7 @@ def sample(storages: Storages) -> Iterator[bytes]:
 def test_an_installed_store_is_the_same_and_goes_on_the_same(
     storages: Storages, first: dict[str, int], before: list, after: list, trimmed: bool, seed: int
 ) -> None:
-    """Reads, changes, digests and remembered keys are those of the source, and so is all that follows."""
+    """Reads, changes, digests and remembered keys match the source, also after further commands."""
     random = Random(seed)
     sender = Sender(small_model())
     model = sender.model
@@ -98,7 +98,7 @@ def test_an_installed_store_is_the_same_and_goes_on_the_same(
 
 
 def test_the_header_names_the_stream(storages: Storages, sample: bytes) -> None:
-    """Cluster, history, position, revisions and length can be told from the first bytes."""
+    """The first bytes give the cluster, history, position, revisions and length."""
     header = read_header(sample[: HEAD.size])
     assert (header.cluster_id, header.history_id) == (CLUSTER, HISTORY)
     assert header.length_bytes == len(sample)
@@ -149,7 +149,7 @@ def test_large_rows_travel_in_pieces(begun: Node, storages: Storages) -> None:
 
 
 def test_every_flipped_bit_is_found(storages: Storages, sample: bytes) -> None:
-    """Whatever single bit is wrong, the stream is refused as invalid, by no other exception."""
+    """Any single flipped bit makes the stream invalid, and raises no other exception."""
     random = Random(1)
     for at in range(0, len(sample), 1 if storages.kind == "memory" else 23):
         damaged = bytearray(sample)
@@ -159,7 +159,7 @@ def test_every_flipped_bit_is_found(storages: Storages, sample: bytes) -> None:
 
 
 def test_every_shortened_or_lengthened_stream_is_found(storages: Storages, sample: bytes) -> None:
-    """A stream that ends early or late is refused, and so is one without a byte in its middle."""
+    """A stream that ends early or late is refused, and so is one that lacks a byte in the middle."""
     for at in range(0, len(sample), 1 if storages.kind == "memory" else 23):
         with pytest.raises(StreamInvalid):
             receive(storages, sample[:at])
@@ -174,7 +174,7 @@ def test_every_shortened_or_lengthened_stream_is_found(storages: Storages, sampl
 
 
 def test_swapped_rows_are_found_though_the_checksum_is_right(storages: Storages, sample: bytes) -> None:
-    """Two neighbours in the wrong order are refused, even by a sender that signs them."""
+    """Two adjacent rows in the wrong order are refused, even with a valid checksum."""
     rows = rows_of(sample)
     assert forged(sample[: HEAD.size] + b"".join(rows)) == sample
     for at in range(len(rows) - 1):
@@ -184,13 +184,13 @@ def test_swapped_rows_are_found_though_the_checksum_is_right(storages: Storages,
 
 
 def with_length(header: bytes, rows: list[bytes]) -> bytes:
-    """Header and rows, the header's length right for these rows."""
+    """Join header and rows, with the header's length corrected for these rows."""
     body = b"".join(rows)
     return HEAD.pack(*HEAD.unpack(header)[:-1], HEAD.size + len(body) + END.size) + body
 
 
 def test_a_missing_row_is_found_though_the_checksum_is_right(storages: Storages, sample: bytes) -> None:
-    """The length that the sender's counters promised is short of the row's bytes."""
+    """The stream is shorter than the length from the sender's counters."""
     rows = rows_of(sample)
     for at in range(len(rows)):
         with pytest.raises(StreamInvalid):
@@ -198,7 +198,7 @@ def test_a_missing_row_is_found_though_the_checksum_is_right(storages: Storages,
 
 
 def test_a_doubled_row_is_found_though_checksum_and_length_are_right(storages: Storages, sample: bytes) -> None:
-    """No row comes twice, whatever the header says."""
+    """A duplicate row is refused, whatever the header says."""
     rows = rows_of(sample)
     assert forged(with_length(sample[: HEAD.size], rows)) == sample
     for at in range(len(rows)):
@@ -208,7 +208,7 @@ def test_a_doubled_row_is_found_though_checksum_and_length_are_right(storages: S
 
 @pytest.mark.parametrize("field", range(3, 10))
 def test_a_header_that_differs_from_its_data_is_found(storages: Storages, sample: bytes, field: int) -> None:
-    """Cluster, history, index, term, revision, compacted and length in the header are those of the data."""
+    """The header's cluster, history, index, term, revision, compacted revision and length must match the data."""
     fields = list(HEAD.unpack_from(sample))
     fields[field] = b"another-id-16-by" if isinstance(fields[field], bytes) else fields[field] + 1
     with pytest.raises(StreamInvalid):
@@ -224,7 +224,7 @@ def test_an_unknown_format_is_refused_by_name(storages: Storages, sample: bytes,
 
 
 def test_something_else_is_no_stream(storages: Storages) -> None:
-    """Any other file is told apart by its first bytes."""
+    """Any other file is recognised by its first bytes."""
     with pytest.raises(StreamInvalid, match="no RaftKV stream"):
         receive(storages, b"SQLite format 3\x00" + bytes(200))
 
@@ -232,7 +232,7 @@ def test_something_else_is_no_stream(storages: Storages) -> None:
 @given(st.data())
 @examples(300)
 def test_no_forgery_raises_anything_else(storages: Storages, sample_once: bytes, data: st.DataObject) -> None:
-    """Rows damaged in any way under a right checksum are refused as invalid, or they are harmless."""
+    """Damaged rows with a valid checksum are either refused as invalid or harmless."""
     rows = rows_of(sample_once)
     for _ in range(data.draw(st.integers(1, 3))):
         at = data.draw(st.integers(0, len(rows) - 1))
@@ -249,7 +249,7 @@ def test_no_forgery_raises_anything_else(storages: Storages, sample_once: bytes,
 
 @pytest.fixture(scope="module")
 def sample_once(storages: Storages) -> bytes:
-    """As `sample`, for tests that change a copy of it."""
+    """Return the stream of `sample`, for tests that change a copy of it."""
     with Node(storages) as node:
         node.begin({"history_revisions": 2})
         node.do(commands.report("n1", [1], low_space=False))

@@ -1,4 +1,4 @@
-"""Writes of one client in turn: each is carried out once, and never after the next one."""
+"""A client's writes take turns: each is applied once, and never after the next one."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def one(node: Node, command: bytes) -> Outcome:
 
 @pytest.mark.parametrize("restarted", [False, True])
 def test_a_retry_is_answered_and_a_late_copy_refused(begun: Node, restarted: bool) -> None:
-    """Who sends one after the other has each carried out once, whichever copy of it arrives when."""
+    """Each of a client's consecutive writes is applied once, whenever its copies arrive."""
     for turn in (1, 2, 3):
         first = one(begun, add(turn))
         assert (first.payload, first.replayed) == (turn, False)
@@ -41,7 +41,7 @@ def test_a_retry_is_answered_and_a_late_copy_refused(begun: Node, restarted: boo
 
 
 def test_puts_of_many_clients_in_one_entry(begun: Node) -> None:
-    """The quick way of puts, with retries, late copies and two turns of one client among them."""
+    """The fast path for puts handles retries, late copies and two turns of one client in the same entry."""
     names = [b"%d" % number for number in range(5)]
     begun.do(*[put(1, b"1", name) for name in names])
     outcomes = begun.do(
@@ -53,7 +53,7 @@ def test_puts_of_many_clients_in_one_entry(begun: Node) -> None:
 
 
 def test_one_row_is_remembered_for_all(begun: Node) -> None:
-    """So a client may go on for ever, and others are not kept out."""
+    """A client can therefore write without limit, and does not crowd out others."""
     begun.do(commands.settings({"dedupe_keys": 2}), add(1))
     for turn in range(2, 500):
         assert one(begun, put(turn, b"")).status == Status.OK
@@ -63,13 +63,13 @@ def test_one_row_is_remembered_for_all(begun: Node) -> None:
 
 
 def test_a_turn_of_which_nothing_is_known_is_refused(begun: Node) -> None:
-    """It may have been carried out and forgotten; the client begins anew, and knows what to make of it."""
+    """The write may have been applied and forgotten. The client starts over, and knows how to handle that."""
     assert one(begun, add(2)).status == Status.TURN_PASSED
     assert one(begun, add(1)).status == Status.OK
 
 
 def test_the_time_counts_from_the_last_turn(begun: Node) -> None:
-    """At least the whole of it, at most twice that and two intervals."""
+    """A client is remembered for at least the full time, and at most twice that plus two intervals."""
     begun.do(commands.settings({"dedupe_ttl_ms": 3_000, "tick_ms": 1_000}), add(1))
     for turn in range(2, 12):
         begun.do(commands.tick(1, 1_000))
@@ -82,7 +82,7 @@ def test_the_time_counts_from_the_last_turn(begun: Node) -> None:
 
 
 def test_a_command_that_came_alone_is_known_in_its_turn(begun: Node) -> None:
-    """While members of an older release are there, it travels without its turn; a retry may come with it."""
+    """While older members exist, a command travels without its turn; its retry may have one."""
     assert one(begun, add(1)[INNER:]).payload == 1
     assert one(begun, add(1)).replayed
     begun.do(add(1, name=b"d"), put(2, b"x", b"d")[INNER:])
@@ -90,7 +90,7 @@ def test_a_command_that_came_alone_is_known_in_its_turn(begun: Node) -> None:
 
 
 def test_what_was_sealed_answers_only_retries(begun: Node) -> None:
-    """As with other idempotency keys."""
+    """A sealed store answers retries of turns as it does for other idempotency keys."""
     begun.do(add(1), add(2))
     begun.do(commands.seal(b"next" * 4))
     assert [one(begun, add(turn)).status for turn in (1, 2, 3)] == [Status.SEALED, Status.OK, Status.SEALED]
@@ -98,7 +98,7 @@ def test_what_was_sealed_answers_only_retries(begun: Node) -> None:
 
 @pytest.mark.parametrize("key", [b"c;turn=", b";turn=1", b"c;turn=0", b"c;turn=1 ", b"c;turn=-1", b"c;turn=a"])
 def test_a_key_that_names_no_turn_is_an_ordinary_one(begun: Node, key: bytes) -> None:
-    """The client may have meant nothing by it. So each is remembered for itself, whatever came in turn."""
+    """Such a key may be a coincidence, so each is remembered separately, whatever turns came before."""
     begun.do(add(1))
     command = commands.put(b"a", b"", idempotency_key=key)
     assert [one(begun, command).replayed for _ in range(2)] == [False, True]
@@ -106,13 +106,13 @@ def test_a_key_that_names_no_turn_is_an_ordinary_one(begun: Node, key: bytes) ->
 
 
 def test_no_older_release_opens_what_came_as_a_turn(begun: Node) -> None:
-    """It reads no such entry, also if the key turned out to be an ordinary one."""
+    """An older release cannot read such an entry, even if the key turned out to be an ordinary one."""
     begun.do(commands.put(b"a", b"", idempotency_key=b"c;turn=left"))
     assert begun.machine.state.form == 3
 
 
 def test_a_number_beyond_all_turns_is_an_ordinary_key(begun: Node) -> None:
-    """Any client may send it, with the name of another one's turns, and no node may stumble over it."""
+    """Any client may send such a key, even with another client's name, and no node may fail on it."""
     begun.do(add(1))
     for number in (1 << 63, 1 << 64, 10**30):
         assert [one(begun, add(number)).replayed for _ in range(2)] == [False, True]
@@ -120,7 +120,7 @@ def test_a_number_beyond_all_turns_is_an_ordinary_key(begun: Node) -> None:
 
 
 def test_many_puts_in_turn_are_carried_out_together(begun: Node) -> None:
-    """The quick way takes them all: one by one they would cost three times as much."""
+    """The fast path takes all of them; one by one they would cost three times as much."""
     names = [b"%d" % number for number in range(20)]
     begun.do(*[put(1, b"1", name) for name in names])
     machine = begun.machine
@@ -130,7 +130,7 @@ def test_many_puts_in_turn_are_carried_out_together(begun: Node) -> None:
 
 
 def test_a_name_longer_than_any_row_is_malformed(begun: Node) -> None:
-    """No storage can look it up."""
+    """No storage engine could look up such a name."""
     for size in (122, 600):
         key = msgpack.packb(b"c" * size + b";turn=1")
         command = put(1, b"", b"k").replace(msgpack.packb(b"k;turn=1"), key)

@@ -20,7 +20,7 @@ MIB = 1 << 20
 
 
 def trace(node: Node) -> Any:
-    """Everything that a command could leave behind."""
+    """Return all state that a command could change."""
     machine = node.machine
     tables = dump(Pending(machine))
     del tables["meta"][b"state"]
@@ -43,7 +43,7 @@ def trace(node: Node) -> Any:
 
 
 def refused(node: Node, command: bytes, status: Status) -> None:
-    """The command is refused with `status`, and everything is as before; also at the very same key again."""
+    """Check that the command is refused with `status` and changes nothing."""
     before = trace(node)
     (outcome,) = node.do(command)
     assert outcome.status == status
@@ -54,7 +54,7 @@ def refused(node: Node, command: bytes, status: Status) -> None:
 
 
 def fill(node: Node, count: int, size: int, start: int = 0) -> None:
-    """`count` keys of `size` bytes, some of them committed and some pending."""
+    """Write `count` keys of `size` bytes, some committed and some pending."""
     for number in range(start, start + count):
         node.do(commands.put(b"f%05d" % number, b"x" * size))
         if number == count // 2:
@@ -62,7 +62,7 @@ def fill(node: Node, count: int, size: int, start: int = 0) -> None:
 
 
 def spoiled(*after: Any, key: bytes | None = None) -> bytes:
-    """A transaction that changes a bit of everything before its last operations."""
+    """Build a transaction that makes every kind of change before its last operations."""
     many = [commands.op_put(b"n%d" % number, b"new") for number in range(5)]
     return commands.txn(
         [],
@@ -125,8 +125,8 @@ def test_the_replaced_bytes_are_exact(begun: Node) -> None:
 
 
 def test_the_compared_bytes_are_exact(begun: Node) -> None:
-    """Found by review: a transaction could look at 1,024 records of a mebibyte, and an entry at 256 times as much,
-    while every node waited. 16 MiB may be compared, and 16 MiB replaced by the same command."""
+    """One command may compare 16 MiB and replace 16 MiB. Without the limit, a transaction could read 1,024
+    records of a mebibyte, and an entry 256 times as much, while every node waited."""
     head = 38  # format, flags, create, mod, version, lease, sub
     for number in range(16):
         begun.do(commands.put(b"b%02d" % number, bytes(MIB - head)))
@@ -149,7 +149,7 @@ def test_the_compared_bytes_are_exact(begun: Node) -> None:
 
 
 def test_a_lease_that_is_not_there_leaves_no_trace(begun: Node) -> None:
-    """A put with one is refused, also at the end of a transaction."""
+    """A put with a missing lease is refused, also at the end of a transaction."""
     fill(begun, 2, 3)
     begun.do(commands.lease_grant(2, 1_000))
     refused(begun, commands.put(b"f00000", b"", lease=1), Status.LEASE_NOT_FOUND)
@@ -159,7 +159,7 @@ def test_a_lease_that_is_not_there_leaves_no_trace(begun: Node) -> None:
 
 
 def test_refused_compactions_leave_no_trace(begun: Node) -> None:
-    """Beyond the newest revision, or below what is compacted already."""
+    """A compaction beyond the newest revision, or below the compacted one, changes nothing."""
     fill(begun, 4, 3)
     refused(begun, commands.compact(5), Status.FUTURE_REVISION)
     begun.do(commands.compact(3))
@@ -168,7 +168,7 @@ def test_refused_compactions_leave_no_trace(begun: Node) -> None:
 
 
 def test_a_refused_key_can_be_used_again(begun: Node) -> None:
-    """A refusal is not remembered: the same key with another request is no mismatch."""
+    """A refusal is not remembered, so the same key can be used for another request."""
     (outcome,) = begun.do(commands.put(b"a", b"1", lease=9, idempotency_key=b"i"))
     assert outcome.status == Status.LEASE_NOT_FOUND
     (outcome,) = begun.do(commands.put(b"a", b"2", idempotency_key=b"i"))
@@ -176,7 +176,7 @@ def test_a_refused_key_can_be_used_again(begun: Node) -> None:
 
 
 def test_a_transaction_without_effect_is_no_revision(begun: Node) -> None:
-    """Compares that fail, gets, and deletes of nothing leave the revision where it was."""
+    """Failed compares, gets, and deletes of missing keys leave the revision unchanged."""
     begun.do(commands.put(b"a", b"1"))
     condition = commands.compare(b"a", Target.VALUE, Operator.EQUAL, b"1")
     for command in (
@@ -195,7 +195,7 @@ def test_a_transaction_without_effect_is_no_revision(begun: Node) -> None:
 @given(long_lists(actions, 40), st.integers(2, 5), st.integers(60, 400))
 @examples(60)
 def test_no_refusal_of_any_kind_leaves_a_trace(storages: Storages, plan: list, keys: int, size: int) -> None:
-    """Random commands under tight bounds: whatever is refused, or answered from memory, changes nothing."""
+    """Under tight limits, random commands that are refused or replayed change nothing."""
     sender = Sender(Model(keys_max=keys, bytes_max=size, tick_removes=2))
     with small_bounds(keys=keys, size=size), Node(storages) as node:
         opening = genesis({"dedupe_keys": 3})

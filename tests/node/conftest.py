@@ -1,4 +1,4 @@
-"""What tests of the node share: virtual time, a log of entries, and whole nodes in a process."""
+"""Shared by the node's tests: virtual time, a log of entries, and whole nodes in this process."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
 @pytest.fixture(autouse=True)
 def patient_workers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A process that stands still while it connects is connected when `connect` returns all the same."""
+    """Make `connect` wait long enough, even if the process is paused meanwhile."""
     monkeypatch.setattr("raftkv_core.worker.CONNECT_WAIT_S", 60.0)
 
 
@@ -43,18 +43,18 @@ def virtual() -> Run:
 
 @pytest.fixture
 def run() -> Run:
-    """`run(coroutine)` runs it on an ordinary loop, and not for ever."""
+    """`run(coroutine)` runs it on an ordinary loop, with a timeout."""
     return lambda work: asyncio.run(asyncio.wait_for(work, TIMEOUT_S))
 
 
 async def _eventually(condition: Callable[[], object]) -> None:
-    while not condition():  # noqa: ASYNC110 - any condition, whoever makes it true
+    while not condition():  # noqa: ASYNC110 - an arbitrary condition has no event
         await asyncio.sleep(0.001)
 
 
 @pytest.fixture
 def eventually() -> Callable[[Callable[[], object]], Coroutine[Any, Any, None]]:
-    """`await eventually(condition)` returns once it is true; `run` sees to it that this is not for ever."""
+    """`await eventually(condition)` returns once it is true; `run` supplies the timeout."""
     return _eventually
 
 
@@ -126,7 +126,7 @@ def make_config(directory: Path, *, storage: str = "memory", **sections: Any) ->
         storage=Selected(name=storage),
         consensus=Selected(name="solo"),
         transports=[],
-        **{"limits": LimitSettings(request_timeout_s=30.0), **sections},  # the disk may have other work
+        **{"limits": LimitSettings(request_timeout_s=30.0), **sections},  # the disk may be busy
     )
 
 
@@ -141,9 +141,9 @@ StartNode = Callable[..., AbstractAsyncContextManager[NodeRuntime]]
 
 @pytest.fixture
 def start_node(tmp_path: Path, logger: Log) -> StartNode:
-    """`async with start_node() as node`: a whole node on `tmp_path`; again: the same one, restarted.
+    """`async with start_node() as node` runs a whole node on `tmp_path`. A second call restarts the same node.
 
-    Keywords are sections of the configuration. `crash=True` leaves as kill -9 would, as far as files go.
+    Keywords are sections of the configuration. `crash=True` leaves the files as kill -9 would.
     """
 
     @asynccontextmanager

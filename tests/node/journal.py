@@ -1,4 +1,4 @@
-"""A consensus engine of one node that keeps a log of its own, as one from outside of this repository may."""
+"""A single-node consensus engine that keeps its own log, as a third-party engine may."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from raftkv_core.interfaces.consensus import (
 
 
 class Journal(Consensus):
-    """The log is one file, written whole with each entry. What the core tells the engine is noted in `told`."""
+    """Keeps the log in one file, rewritten with each entry. `told` records the core's calls."""
 
     def __init__(self, context: ConsensusContext, settings: Any) -> None:
         self.context = context
@@ -95,7 +95,7 @@ class Journal(Consensus):
 
 
 class SilentJournal(Journal):
-    """As one that knows nothing of `surviving_log`."""
+    """An engine that does not implement `surviving_log`."""
 
     async def surviving_log(self) -> SurvivingLog | None:
         return None

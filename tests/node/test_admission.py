@@ -1,4 +1,4 @@
-"""What clients may propose."""
+"""Which commands clients may propose."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_puts_are_taken_as_the_batch_they_are() -> None:
 
 
 def test_nothing_new_is_proposed_to_a_sealed_store() -> None:
-    """It would only be refused; what has an idempotency key may have been applied before, and is to hear so."""
+    """A new command would only be refused. One with an idempotency key may be a retry, and must get its answer."""
     bench = Bench(sealed=True)
     bench.propose(commands.put(b"a", b"1"), commands.delete(b"a"), commands.put(b"b", b"2", idempotency_key=b"i"))
     assert bench.queue.taken == {102: commands.put(b"b", b"2", idempotency_key=b"i")}
@@ -95,7 +95,7 @@ def test_nothing_new_is_proposed_to_a_sealed_store() -> None:
 
 
 def test_a_faulty_node_admits_nothing() -> None:
-    """Its data differs from the others', so it would answer wrongly; each command hears so."""
+    """A faulty node would give wrong answers, so it refuses each command with that reason."""
     bench = Bench()
     bench.check.faulty, bench.check.refusal = "node1 differs", lambda: Unavailable("node1 differs", code="faulty")
     bench.propose(commands.put(b"a", b"1"), commands.delete(b"a"))
@@ -161,7 +161,7 @@ def test_what_is_no_command_is_refused_alone(command: bytes) -> None:
     bench.propose(good, command, good)
     taken = bench.queue.taken
     assert taken[100] == taken[102] == good
-    if 101 not in taken:  # a put that is cut short is an INVALID outcome at apply, if it looks like one here
+    if 101 not in taken:  # a truncated put that passes here gets the outcome INVALID at apply
         assert isinstance(bench.sink.errors[101], InvalidRequest)
 
 
@@ -178,14 +178,14 @@ def test_a_lower_limit_of_this_node_holds_for_every_kind_of_write() -> None:
 
 
 def test_an_oversized_command_is_refused() -> None:
-    """Longer than the format allows, whoever encoded it."""
+    """A command longer than the format allows is refused, however it was encoded."""
     bench = Bench()
     bench.propose(msgpack.packb([3, None, b"x" * (3 << 20), [], []]))
     assert bench.sink.errors[100].code == "command_too_large"
 
 
 def test_without_space_what_grows_is_refused_and_what_shrinks_passes() -> None:
-    """Puts, and transactions that may put, are 507; deletes and compaction are how one gets out of it."""
+    """Puts and transactions that may put get 507. Deletes and compaction pass, because they free space."""
     bench = Bench(low="node2 is low on space")
     bench.propose(
         commands.put(b"a", b"1"),
@@ -201,7 +201,7 @@ def test_without_space_what_grows_is_refused_and_what_shrinks_passes() -> None:
 
 
 def test_without_space_locks_change_hands() -> None:
-    """A claim is small and ends with its lease; what only lies beside claims, or has more to it, is refused."""
+    """Claims pass, as they are small and end with their lease. Other keys among them, or with extras, are refused."""
     claim, name = commands.op_put(b"locks/job/5d1c", b"{}", lease=0x5D1C, ttl_ms=9), b"locks/job/5d1c"
     asked = [
         commands.put(name, b"{}", lease=0x5D1C, ttl_ms=9),
@@ -223,7 +223,7 @@ def test_without_space_locks_change_hands() -> None:
 
 
 def test_without_space_what_was_done_is_still_answered() -> None:
-    """A retry whose command was applied stores nothing, and must not hear that it was not."""
+    """A retry of an applied command stores nothing, and must not get "not applied"."""
     bench = Bench(low="node2 is low on space", known=(b"done", 0))
     bench.propose(*(commands.put(b"a", b"1", idempotency_key=key) for key in (b"done", b"new")))
     assert list(bench.queue.taken) == [100]
@@ -235,7 +235,7 @@ def test_without_space_what_was_done_is_still_answered() -> None:
 
 
 def test_members_that_do_not_know_turns_get_the_command_alone() -> None:
-    """It has an idempotency key of its own, so a retry is safe before, while and after a cluster is upgraded."""
+    """The command has its own idempotency key, so a retry is safe before, during and after an upgrade."""
     wrapped = (
         commands.put(b"a", b"1", idempotency_key=b"c;turn=1"),
         commands.delete(b"a", idempotency_key=b"d;turn=1"),

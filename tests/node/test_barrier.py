@@ -1,4 +1,4 @@
-"""Read barriers: who shares a round, and what a reader is told when there is none."""
+"""Read barriers: which readers share a round, and their errors when a round fails."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Virtual = Callable[[Any], Any]
 
 
 class Bench:
-    """An engine whose rounds are answered by hand, and a storage whose visible index is."""
+    """An engine and a storage whose rounds and visible index the test controls."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[Level, asyncio.Future[int]]] = []
@@ -43,7 +43,7 @@ async def ticks() -> None:
 
 
 def test_readers_share_only_a_round_that_began_after_them(virtual: Virtual) -> None:
-    """Those of one tick share a round; who comes while it is under way waits for the next, together."""
+    """Readers of one tick share a round. Those that arrive during it share the next."""
 
     async def work() -> None:
         bench = Bench()
@@ -68,7 +68,7 @@ def test_readers_share_only_a_round_that_began_after_them(virtual: Virtual) -> N
 
 
 def test_a_read_waits_until_storage_shows_the_index(virtual: Virtual) -> None:
-    """An index is no use before a read transaction sees it."""
+    """The read waits until a read transaction can see the index."""
 
     async def work() -> None:
         bench = Bench()
@@ -99,7 +99,7 @@ def test_levels_have_rounds_of_their_own(virtual: Virtual) -> None:
 
 
 def test_a_failed_round_fails_its_readers_and_not_the_next(virtual: Virtual) -> None:
-    """No leader now says nothing about the readers who come later."""
+    """A round that fails for lack of a leader does not affect later readers."""
 
     async def work() -> None:
         bench = Bench()
@@ -119,7 +119,7 @@ def test_a_failed_round_fails_its_readers_and_not_the_next(virtual: Virtual) -> 
 
 
 def test_an_engines_bug_is_the_readers_error(virtual: Virtual) -> None:
-    """A read fails and names the fault; nobody waits for ever."""
+    """The read fails and names the fault, instead of waiting forever."""
 
     async def work() -> None:
         bench = Bench()
@@ -148,7 +148,7 @@ def test_storage_that_does_not_follow_ends_the_wait(virtual: Virtual) -> None:
 
 
 def test_a_reader_who_leaves_disturbs_nobody(virtual: Virtual) -> None:
-    """The others of the round are served."""
+    """The other readers of the round are still served."""
 
     async def work() -> None:
         bench = Bench()
@@ -164,7 +164,7 @@ def test_a_reader_who_leaves_disturbs_nobody(virtual: Virtual) -> None:
 
 
 def test_closing_ends_all_waits(virtual: Virtual) -> None:
-    """At stop, both those whose round is under way and those who gather hear of it."""
+    """A stop fails both the readers of the running round and those that wait for the next."""
 
     async def work() -> None:
         bench = Bench()
@@ -181,7 +181,7 @@ def test_closing_ends_all_waits(virtual: Virtual) -> None:
 
 
 def test_a_stale_read_has_no_barrier(virtual: Virtual) -> None:
-    """Asking for one is a mistake of the caller."""
+    """Asking for a barrier at the level `stale` is the caller's error."""
 
     async def work() -> None:
         with pytest.raises(InvalidRequest):

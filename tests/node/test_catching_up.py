@@ -1,4 +1,4 @@
-"""A node that lacks what its cluster has committed is not ready, and says how much it lacks."""
+"""A node that lacks committed entries is not ready, and reports how many it lacks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftkv_core.testing.virtual import run_virtual
 
 
 class Cluster:
-    """What this node's engine says of it, and how far the node is."""
+    """The cluster as this node's engine reports it, and the node's own progress."""
 
     def __init__(self) -> None:
         self.committed: int | None = None
@@ -39,7 +39,7 @@ class Cluster:
 
 
 def test_a_restarted_node_is_ready_when_it_has_what_it_missed() -> None:
-    """Not when it has replayed its own log, nor while more is written than it gets; and again after an absence."""
+    """Replaying its own log is not enough, nor is falling behind new writes. The same holds after an absence."""
 
     async def told() -> None:
         cluster = Cluster()
@@ -50,7 +50,7 @@ def test_a_restarted_node_is_ready_when_it_has_what_it_missed() -> None:
         cluster.committed = 2_000
         assert await cluster.after(0.1, 900) == ("catching up: 900 of 2000", 1_100)
         assert await cluster.after(0.1, 2_000) == ("", 0)
-        cluster.committed = 2_010  # being written to is no reason
+        cluster.committed = 2_010  # new writes alone do not make it unready
         assert await cluster.after(0.9, 2_010) == ("", 0)
         cluster.committed = 5_000
         assert await cluster.after(2.0, 2_010) == ("", 2_990)  # a disk may be busy

@@ -46,12 +46,12 @@ def check(log: Log, index: int, history: bytes = OURS, term: int = 1) -> bool:
 
 
 def test_a_new_node_passes() -> None:
-    """Both empty."""
+    """An empty log and an empty store belong together."""
     assert check(Log(), 0, b"")
 
 
 def test_a_log_that_goes_on_where_the_store_is_passes() -> None:
-    """The usual start: what is above the store is replayed."""
+    """In a normal start, the entries above the store's position are replayed."""
     assert check(Log(last_index=9, history_id=OURS), 5)
     assert check(Log(base=Position(5, 1), last_index=9, history_id=OURS), 5)
 
@@ -62,12 +62,12 @@ def test_an_empty_store_is_filled_from_a_whole_log() -> None:
 
 
 def test_a_store_may_be_ahead_of_its_log_in_the_same_history() -> None:
-    """A stream that was installed may be newer than the log; a crash came before the log's own reset."""
+    """An installed stream may be newer than the log, if a crash came before the log's reset."""
     assert not check(Log(last_index=3, history_id=OURS), 7)
 
 
 def test_a_lost_log_is_refused(tmp_path: Path) -> None:
-    """What was acknowledged last is gone with it; the remedy is named."""
+    """The last acknowledged writes are lost with the log, and the error names the remedy."""
     with pytest.raises(DataDirectoryError, match=r"data/log has no history.*replace this node"):
         check(Log(last_index=0, history_id=b""), 7)
     check_log_is_there(RealDisk(), tmp_path, NOTHING)
@@ -76,7 +76,7 @@ def test_a_lost_log_is_refused(tmp_path: Path) -> None:
 
 
 def test_another_history_is_refused() -> None:
-    """Even if the numbers would fit."""
+    """A log of another history is refused, even if the indexes fit."""
     with pytest.raises(IdentityMismatch, match=OTHER.hex()):
         check(Log(last_index=9, history_id=OTHER), 5)
 
@@ -90,18 +90,18 @@ def test_a_store_below_the_logs_beginning_is_refused() -> None:
 
 
 def test_a_store_may_have_come_over_entries_of_an_older_term() -> None:
-    """A leader that died never committed them, and a crash came before the log was begun anew behind the stream."""
+    """A dead leader never committed those entries, and a crash came before the log was reset after the stream."""
     assert not check(Log(last_index=9, history_id=OURS), 5, term=3)
 
 
 def test_a_store_of_an_older_term_at_that_index_is_refused() -> None:
-    """Folders of two nodes were mixed: no leader replaces what was committed."""
+    """This means that folders of two nodes were mixed, because no leader replaces committed entries."""
     with pytest.raises(DataDirectoryError, match="not of one node"):
         check(Log(last_index=9, history_id=OURS, term=2), 5, term=1)
 
 
 def test_a_storage_that_is_too_small_for_the_format_is_refused(storage: MemoryStorage) -> None:
-    """At start, naming what is missing; not at the first large value."""
+    """The error comes at start and names the limit, instead of coming with the first large value."""
     check_limits("memory", storage)
 
     class Small(MemoryStorage):

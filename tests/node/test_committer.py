@@ -1,4 +1,4 @@
-"""Storage commits: when they run, what is made durable, and what a failure means."""
+"""Storage commits: when they run, when they are durable, and how they fail."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ BLAME = Blame("storage 'disk' (raftkv-disk)", __name__, get_logger("test"))
 
 
 class Disk(MemoryStorage):
-    """Counts, and fails when told to."""
+    """Counts calls, and fails on request."""
 
     def __init__(self) -> None:
         super().__init__(Path(), None)
@@ -81,7 +81,7 @@ class Bench:
 
 
 def test_a_reader_who_waits_starts_a_commit_at_once(run: Run, tape: Any) -> None:
-    """Without anybody waiting what is applied stays in the buffer; a wait for it commits it now."""
+    """Applied writes stay in the buffer until a reader waits for them, which commits them at once."""
 
     async def work() -> None:
         bench = Bench(tape)
@@ -97,7 +97,7 @@ def test_a_reader_who_waits_starts_a_commit_at_once(run: Run, tape: Any) -> None
 
 
 def test_without_anybody_waiting_a_commit_comes_after_the_delay(run: Run, tape: Any) -> None:
-    """Visible follows applied whether or not somebody reads."""
+    """Applied writes become visible even if nobody reads."""
 
     async def work() -> None:
         bench = Bench(tape, delay_s=0.01)
@@ -125,7 +125,7 @@ def test_one_commit_takes_all_that_is_pending(run: Run, tape: Any) -> None:
 
 
 def test_while_watched_every_revision_is_committed_at_once(run: Run, tape: Any) -> None:
-    """A watch is told of what storage shows, so it does not wait for the delay."""
+    """Watches see only committed data, so a watched change does not wait for the delay."""
 
     async def work() -> None:
         bench = Bench(tape)
@@ -143,7 +143,7 @@ def test_while_watched_every_revision_is_committed_at_once(run: Run, tape: Any) 
 def test_while_watched_changes_that_follow_closely_share_a_commit(
     run: Run, tape: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else commits would follow each other without a pause, and take the machine from who writes."""
+    """Otherwise commits would follow each other without a pause, and slow down the writers."""
     monkeypatch.setattr(committer, "WATCHED_PAUSE_S", 3600.0)
 
     async def work() -> None:
@@ -165,7 +165,7 @@ def test_while_watched_changes_that_follow_closely_share_a_commit(
 
 
 def test_durable_follows_as_the_engine_says(run: Run, tape: Any) -> None:
-    """With one commit at risk, durable is the commit before the newest; asked for, the newest is synced."""
+    """With one commit at risk, the one before the newest is durable. The newest is synced on request."""
 
     async def work() -> None:
         bench = Bench(tape, at_risk=1)
@@ -184,7 +184,7 @@ def test_durable_follows_as_the_engine_says(run: Run, tape: Any) -> None:
 
 
 def test_make_durable_commits_and_syncs_what_was_only_applied(run: Run, tape: Any) -> None:
-    """One call takes an applied entry all the way down."""
+    """One call commits and syncs an applied entry."""
 
     async def work() -> None:
         bench = Bench(tape, at_risk=None)
@@ -215,7 +215,7 @@ def test_make_durable_waits_for_an_index_that_is_still_to_come(run: Run, tape: A
 
 
 def test_a_full_buffer_has_no_room_until_a_commit_took_it(run: Run, tape: Any) -> None:
-    """The buffer is bounded: apply waits for room, and waiting for it makes it."""
+    """The buffer is bounded: apply waits for room, and that wait starts a commit."""
 
     async def work() -> None:
         bench = Bench(tape, buffer_bytes=10_000)
@@ -231,7 +231,7 @@ def test_a_full_buffer_has_no_room_until_a_commit_took_it(run: Run, tape: Any) -
 
 
 def test_a_failed_commit_stops_the_node(run: Run, tape: Any, eventually: Any) -> None:
-    """What it held was acknowledged, so there is no way on; that it was for want of space is remembered."""
+    """The commit held acknowledged writes, so the node cannot continue. It records if the cause was lack of space."""
 
     async def work() -> None:
         bench = Bench(tape)
@@ -249,7 +249,7 @@ def test_a_failed_commit_stops_the_node(run: Run, tape: Any, eventually: Any) ->
 
 
 def test_a_storage_that_shows_nothing_new_stops_the_node(run: Run, tape: Any, eventually: Any) -> None:
-    """It committed, and has no place left for a reader, say: nobody may wait for ever."""
+    """If storage commits but cannot open a snapshot, for example for lack of reader slots, nobody waits forever."""
 
     async def work() -> None:
         bench = Bench(tape)
@@ -269,7 +269,7 @@ def test_a_storage_that_shows_nothing_new_stops_the_node(run: Run, tape: Any, ev
 
 
 def test_the_reserve_is_given_up_for_what_was_acknowledged(run: Run, tape: Any) -> None:
-    """A commit without room is made with what storage holds back, and the node goes on."""
+    """A commit that finds no room uses storage's reserve, and the node continues."""
 
     async def work() -> None:
         bench = Bench(tape)
@@ -288,7 +288,7 @@ def test_the_reserve_is_given_up_for_what_was_acknowledged(run: Run, tape: Any) 
 
 
 def test_nothing_commits_while_paused(run: Run, tape: Any) -> None:
-    """Switching the store needs the writer to itself; what was waited for comes afterwards."""
+    """Switching the store needs exclusive use of the writer; requested commits follow afterwards."""
 
     async def work() -> None:
         bench = Bench(tape)
@@ -305,8 +305,7 @@ def test_nothing_commits_while_paused(run: Run, tape: Any) -> None:
 
 
 def test_a_pause_that_is_given_up_holds_nobody_up(run: Run, tape: Any, monkeypatch: Any) -> None:
-    """A node that stops cancels its maintenance, which waits for a commit just then; what was applied is still made
-    durable."""
+    """A stopping node cancels maintenance that is waiting for a commit. Applied writes still become durable."""
 
     async def work() -> None:
         bench = Bench(tape)
@@ -349,7 +348,7 @@ def test_work_in_the_writer_runs_between_commits(run: Run, tape: Any) -> None:
 
 
 class Keeper:
-    """Keeps positions somewhere else."""
+    """Stores positions outside the storage."""
 
     def __init__(self) -> None:
         self.kept = 0
@@ -369,7 +368,7 @@ class Keeper:
 
 
 def test_a_storage_that_is_not_durable_is_kept_elsewhere(run: Run, tape: Any, eventually: Any) -> None:
-    """Durable is what the keeper says; it is asked when due or when somebody waits, never for every commit."""
+    """The keeper decides the durable position. It is called when due or for a waiter, not for every commit."""
 
     async def work() -> None:
         keeper = Keeper()
@@ -419,7 +418,7 @@ def test_a_keeper_is_asked_again_for_who_came_meanwhile(run: Run, tape: Any) -> 
 
 
 def test_commits_go_on_while_the_state_is_kept(run: Run, tape: Any) -> None:
-    """Its file may take long: maintenance does not wait for it, or readers would."""
+    """Writing the keeper's file may take long. Maintenance does not wait for it, or readers would too."""
 
     async def work() -> None:
         keeper = Keeper()
@@ -447,8 +446,7 @@ def test_commits_go_on_while_the_state_is_kept(run: Run, tape: Any) -> None:
 
 @pytest.mark.parametrize("full", [False, True])
 def test_who_waits_for_a_keeper_is_answered_at_once(run: Run, tape: Any, full: bool) -> None:
-    """A moment ago there was no room; whoever asks again is not to wait until something else happens, least of all
-    a node that stops."""
+    """After a failure for lack of room, the next request is tried at once, above all that of a stopping node."""
 
     async def work() -> None:
         keeper = Keeper()
@@ -467,7 +465,7 @@ def test_who_waits_for_a_keeper_is_answered_at_once(run: Run, tape: Any, full: b
 
 
 def test_who_comes_during_a_pause_is_not_forgotten(run: Run, tape: Any) -> None:
-    """Also if nothing is written afterwards."""
+    """A wait that begins during a pause ends even if nothing is written afterwards."""
 
     async def work() -> None:
         keeper = Keeper()
@@ -486,7 +484,7 @@ def test_who_comes_during_a_pause_is_not_forgotten(run: Run, tape: Any) -> None:
 
 @pytest.mark.parametrize("halted", [False, True])
 def test_after_the_last_commit_nobody_waits(run: Run, tape: Any, halted: bool) -> None:
-    """A node that stops waits for whoever takes in a stream, and that one for a commit: it gets the reason."""
+    """A stopping node waits for a stream's installer, which waits for a commit. The installer gets an error."""
 
     async def work() -> None:
         bench = Bench(tape, buffer_bytes=1)

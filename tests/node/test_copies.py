@@ -1,4 +1,4 @@
-"""What a backup holds, and where the revisions of a store go on that was made of one."""
+"""The contents of a backup, and the revisions of a store that was restored from one."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ pytestmark = pytest.mark.timeout(120)
 
 
 def quiet(_done: int, _total: int) -> None:
-    """Nobody looks."""
+    """Ignore progress."""
 
 
 async def write(config: Config) -> int:
-    """A key; its revision, which a lock would hand out as a token."""
+    """Put a key, and return its revision, which a lock would hand out as a token."""
     async with running(config) as node:
         return (await node.store.propose(commands.put(b"key", b"value"))).revision
 
@@ -39,8 +39,8 @@ async def write(config: Config) -> int:
 def test_a_member_that_is_cut_off_gives_no_backup_unless_asked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, engine: str
 ) -> None:
-    """Others may have acknowledged what it lacks. Asked, it gives a backup that says since when; and while it reaches
-    a majority, one with all that was acknowledged before."""
+    """A cut-off node may lack acknowledged writes. On request it makes a backup that says since when. While it
+    reaches a majority, the backup has every acknowledged write."""
     config, other = (make_config(tmp_path / name, engine, node_id=name) for name in ("node1", "node2"))
     file = tmp_path / "backup"
 
@@ -71,8 +71,8 @@ def test_a_member_that_is_cut_off_gives_no_backup_unless_asked(
 def test_a_backup_that_is_restored_twice_gives_no_token_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A clock that is behind is refused before anything is written. The revision that the first store reached is as
-    good, whatever the clock says."""
+    """A clock that is behind is refused before anything is written. Giving the revision that the first store
+    reached works, whatever the clock says."""
     config, file = make_config(tmp_path / "old", "solo"), tmp_path / "backup"
 
     async def save() -> None:
@@ -96,7 +96,7 @@ def test_a_backup_that_is_restored_twice_gives_no_token_twice(
 
 @pytest.mark.pysyncobj
 def test_a_recovery_by_a_clock_that_is_behind_is_refused(tmp_path: Path) -> None:
-    """The data was restored when the clock said more, so another recovery of it could give out the same revisions."""
+    """The data was restored at a later clock time, so another recovery could reuse the same revisions."""
     solo, file = make_config(tmp_path / "solo", "solo"), tmp_path / "backup"
 
     async def save() -> None:

@@ -1,4 +1,4 @@
-"""Members compare their digests through the log; who differs from a majority is faulty, for good."""
+"""Members compare digests through the log. One that differs from a majority is permanently faulty."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SOUND, OTHER, THIRD = (1, 2), (1, 3), (9, 2)
 
 
 class Machine:
-    """What is asked of the state machine."""
+    """The part of the state machine that the check uses."""
 
     def __init__(self) -> None:
         self.checks: list[Check] = []
@@ -53,7 +53,7 @@ class Bench:
         self.check = self.begin()
 
     def begin(self) -> DigestCheck:
-        """Of node1, as after a restart."""
+        """Create node1's check, as after a restart."""
         return DigestCheck(
             self.machine,  # type: ignore[arg-type]
             self.propose,
@@ -76,7 +76,7 @@ class Bench:
         return self.proposed[-1]
 
     def hear(self, index: int, *said: tuple[int, int], first: int = 1) -> None:
-        """What node `first` and those after it say of `index`."""
+        """Deliver the digests at `index` from node `first` and the following ones."""
         for number, digests in enumerate(said, first):
             self.machine.checks.append(Check(f"node{number}", index, digests))
             self.check.poll()
@@ -88,7 +88,7 @@ def bench(logger: Any) -> Bench:
 
 
 def test_the_newest_digests_are_said_once(virtual: Virtual, bench: Bench) -> None:
-    """One at a time: a node that catches up says the newest when it is asked again, not all that it passed."""
+    """A node that catches up reports only its newest digest each time, not every one that it passed."""
 
     async def work() -> None:
         bench.check.poll()
@@ -109,7 +109,7 @@ def test_the_newest_digests_are_said_once(virtual: Virtual, bench: Bench) -> Non
 
 
 def test_a_sealed_store_says_nothing(virtual: Virtual, bench: Bench) -> None:
-    """It would be refused; and nothing that could differ is applied any more."""
+    """The report would be refused, and a sealed store applies nothing that could differ."""
 
     async def work() -> None:
         bench.machine.takes_commands = False
@@ -142,7 +142,8 @@ def test_members_that_agree_raise_no_alarm(bench: Bench) -> None:
 
 
 def test_who_differs_from_a_majority_is_faulty_for_good(bench: Bench) -> None:
-    """It serves nothing that may be wrong, says so after a restart, and later agreement does not change it."""
+    """The node serves nothing that may be wrong, stays faulty after a restart, and later agreement
+    changes nothing."""
     bench.hear(1_024, OTHER, SOUND)
     assert not bench.check.faulty, "two of three differ: nobody knows yet which of them is wrong"
     assert bench.check.alarms() == ["the data of node1 and node2 differs at index 1024"]
@@ -166,7 +167,7 @@ def test_who_differs_from_a_majority_is_faulty_for_good(bench: Bench) -> None:
 
 
 def test_the_others_raise_an_alarm_until_all_agree(bench: Bench) -> None:
-    """Also when the faulty one was replaced by another node."""
+    """The alarm also ends when another node replaces the faulty one."""
     bench.hear(1_024, SOUND, SOUND, THIRD)
     assert bench.check.alarms() == ["the data of node3 differs at index 1024"]
     assert (bench.check.faulty, bench.told, bench.marked) == ("", [], [])
@@ -181,7 +182,7 @@ def test_the_others_raise_an_alarm_until_all_agree(bench: Bench) -> None:
 
 @pytest.mark.parametrize(("members", "said"), [(2, [SOUND, OTHER]), (3, [SOUND, OTHER, THIRD])])
 def test_without_a_majority_nobody_is_faulty(logger: Any, members: int, said: list[tuple[int, int]]) -> None:
-    """Everybody raises the alarm, and everybody goes on."""
+    """Every node raises the alarm and keeps running."""
     bench = Bench(logger, members)
     bench.hear(1_024, *said)
     assert bench.check.alarms() == [f"the data of {' and '.join(bench.members)} differs at index 1024"]
@@ -189,7 +190,7 @@ def test_without_a_majority_nobody_is_faulty(logger: Any, members: int, said: li
 
 
 def test_a_majority_is_of_the_members(logger: Any) -> None:
-    """What a node that was removed had said counts no more, and two of five that agree are no majority."""
+    """A removed node's report no longer counts, and two of five that agree are not a majority."""
     bench = Bench(logger, 5)
     bench.hear(1_024, OTHER, SOUND, SOUND)
     assert not bench.check.faulty
@@ -201,7 +202,7 @@ def test_a_majority_is_of_the_members(logger: Any) -> None:
 
 
 def test_a_majority_may_show_late(logger: Any) -> None:
-    """After everybody who had spoken differed, the rest agrees on something else."""
+    """The first reports all differ, and then the remaining members agree on another digest."""
     bench = Bench(logger, 5)
     bench.hear(1_024, OTHER, THIRD)
     bench.hear(1_024, SOUND, SOUND, first=3)
@@ -212,7 +213,7 @@ def test_a_majority_may_show_late(logger: Any) -> None:
 
 
 def test_news_of_long_ago_does_not_hide_what_came_later(bench: Bench) -> None:
-    """Checks of older indexes come late, from a node that catches up."""
+    """A node that catches up sends late checks of older indexes."""
     bench.hear(2_048, SOUND, SOUND, OTHER)
     bench.hear(1_024, SOUND, SOUND, SOUND)
     assert bench.check.alarms() == ["the data of node3 differs at index 2048"]
@@ -220,7 +221,7 @@ def test_news_of_long_ago_does_not_hide_what_came_later(bench: Bench) -> None:
 
 
 def test_what_differed_before_all_agreed_is_over(bench: Bench) -> None:
-    """A check that comes late raises no alarm about it."""
+    """A late check of such an index raises no alarm."""
     bench.hear(1_024, SOUND, SOUND)
     bench.hear(2_048, SOUND, SOUND, SOUND)
     bench.hear(1_024, OTHER, first=3)
@@ -228,7 +229,7 @@ def test_what_differed_before_all_agreed_is_over(bench: Bench) -> None:
 
 
 def test_a_mark_that_cannot_be_written_is_said(bench: Bench) -> None:
-    """The node is faulty all the same, until it starts again."""
+    """The node is still faulty until its next start."""
     bench.full = True
     bench.hear(1_024, OTHER, SOUND, SOUND)
     assert bench.told == [bench.check.faulty]
@@ -243,5 +244,5 @@ def test_what_was_heard_is_bounded(bench: Bench) -> None:
 
 
 def test_a_check_is_a_command_that_nodes_propose(bench: Bench) -> None:
-    """The bytes are the format's."""
+    """The command's bytes are part of the format."""
     assert msgpack.unpackb(commands.check("node1", 1, SOUND)) == [10, None, "node1", 1, [1, 2]]

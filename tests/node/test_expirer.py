@@ -1,4 +1,4 @@
-"""Leases whose time is over are ended by the leader."""
+"""The leader ends expired leases."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from raftkv_core.node.leading import Expirer
 
 
 def test_all_that_is_over_goes_however_much_it_is(tmp_path: Any, tape: Any, virtual: Any) -> None:
-    """More leases than are ended at once, and one with more keys than a command removes; who does not lead ends none,
-    and one that was kept alive stays."""
+    """This works for more leases than one batch, and for a lease with more keys than one command removes.
+    Followers end none, and a renewed lease stays."""
 
     async def work() -> None:
         machine = StateMachine(MemoryStorage(tmp_path, None))
@@ -50,8 +50,7 @@ def test_all_that_is_over_goes_however_much_it_is(tmp_path: Any, tape: Any, virt
 
 
 def test_a_lease_waits_for_no_other_that_ends_slowly(tmp_path: Any, tape: Any, virtual: Any) -> None:
-    """One whose end is held up keeps back only itself, and small ones fill an entry: a lease weighs as much as its
-    keys."""
+    """A slow lease delays only itself, and small ones share an entry: a lease weighs as much as its keys."""
 
     async def work() -> None:
         machine = StateMachine(MemoryStorage(tmp_path, None))

@@ -1,4 +1,4 @@
-"""A plugin that raises what its interface does not name: who it was, what and where stand in one line."""
+"""When a plugin raises an undocumented exception, one line names the plugin, the error and the place."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class NoLead(SoloConsensus):
 
 @pytest.fixture
 def registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], Registry]:
-    """`registry("NoStart")`: storage and consensus `journal` are that class."""
+    """`registry("NoStart")` registers that class as the storage and consensus engine `journal`."""
     (tmp_path / "journal_engines.py").write_text(ENGINES)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "journal_engines", raising=False)
@@ -89,12 +89,12 @@ def registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str],
 
 
 def line_of(text: str) -> int:
-    """Where it stands in ENGINES."""
+    """Return the line number of `text` in ENGINES."""
     return next(number for number, line in enumerate(ENGINES.splitlines(), 1) if text in line)
 
 
 def node_of(tmp_path: Path, config_of: Any, registry: Registry, logger: Any, *, kind: str = "storage") -> Any:
-    """A data directory and the node on it, which nobody has started."""
+    """Return a data directory and a node on it that has not been started."""
     config = config_of(tmp_path / "data")
     setattr(config, kind, Selected(name="journal"))
     data = DataDirectory.open(config, environ={})
@@ -107,7 +107,7 @@ def node_of(tmp_path: Path, config_of: Any, registry: Registry, logger: Any, *, 
 def test_an_engine_without_its_methods_is_refused(
     run: Any, tmp_path: Path, config_of: Any, registry: Any, logger: Any, engine: str, missing: str
 ) -> None:
-    """Those that are missing are named; one that was not derived from the interface lacks more than the abstract."""
+    """The error names the missing methods. A class that does not subclass the interface also lacks the defaults."""
 
     async def work() -> None:
         data, node = node_of(tmp_path, config_of, registry(engine), logger)
@@ -137,7 +137,7 @@ def test_an_engine_that_breaks_at_the_start_is_refused_by_name(
     raised: str,
     where: str,
 ) -> None:
-    """One line with engine, distribution, type and place, as a plugin that cannot be used: nothing tries again."""
+    """One line names engine, distribution, type and place. The plugin counts as unusable, so nothing retries."""
 
     async def work() -> str:
         data, node = node_of(tmp_path, config_of, registry(engine), logger, kind=kind)
@@ -156,7 +156,7 @@ def test_an_engine_that_breaks_at_the_start_is_refused_by_name(
 def test_a_disk_that_refuses_is_no_fault_of_the_plugin(
     run: Any, tmp_path: Path, config_of: Any, registry: Any, logger: Any
 ) -> None:
-    """What the operating system says passes as it is, and a later start may succeed."""
+    """An error of the operating system passes unchanged, and a later start may succeed."""
 
     async def work() -> None:
         data, node = node_of(tmp_path, config_of, registry("NoDisk"), logger)
@@ -169,7 +169,7 @@ def test_a_disk_that_refuses_is_no_fault_of_the_plugin(
 def test_a_commit_that_breaks_names_engine_type_and_place(
     run: Any, tmp_path: Path, config_of: Any, registry: Any, logger: Any
 ) -> None:
-    """The node's last word says which engine raised what and where, and its log holds the traceback."""
+    """The node's last line says which engine raised what and where, and its log has the traceback."""
 
     async def work() -> str:
         patient = partial(config_of, limits=LimitSettings(request_timeout_s=30.0, commit_delay_ms=10_000))
@@ -198,10 +198,10 @@ def test_a_commit_that_breaks_names_engine_type_and_place(
 def test_a_fault_that_comes_again_has_a_status_of_its_own(
     run: Any, start_node: Any, entry: bytes | None, code: int
 ) -> None:
-    """An entry that cannot be applied is met at each start, so the node is not started again; a disk may be well."""
+    """An entry that cannot be applied fails at each start, so the node is not restarted. A disk may recover."""
 
     async def work() -> int:
-        with pytest.raises(NodeFailed) as failed:  # noqa: PT012 - it is raised when the node is left
+        with pytest.raises(NodeFailed) as failed:  # noqa: PT012 - leaving the block raises it
             async with start_node() as node:
                 machine = node.parts.node_machine
                 if entry is None:
@@ -244,7 +244,7 @@ def raftkv_register_storage(register):
 
 @pytest.mark.parametrize("debug", ["0", "1"])
 def test_a_node_that_refuses_a_plugin_says_so_in_one_line(tmp_path: Path, config_of: Any, debug: str) -> None:
-    """The last line names plugin and error, with exit status 2; a traceback stands above it for who debugs."""
+    """The last line names plugin and error, with exit status 2. A traceback precedes it when debugging."""
     site = tmp_path / "site"
     about = site / "raftkv_journal-1.0.dist-info"
     about.mkdir(parents=True)

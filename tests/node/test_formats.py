@@ -1,4 +1,4 @@
-"""What only newer releases know waits until every member runs one."""
+"""Requests that only newer releases know wait until every member runs such a release."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftkv_core.node.formats import check_format
 
 
 def test_a_new_request_names_who_is_in_the_way(tmp_path: Any, tape: Any) -> None:
-    """First those of an older release, then those that have said nothing; members that were removed do not count."""
+    """The error names members on an older release first, then silent ones. Removed members do not count."""
     members = ["a", "b", "c"]
     machine = StateMachine(MemoryStorage(tmp_path, None))
     check = partial(check_format, machine, lambda: members)

@@ -1,4 +1,4 @@
-"""A disk that is full: refused ahead, replayed with the reserve, and never a crash loop."""
+"""On a full disk the node refuses writes early, replays with the reserve, and never enters a crash loop."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
 
 class Disk:
-    """What the patched storage engines of a test share."""
+    """State shared by the patched storage engines of a test."""
 
     free = 1 << 30
     reserve_helps = False
@@ -60,7 +60,7 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> Disk:
 
 
 async def fill_up(start_node: Any, disk: Disk) -> None:
-    """A node whose disk fills up behind an acknowledged put."""
+    """Run a node whose disk fills up after an acknowledged put."""
     async with start_node(limits=LimitSettings(space_low_bytes=0)) as node:
         await node.store.get(b"a")
         disk.free = 0
@@ -76,7 +76,7 @@ async def failed_write(start_node: Any, disk: Disk) -> None:
 def test_a_commit_without_room_stops_the_node_and_the_reserve_replays_it(
     run: Run, start_node: Any, disk: Disk, eventually: Any
 ) -> None:
-    """What was acknowledged is in the log; the next start gives up the reserve first, and has it."""
+    """The acknowledged write is in the log. The next start releases the reserve and recovers it."""
 
     async def work() -> None:
         await failed_write(start_node, disk)
@@ -98,7 +98,7 @@ def test_a_commit_without_room_stops_the_node_and_the_reserve_replays_it(
 def test_without_any_room_a_node_starts_read_only(
     run: Run, start_node: Any, disk: Disk, tmp_path: Path, config_of: Any, logger: Any
 ) -> None:
-    """It says what is wrong, serves stale reads, refuses writes, and ends for a restart once there is space."""
+    """The node reports the problem, serves stale reads, refuses writes, and exits to restart once there is space."""
 
     async def work() -> None:
         await failed_write(start_node, disk)
@@ -127,7 +127,7 @@ def test_without_any_room_a_node_starts_read_only(
 def test_a_read_only_node_stops_cleanly(
     run: Run, start_node: Any, disk: Disk, tmp_path: Path, config_of: Any, logger: Any
 ) -> None:
-    """A stop is no fault there either."""
+    """Stopping such a node is not a fault either."""
 
     async def work() -> None:
         await failed_write(start_node, disk)
@@ -143,14 +143,14 @@ def test_a_read_only_node_stops_cleanly(
 
 
 def no_room(*_: object, **_options: object) -> NoReturn:
-    """Of the log's disk, for anything that is to be opened."""
+    """Fail as the log's full disk does for any file that is opened."""
     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 def test_a_log_that_cannot_be_opened_for_want_of_room_is_a_node_that_only_reads(
     run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What storage holds is shown; there is an end to it once there is room, and nothing is lost."""
+    """The node serves the data in storage. That state ends once there is room, and nothing is lost."""
     monkeypatch.setattr(runtime_module, "HOUSEKEEPING_S", 0.01)
 
     async def look() -> None:
@@ -176,7 +176,7 @@ def test_a_log_that_cannot_be_opened_for_want_of_room_is_a_node_that_only_reads(
 
 
 def test_a_first_start_without_room_is_refused(run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """There is nothing to show."""
+    """A new node has no data to serve, so it does not start."""
     monkeypatch.setattr(RealDisk, "open", no_room)
 
     async def work() -> None:

@@ -42,7 +42,7 @@ class Bench:
 def test_the_leader_of_an_empty_store_begins_a_history_once(
     virtual: Virtual, storage: MemoryStorage, logger: Any
 ) -> None:
-    """It draws both ids, brings every setting, and does not ask again while it waits."""
+    """The leader generates both ids, includes every setting, and does not propose again while it waits."""
 
     async def work() -> None:
         bench = Bench(StateMachine(storage), logger, settings={"tick_ms": 500})
@@ -60,7 +60,7 @@ def test_the_leader_of_an_empty_store_begins_a_history_once(
 
 
 def test_the_configured_cluster_id_is_used(virtual: Virtual, storage: MemoryStorage, logger: Any) -> None:
-    """An id that was written into every node's file is not drawn anew."""
+    """A cluster id from the configuration is used instead of a new one."""
 
     async def work() -> None:
         bench = Bench(StateMachine(storage), logger, cluster_id=b"c" * 16)
@@ -71,7 +71,7 @@ def test_the_configured_cluster_id_is_used(virtual: Virtual, storage: MemoryStor
 
 
 def test_a_store_with_a_history_gets_no_other(virtual: Virtual, machine: StateMachine, logger: Any) -> None:
-    """Leading later in life proposes nothing."""
+    """A later leader proposes no genesis."""
 
     async def work() -> None:
         bench = Bench(machine, logger)
@@ -82,7 +82,7 @@ def test_a_store_with_a_history_gets_no_other(virtual: Virtual, machine: StateMa
 
 
 def test_a_lost_proposal_is_made_again(virtual: Virtual, storage: MemoryStorage, logger: Any) -> None:
-    """Without a history nothing else can be done, so it is tried until one is there."""
+    """Nothing works without a history, so the leader retries until there is one."""
 
     async def work() -> None:
         bench = Bench(StateMachine(storage), logger)
@@ -99,8 +99,8 @@ def test_a_lost_proposal_is_made_again(virtual: Virtual, storage: MemoryStorage,
 def test_restored_data_continues_far_above_its_revision(
     virtual: Virtual, machine: StateMachine, storage: MemoryStorage, tape: Any, logger: Any
 ) -> None:
-    """No revision that was seen in lost time is given out again, nor one of an earlier restore; the digest names the
-    data, and settings stay."""
+    """No revision from after the backup or from an earlier restore is reused. The genesis has the data's digest,
+    and the settings stay."""
     machine.apply(1, [tape.put(), tape.entry(commands.settings({"history_revisions": 7}))])
     generation = machine.begin_commit()
     assert generation is not None
@@ -125,7 +125,7 @@ def test_restored_data_continues_far_above_its_revision(
 def test_a_wrong_setting_is_refused_before_anything_is_proposed(
     virtual: Virtual, storage: MemoryStorage, logger: Any
 ) -> None:
-    """The configuration's mistake is found at start, not by the state machine."""
+    """An error in the configuration is found at start, not by the state machine."""
 
     async def work() -> None:
         with pytest.raises(InvalidRequest, match="tick_ms"):

@@ -35,7 +35,7 @@ BLAME = Blame("storage 'fake' (raftkv-fake)", __name__, get_logger("test"))
 
 
 class Bench:
-    """A node machine without an engine; what it tells the node is noted."""
+    """A node machine without an engine. It records its calls to the node."""
 
     def __init__(self, directory: Path, storage: MemoryStorage | None = None) -> None:
         self.storage = storage or MemoryStorage(Path(), None)
@@ -116,7 +116,7 @@ async def source(directory: Path, tape: Any, puts: int) -> list[bytes]:
 
 
 def test_it_is_what_engines_are_promised(run: Run, tmp_path: Path) -> None:
-    """The interface, structurally."""
+    """The machine structurally matches the interface."""
 
     async def work() -> None:
         bench = Bench(tmp_path)
@@ -130,7 +130,7 @@ def test_it_is_what_engines_are_promised(run: Run, tmp_path: Path) -> None:
 
 
 def test_the_history_is_told_before_anything_of_it_is_committed(run: Run, tmp_path: Path, tape: Any) -> None:
-    """Directory and log know it before storage does, so no crash leaves them without."""
+    """The directory and the log record the history before storage does, so no crash leaves them without it."""
 
     async def work() -> None:
         bench = Bench(tmp_path)
@@ -147,7 +147,7 @@ def test_the_history_is_told_before_anything_of_it_is_committed(run: Run, tmp_pa
 
 
 def test_without_a_history_in_the_log_nothing_is_committed(run: Run, tmp_path: Path, tape: Any) -> None:
-    """A disk that failed just then would leave a store that no log belongs to: the node could not start again."""
+    """A disk failure at that moment would leave a store without a matching log, and the node could not start."""
 
     async def work() -> None:
         bench = Bench(tmp_path)
@@ -168,7 +168,7 @@ def test_without_a_history_in_the_log_nothing_is_committed(run: Run, tmp_path: P
 
 
 def test_entries_are_applied_once(run: Run, tmp_path: Path, tape: Any) -> None:
-    """What is at or below the position is skipped, as after a restart."""
+    """Entries at or below the position are skipped, as after a restart."""
 
     async def work() -> None:
         bench = Bench(tmp_path)
@@ -184,7 +184,7 @@ def test_entries_are_applied_once(run: Run, tmp_path: Path, tape: Any) -> None:
 
 @pytest.mark.parametrize("fault", ["gap", "damage", "history"])
 def test_what_must_not_be_applied_stops_the_node(run: Run, tmp_path: Path, tape: Any, fault: str) -> None:
-    """Said once; afterwards nothing is applied any more."""
+    """The fault is reported once, and nothing is applied afterwards."""
 
     async def work() -> None:
         bench = Bench(tmp_path)
@@ -208,7 +208,7 @@ def test_what_must_not_be_applied_stops_the_node(run: Run, tmp_path: Path, tape:
 
 
 def test_the_node_looks_up_when_something_may_concern_it(run: Run, tmp_path: Path, tape: Any) -> None:
-    """Not for each put, which would wait for it; but after any other command, new digests, and so much in the log."""
+    """The node runs its checks after other commands, new digests or enough log, but delays no put with them."""
 
     async def work() -> None:
         bench = Bench(tmp_path)
@@ -247,7 +247,7 @@ def test_advance_moves_the_position_and_what_storage_shows(run: Run, tmp_path: P
 
 
 def test_a_role_is_told_when_it_changes(run: Run, tmp_path: Path) -> None:
-    """And only then."""
+    """The node hears of a role only when it changes."""
 
     async def work() -> None:
         bench = Bench(tmp_path)
@@ -260,7 +260,7 @@ def test_a_role_is_told_when_it_changes(run: Run, tmp_path: Path) -> None:
 
 
 def test_a_snapshot_is_durable_and_no_older_than_its_call(run: Run, tmp_path: Path, tape: Any) -> None:
-    """What it is labelled with survives power loss here, so the log below may go."""
+    """The snapshot's position survives a power loss here, so the log below it may be trimmed."""
 
     async def work() -> None:
         bench = Bench(tmp_path)
@@ -276,7 +276,7 @@ def test_a_snapshot_is_durable_and_no_older_than_its_call(run: Run, tmp_path: Pa
 
 
 def test_a_stream_is_installed(run: Run, tmp_path: Path, tape: Any) -> None:
-    """Position, data, history and generation are the stream's; apply goes on behind it."""
+    """Position, data, history and generation come from the stream, and apply continues after it."""
 
     async def work() -> None:
         chunks = await source(tmp_path, tape, 20)
@@ -294,7 +294,7 @@ def test_a_stream_is_installed(run: Run, tmp_path: Path, tape: Any) -> None:
 
 
 def test_waiters_below_a_stream_end_as_unknown(run: Run, tmp_path: Path, tape: Any, eventually: Any) -> None:
-    """Their entry may be in it or not."""
+    """The stream may or may not contain their entry."""
 
     async def work() -> None:
         chunks = await source(tmp_path, tape, 20)
@@ -326,7 +326,7 @@ def test_readers_who_wait_are_released_by_a_stream(run: Run, tmp_path: Path, tap
 
 
 def test_a_stream_of_the_past_changes_nothing(run: Run, tmp_path: Path, tape: Any) -> None:
-    """A late or repeated snapshot must not turn the node back."""
+    """A late or repeated snapshot must not roll the node back."""
 
     async def work() -> None:
         chunks = await source(tmp_path, tape, 3)
@@ -343,7 +343,7 @@ def test_a_stream_of_the_past_changes_nothing(run: Run, tmp_path: Path, tape: An
 def test_entries_may_come_while_a_stream_takes_the_stores_place(
     run: Run, tmp_path: Path, tape: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An engine that goes on applying meets no gap, and loses nothing of it, its own state included."""
+    """An engine that keeps applying meets no gap and loses nothing, including its own state."""
 
     async def work() -> None:
         entries = [tape.genesis(), *(tape.put(b"key%d" % number) for number in range(9))]
@@ -387,7 +387,7 @@ def test_entries_may_come_while_a_stream_takes_the_stores_place(
 
 @pytest.mark.parametrize("damage", ["cut", "flip"])
 def test_a_bad_stream_leaves_the_store_as_it_was(run: Run, tmp_path: Path, tape: Any, damage: str) -> None:
-    """It is verified whole before anything is switched; the node goes on."""
+    """The whole stream is verified before the switch, and the node continues."""
 
     async def work() -> None:
         data = bytearray(b"".join(await source(tmp_path, tape, 20)))
@@ -426,7 +426,7 @@ def test_a_stream_of_another_history_is_refused(run: Run, tmp_path: Path, tape: 
 def test_a_stop_while_a_stream_takes_the_stores_place(
     run: Run, tmp_path: Path, tape: Any, eventually: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What was applied to the old store is not committed to the new one, and storage is closed only after that."""
+    """Writes applied to the old store are not committed to the new one, and storage closes only afterwards."""
 
     async def work() -> None:
         chunks = await source(tmp_path, tape, 40)
@@ -471,7 +471,7 @@ def test_a_stop_while_a_stream_takes_the_stores_place(
 
 
 def test_a_switch_that_fails_stops_the_node(run: Run, tmp_path: Path, tape: Any, monkeypatch: Any) -> None:
-    """Which store is valid is then for the next start to find out."""
+    """The next start must then find out which store is valid."""
 
     async def work() -> None:
         chunks = await source(tmp_path, tape, 5)

@@ -1,4 +1,4 @@
-"""A sealed node's data goes on under another engine, and what a crash on the way leaves."""
+"""Migrating a sealed node's data to another engine, and crashes during the migration."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def on(config: Config, engine: str) -> Config:
 
 @pytest.fixture
 def config(tmp_path: Path, config_of: MakeConfig, request: pytest.FixtureRequest) -> Config:
-    """Of one node; its storage is the test's parameter, if it has one."""
+    """The configuration of one node. The test's parameter, if any, selects the storage."""
     storage = request.node.callspec.params.get("storage", "memory") if hasattr(request.node, "callspec") else "memory"
     made = config_of(tmp_path / "data", storage=storage)
     return replace(made, node=replace(made.node, raft_bind=f"127.0.0.1:{free_ports(1)[0]}"))
 
 
 async def fill(config: Config, *, seal: bool = True) -> dict[str, Any]:
-    """Twenty changes, and the seal; the status, and what the history says."""
+    """Make twenty changes and seal the store. Return the status and the history."""
     async with running(config) as node:
         for number in range(20):
             key = b"i" if number == 3 else None
@@ -71,7 +71,7 @@ async def standing(node: NodeRuntime) -> dict[str, Any]:
 
 
 async def look(config: Config, before: dict[str, Any]) -> dict[str, Any]:
-    """It goes on where it was."""
+    """Check that the node continues from its earlier state."""
     async with running(config) as node:
         status = await standing(node)
         for same in ("digest", "revision", "compacted_revision", "changes", "cluster_id"):
@@ -107,8 +107,8 @@ def do_migrate(config: Config, to: str, asked: list[SealedNode] | None = None) -
     ],
 )
 def test_the_data_goes_on(config: Config, engine: str, to: str, storage: str) -> None:
-    """Under every engine after every other: digest, revisions, changes and members are what they were; done twice, it
-    says that there is nothing to do, and a second seal leads on to the next."""
+    """Between any two engines, digest, revisions, changes and members stay the same. A second run has nothing to
+    do, and a second seal allows the next migration."""
     assert config.storage.name == storage
     before = asyncio.run(fill(on(config, engine)))
     asked: list[SealedNode] = []
@@ -149,8 +149,8 @@ CRASHES = {
 def test_a_crash_leaves_a_node_that_starts_or_one_that_can_be_finished(
     config: Config, monkeypatch: pytest.MonkeyPatch, to: str, crash: str, storage: str
 ) -> None:
-    """Before it was begun, it is the old engine's as ever, and sealed; after that no node starts on it, which is said
-    with the remedy, and the next `migrate` ends it, without any question."""
+    """A crash before the migration begins leaves a sealed node of the old engine. After that, a start fails with
+    the remedy, and the next `migrate` finishes without asking."""
     assert config.storage.name == storage
     before = asyncio.run(fill(config))
 
@@ -179,14 +179,14 @@ def test_a_crash_leaves_a_node_that_starts_or_one_that_can_be_finished(
 
 
 def engine_of(config: Config) -> str:
-    """Whose the directory says it is."""
+    """Return the engine that the directory belongs to."""
     identity = datadir.read_identity(datadir.Layout(config.node.data_dir))
     assert identity is not None
     return identity.consensus
 
 
 def test_what_is_not_migrated(config: Config) -> None:
-    """An empty directory, a store that is not sealed, a node that runs: refused, with what to do instead."""
+    """An empty directory, an unsealed store and a running node are refused, each with the remedy."""
     with pytest.raises(DataDirectoryError, match="nothing to migrate"):
         do_migrate(config, "solo")
     asyncio.run(fill(config, seal=False))
@@ -202,7 +202,7 @@ def test_what_is_not_migrated(config: Config) -> None:
 
 @pytest.mark.pysyncobj
 def test_a_store_that_is_not_sealed_stays_what_it_is(config: Config) -> None:
-    """Also if the log has more than the store: what is not known to be committed ends no history."""
+    """This holds even if the log is ahead of the store: an entry that may be uncommitted ends no history."""
     before = asyncio.run(fill(config, seal=False))
     with pytest.raises(DataDirectoryError, match=r"is not sealed\. Seal the cluster .*under 'solo' until"):
         do_migrate(config, "pysyncobj")
@@ -210,7 +210,7 @@ def test_a_store_that_is_not_sealed_stays_what_it_is(config: Config) -> None:
 
 
 def test_whoever_refuses_changes_nothing(config: Config) -> None:
-    """The same data, sealed as before."""
+    """If the user does not confirm, the data stays the same and sealed."""
     before = asyncio.run(fill(config))
 
     def refuse(found: SealedNode) -> None:
@@ -229,7 +229,7 @@ def test_whoever_refuses_changes_nothing(config: Config) -> None:
 
 
 def test_faulty_data_is_not_migrated(config: Config) -> None:
-    """What differs from the others' would be carried on as if it did not."""
+    """Otherwise data that differs from the other members' would be carried over unnoticed."""
     asyncio.run(fill(config))
     with DataDirectory.open(config, environ={}) as data:
         data.mark_faulty("its data differs")
@@ -240,7 +240,7 @@ def test_faulty_data_is_not_migrated(config: Config) -> None:
 @pytest.mark.lmdb
 @pytest.mark.parametrize("storage", ["lmdb"])
 def test_a_store_that_contradicts_itself_is_not_migrated(config: Config, storage: str) -> None:
-    """Its digest says what it held once; counted again, it holds something else."""
+    """The stored digest does not match a recount of the data."""
     asyncio.run(fill(config))
     registry = Registry.discover()
     plugin = registry.storage(storage)
@@ -256,7 +256,7 @@ def test_a_store_that_contradicts_itself_is_not_migrated(config: Config, storage
 
 
 def test_who_cannot_go_on_is_told_before_anything_changes(config: Config) -> None:
-    """Several members on an engine of one node; a node that is none of them."""
+    """Several members cannot move to a single-node engine, and a node that is not a member cannot move at all."""
     members = [Member("node1", "127.0.0.1:1"), Member("node2", "127.0.0.1:2")]
     found = SealedNode("node1", "raftkv", "pysyncobj", Position(9, 2), 5, 5, "0" * 16, members, "a" * 32, "b" * 32)
     with pytest.raises(ConfigError, match="'solo' supports one node, but the cluster has 2 members"):
@@ -268,7 +268,7 @@ def test_who_cannot_go_on_is_told_before_anything_changes(config: Config) -> Non
 
 @SIDECAR
 def test_a_missing_program_is_told_before_anything_changes(config: Config) -> None:
-    """The store stays sealed under the engine that there was, and may go on under any."""
+    """The store stays sealed under its old engine, and can still move to any other."""
     asyncio.run(fill(config))
 
     def config_for(engine: str) -> Config:
@@ -282,7 +282,7 @@ def test_a_missing_program_is_told_before_anything_changes(config: Config) -> No
 
 @pytest.mark.pysyncobj
 def test_a_configuration_that_names_the_old_engine_is_refused(config: Config) -> None:
-    """Both ways out are named."""
+    """The error names both remedies."""
     asyncio.run(fill(config))
     assert do_migrate(config, "pysyncobj")
     with pytest.raises(IdentityMismatch, match=r"set consensus.use = 'pysyncobj' .*raftkv migrate"):

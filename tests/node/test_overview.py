@@ -1,4 +1,4 @@
-"""The way through the package that its first page shows."""
+"""The reading guide in the package's docstring is complete."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from pathlib import Path
 from raftkv_core import node
 
 ASIDE = {"__init__", "__main__", "children"}
-"""Itself, the process, and a name that the first release had."""
+"""The package itself, the process's entry point, and a module name kept from the first release."""
 
 
 def test_every_module_is_on_the_way() -> None:
-    """Whoever reads `raftkv_core.node` finds each of its modules listed once, and none that is gone."""
+    """The docstring of `raftkv_core.node` lists each of its modules once, and none that no longer exists."""
     assert node.__doc__ is not None
     listed = re.findall(
         r"^    ([a-z_]+(?:, [a-z_]+)*)   +\S", node.__doc__.partition("order to read")[2], re.MULTILINE

@@ -1,4 +1,4 @@
-"""An engine that keeps its own log: the core judges it, and tells it what the core's log is told."""
+"""The core checks an engine's own log, and passes it the same information as its own log."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def start(tmp_path: Path, config_of: Any, logger: Any) -> Start:
 
 
 async def fill(start: Start) -> Path:
-    """A node with some keys that was stopped; its journal."""
+    """Write some keys, stop the node, and return its journal."""
     async with start() as node:
         for key in (b"a", b"b", b"c"):
             await node.store.propose(commands.put(key, b"1"))
@@ -55,7 +55,7 @@ async def fill(start: Start) -> Path:
 
 
 def test_a_whole_journal_goes_on(run: Any, start: Start) -> None:
-    """What was written is there after a restart, and more can be."""
+    """Writes survive a restart, and the node accepts more."""
 
     async def work() -> None:
         await fill(start)
@@ -78,7 +78,7 @@ def test_a_whole_journal_goes_on(run: Any, start: Start) -> None:
 def test_a_journal_that_does_not_continue_the_store_is_refused(
     run: Any, start: Start, damage: str, error: type[Exception], says: str
 ) -> None:
-    """Else the node would be ready, and lose or skip what is written next."""
+    """Otherwise the node would become ready, and lose or skip the next writes."""
 
     async def work() -> None:
         journal = await fill(start)
@@ -99,7 +99,7 @@ def test_a_journal_that_does_not_continue_the_store_is_refused(
 
 
 def test_an_engine_that_does_not_show_its_log_goes_on(run: Any, start: Start, logger: Any) -> None:
-    """It may have been written before the core asked; the node's log says what nobody will notice."""
+    """The engine may predate this check, so the node only logs which damage would go unnoticed."""
 
     async def work() -> None:
         await fill(start)
@@ -112,7 +112,7 @@ def test_an_engine_that_does_not_show_its_log_goes_on(run: Any, start: Start, lo
 
 
 def test_a_journal_knows_its_history_before_storage_does(run: Any, start: Start) -> None:
-    """So that no crash leaves a store whose log belongs to nobody."""
+    """So no crash leaves a store whose log has no history."""
 
     async def work() -> None:
         async with start() as node:
@@ -125,7 +125,7 @@ def test_a_journal_knows_its_history_before_storage_does(run: Any, start: Start)
 
 
 def test_a_stopped_engine_is_told_nothing(run: Any, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The last commit comes after its end, when the log that could be trimmed is closed."""
+    """The last commit comes after the engine's stop, when its log is closed and cannot be trimmed."""
     monkeypatch.setattr(assembly, "TRIM_EVERY_ENTRIES", 1)
 
     async def work() -> list[str]:
@@ -141,7 +141,7 @@ def test_a_stopped_engine_is_told_nothing(run: Any, start: Start, monkeypatch: p
 
 
 def test_an_engine_that_takes_too_little_is_refused(run: Any, start: Start) -> None:
-    """At the start and by name, and not when the first large transaction comes."""
+    """The error comes at start and names the engine, instead of coming with the first large transaction."""
 
     async def work() -> None:
         with pytest.raises(PluginError, match=r"consensus 'journal' allows entries of 1048576 bytes; 4194304 are"):

@@ -21,16 +21,16 @@ HISTORY = b"h" * 16
 
 
 class Engine:
-    """Takes entries; what `submit` answers is decided by `answer`, or by hand."""
+    """Takes entries. `answer`, or the test, decides the result of `submit`."""
 
     def __init__(self) -> None:
         self.entries: list[DecodedEntry] = []
         self.answer: Callable[[int], Position | Exception | None] = lambda index: Position(index, 1)
         self.is_patient = False
-        """It takes all the time that it is given."""
+        """Whether `submit` uses its whole timeout."""
 
     def place(self, _entry: bytes) -> None:
-        """Every entry is handed over."""
+        """Decline the fast path, so that every entry goes to `submit`."""
 
     async def submit(self, entry: bytes, timeout_s: float) -> Position | None:
         self.entries.append(decode_entry(entry))
@@ -46,7 +46,7 @@ class Engine:
         return [entry.commands for entry in self.entries]
 
     def applied(self, number: int) -> Applied:
-        """Entry `number` (from 1), applied; each command's revision is its own length."""
+        """Return entry `number` (from 1) as applied. Each command's revision is its own length."""
         entry = self.entries[number - 1]
         outcomes = [Outcome(0, len(command)) for command in entry.commands]
         return Applied(entry.proposal, outcomes)
@@ -74,7 +74,7 @@ class Bench:
         self.engine = Engine()
         self.sink = Sink()
         self.suspended_s = 0.0
-        """For so long the machine was, without a timer that went off."""
+        """How long the machine was suspended, without any timer firing."""
         self.bugs: list[str] = []
         settings = {"queue_commands": 10_000, "queue_bytes": 64 << 20, **options}
         self.proposer = Proposer(
@@ -136,7 +136,7 @@ def test_the_window_makes_the_next_group_gather(virtual: Virtual) -> None:
 
 
 def test_few_commands_gather_beside_many_in_flight(virtual: Virtual) -> None:
-    """Under load a further entry goes once it is worth one, or nothing else is under way."""
+    """Under load, the next entry leaves once it is large enough, or when nothing else is in flight."""
 
     async def work() -> None:
         bench = Bench()
@@ -164,7 +164,7 @@ def test_few_commands_gather_beside_many_in_flight(virtual: Virtual) -> None:
 
 
 def test_an_entry_stays_within_the_limits_of_the_format(virtual: Virtual) -> None:
-    """Number of commands, bytes and weight each end an entry; what is left goes into the next ones."""
+    """The limits on commands, bytes and weight each end an entry; the rest goes into the next ones."""
 
     async def work() -> None:
         bench = Bench()
@@ -185,7 +185,7 @@ def test_an_entry_stays_within_the_limits_of_the_format(virtual: Virtual) -> Non
 
 
 def test_outcomes_reach_the_commands_they_belong_to(virtual: Virtual) -> None:
-    """Batches that share entries, or are split over two, hear of each command once and in order."""
+    """Batches that share an entry, or span two, get each command's outcome once and in order."""
 
     async def work() -> None:
         bench = Bench()
@@ -201,7 +201,7 @@ def test_outcomes_reach_the_commands_they_belong_to(virtual: Virtual) -> None:
 
 
 def test_a_full_queue_refuses_at_once(virtual: Virtual) -> None:
-    """Beyond the limit of commands or bytes a command is refused as not applied; what fits is taken."""
+    """A command beyond the limit of commands or bytes is refused as not applied; those that fit are accepted."""
 
     async def work() -> None:
         bench = Bench(queue_commands=3)
@@ -243,7 +243,7 @@ def test_an_entry_of_an_earlier_life_resolves_nobody(virtual: Virtual) -> None:
 
 @pytest.mark.parametrize("error", [NotApplied("a bad entry", retryable=False), NoSpace("node2 is full")])
 def test_what_the_engine_refused_was_not_applied(virtual: Virtual, error: NotApplied) -> None:
-    """An engine's NotApplied reaches every command of the entry, as it is."""
+    """An engine's NotApplied reaches every command of the entry unchanged."""
 
     async def work() -> None:
         bench = Bench()
@@ -257,7 +257,7 @@ def test_what_the_engine_refused_was_not_applied(virtual: Virtual, error: NotApp
 
 
 def test_writes_wait_while_another_is_elected(virtual: Virtual) -> None:
-    """What an engine certainly did not take goes to it again, in the same order, and is applied once."""
+    """Commands that the engine certainly refused are submitted again, in the same order, and applied once."""
 
     async def work() -> None:
         bench = Bench(window=1)
@@ -277,7 +277,7 @@ def test_writes_wait_while_another_is_elected(virtual: Virtual) -> None:
 
 
 def test_writes_wait_for_another_leader_no_longer_than_asked(virtual: Virtual) -> None:
-    """Each ends by its own deadline, and with the engine's reason; at a node that stops, at once."""
+    """Each write ends at its own deadline with the engine's reason, or at once if the node stops."""
 
     async def work() -> None:
         bench = Bench()
@@ -298,7 +298,7 @@ def test_writes_wait_for_another_leader_no_longer_than_asked(virtual: Virtual) -
 
 
 def test_an_engine_that_waits_for_a_leader_to_the_end_is_heard(virtual: Virtual) -> None:
-    """Its `not_applied` comes before the deadline, when the outcome would be unknown."""
+    """The engine's `not_applied` arrives before the deadline, at which the outcome would be unknown."""
 
     async def work() -> None:
         bench = Bench()
@@ -313,7 +313,7 @@ def test_an_engine_that_waits_for_a_leader_to_the_end_is_heard(virtual: Virtual)
 
 
 def test_an_entry_that_took_a_lost_one_s_place_does_not_hide_it(virtual: Virtual) -> None:
-    """The next leader may have a place for another write before anybody hears that the first is lost."""
+    """The next leader may place another write at that index before the loss of the first is known."""
 
     async def work() -> None:
         bench = Bench()
@@ -330,7 +330,7 @@ def test_an_entry_that_took_a_lost_one_s_place_does_not_hide_it(virtual: Virtual
 
 
 def test_lost_entries_keep_their_order(virtual: Virtual) -> None:
-    """When several were on their way to a leader that died."""
+    """Several entries that were on their way to a dead leader are resent in order."""
 
     async def work() -> None:
         bench = Bench()
@@ -353,7 +353,7 @@ async def assert_proposed_again(bench: Bench, *commands: bytes) -> None:
 
 
 def test_another_entry_at_its_index_means_not_applied(virtual: Virtual) -> None:
-    """When something else is applied, or nothing is, where the entry was to be, it never will be."""
+    """If another entry, or none, is applied at the entry's index, the entry will never be applied."""
 
     async def work() -> None:
         bench = Bench()
@@ -370,8 +370,8 @@ def test_another_entry_at_its_index_means_not_applied(virtual: Virtual) -> None:
 
 
 def test_a_later_term_ends_what_was_placed_in_an_earlier_one(virtual: Virtual) -> None:
-    """The new leader's log may be shorter than where the entry was to be, and nothing more may come: it is not waited
-    for, whether its place is known before or after."""
+    """The new leader's log may never reach the entry's index, so the proposer does not wait for it. It does not
+    matter whether the position is known before or after."""
 
     async def work() -> None:
         bench = Bench()
@@ -388,7 +388,7 @@ def test_a_later_term_ends_what_was_placed_in_an_earlier_one(virtual: Virtual) -
 
 
 def test_an_index_that_was_passed_already_means_not_applied(virtual: Virtual) -> None:
-    """The engine may say where an entry was to be only after something else was applied there."""
+    """The engine may report an entry's position only after another entry was applied there."""
 
     async def work() -> None:
         bench = Bench()
@@ -402,7 +402,7 @@ def test_an_index_that_was_passed_already_means_not_applied(virtual: Virtual) ->
 
 
 def test_an_unknown_outcome_is_still_told_by_apply(virtual: Virtual) -> None:
-    """The engine lost sight of the entry; apply sees it before the deadline, so the outcome is known."""
+    """The engine lost track of the entry, but apply sees it before the deadline, so the outcome is known."""
 
     async def work() -> None:
         bench = Bench(window=1)
@@ -419,7 +419,7 @@ def test_an_unknown_outcome_is_still_told_by_apply(virtual: Virtual) -> None:
 
 
 def test_nothing_is_proposed_after_its_deadline(virtual: Virtual) -> None:
-    """Though the node did not run when that came: its client may have written something newer elsewhere."""
+    """This holds even if the node was paused at the deadline: the client may have written a newer value elsewhere."""
 
     async def work() -> None:
         bench = Bench()
@@ -435,7 +435,7 @@ def test_nothing_is_proposed_after_its_deadline(virtual: Virtual) -> None:
 
 
 def test_the_deadline_ends_a_wait_truthfully(virtual: Virtual) -> None:
-    """In flight: unknown. Never handed over: not applied. Others of the same entry go on waiting."""
+    """A command in flight is unknown, and one never submitted is not applied. Others in its entry keep waiting."""
 
     async def work() -> None:
         bench = Bench(window=1)
@@ -471,7 +471,7 @@ def test_an_entry_nobody_waits_for_frees_its_place(virtual: Virtual) -> None:
 
 
 def test_one_timer_serves_all_deadlines(virtual: Virtual) -> None:
-    """Each command's deadline is kept to the resolution of the sweep, in whatever order they came."""
+    """Each command's deadline holds to the resolution of the sweep, in any order of arrival."""
 
     async def work() -> None:
         bench = Bench()
@@ -487,7 +487,7 @@ def test_one_timer_serves_all_deadlines(virtual: Virtual) -> None:
 
 
 def test_below_an_installed_stream_the_outcome_is_unknown_at_once(virtual: Virtual) -> None:
-    """The stream may contain the entry or not; waiting for the deadline would tell no more."""
+    """The stream may or may not contain the entry, and waiting for the deadline would reveal nothing more."""
 
     async def work() -> None:
         bench = Bench()
@@ -511,10 +511,10 @@ def test_below_an_installed_stream_the_outcome_is_unknown_at_once(virtual: Virtu
 
 
 class TestNobodyAnswered:
-    """The engine knows only in which term the entry may come into the log: the leader that it went to is silent."""
+    """The leader does not answer, so the engine knows only the term in which the entry may enter the log."""
 
     def test_it_comes(self, virtual: Virtual) -> None:
-        """The leader passed it on before it died, and the next one commits it, however late."""
+        """The leader replicated the entry before it died, and the next one commits it, however late."""
 
         async def work() -> None:
             bench = Bench()
@@ -531,7 +531,7 @@ class TestNobodyAnswered:
         virtual(work())
 
     def test_it_is_lost(self, virtual: Virtual) -> None:
-        """Once something of a later term is applied, whatever else is; a new term alone says nothing."""
+        """The entry is lost once any entry of a later term is applied; a new term alone proves nothing."""
 
         async def work() -> None:
             bench = Bench()
@@ -549,7 +549,7 @@ class TestNobodyAnswered:
         virtual(work())
 
     def test_a_stream_hides_it(self, virtual: Virtual) -> None:
-        """If it came since the entry was handed over: one from before cannot contain it."""
+        """Only a stream that came after the entry was submitted can contain it."""
 
         async def work() -> None:
             bench = Bench()
@@ -600,7 +600,7 @@ def test_a_new_term_frees_the_window(virtual: Virtual) -> None:
 
 
 def test_stop_ends_every_wait(virtual: Virtual) -> None:
-    """In flight: unknown. Queued or new: not applied."""
+    """At a stop, commands in flight are unknown, and queued or new ones are not applied."""
 
     async def work() -> None:
         bench = Bench(window=1)
@@ -615,7 +615,7 @@ def test_stop_ends_every_wait(virtual: Virtual) -> None:
 
 
 def test_drain_waits_for_what_is_under_way_and_takes_no_more(virtual: Virtual) -> None:
-    """A stop in order first lets every accepted command come to its end."""
+    """A clean stop first lets every accepted command finish."""
 
     async def work() -> None:
         bench = Bench()
@@ -634,7 +634,7 @@ def test_drain_waits_for_what_is_under_way_and_takes_no_more(virtual: Virtual) -
 
 
 def test_nothing_is_proposed_before_genesis(virtual: Virtual) -> None:
-    """Commands wait until the store has a history; genesis goes past them, under the new history's name."""
+    """Commands wait until the store has a history. Genesis overtakes them, with the new history's id."""
 
     async def work() -> None:
         bench = Bench()
@@ -655,7 +655,7 @@ def test_nothing_is_proposed_before_genesis(virtual: Virtual) -> None:
 
 
 def test_a_bug_in_the_engine_is_told(virtual: Virtual) -> None:
-    """Whatever else `submit` raises stops the node; the outcome stays open until the deadline."""
+    """Any other exception from `submit` stops the node; the outcome stays open until the deadline."""
 
     async def work() -> None:
         bench = Bench()

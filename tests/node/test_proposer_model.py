@@ -1,4 +1,4 @@
-"""The proposer against an engine that does whatever an engine may do: every command ends once, and truthfully."""
+"""Every command ends once, with a true outcome, whatever an engine does within its contract."""
 
 from __future__ import annotations
 
@@ -38,20 +38,22 @@ ACTIONS = (
 ANSWERS = ("placed", "placed", "slow", "unplaced", "refused", "lost", "perhaps", "silent", "cut off")
 
 Log = list[tuple[int, bytes | None]]
-"""(term, entry) by index - 1; None is somebody else's."""
+"""(term, entry) by index - 1; None is another proposer's entry."""
 
 
 class World:
-    """The log of who leads, which grows and is applied, and those of earlier leaders, who may not know that they lead
-    no more: whatever has all that was applied may lead again. And who waits for what."""
+    """The leader's log, the logs of earlier leaders, and the waiting commands.
+
+    An earlier leader may not know that it was deposed. Any log that has all applied entries may lead again.
+    """
 
     def __init__(self, choose: Callable[[Sequence[str]], str]) -> None:
         self.choose = choose
         self.log: Log = []
         self.earlier: dict[int, Log] = {}
-        """By the term in which its leader still appends."""
+        """Logs of earlier leaders, by the term in which each still appends."""
         self.forwards: list[tuple[int, bytes]] = []
-        """On their way to the leader of a term."""
+        """Entries on their way to the leader of a term."""
         self.applied = 0
         self.term = 1
         self.given_out = 0
@@ -113,7 +115,7 @@ class World:
         self.log.append((self.term, entry))
         return Position(len(self.log), self.term)
 
-    # what happens
+    # events
 
     def propose(self) -> None:
         count = int(self.choose(["1", "2", "5"]))
@@ -123,7 +125,7 @@ class World:
         self.proposer.add(Batch(self, numbers.start, [b"%05d" % number for number in numbers], deadline))
 
     def apply(self) -> None:
-        """One entry, as the machine would."""
+        """Apply one entry, as the machine would."""
         if self.applied == len(self.log):
             return
         term, entry = self.log[self.applied]
@@ -137,7 +139,7 @@ class World:
         self.proposer.applied([result], Position(self.applied, term))
 
     def advance(self) -> None:
-        """Another leader's no-op, which is never handed over."""
+        """Pass another leader's no-op, which never reaches apply."""
         if self.applied == len(self.log):
             self.log.append((self.term, None))
         if self.log[self.applied][1] is None:
@@ -146,13 +148,13 @@ class World:
             self.proposer.applied((), Position(self.applied, term))
 
     def election(self) -> None:
-        """The next leader has all that the last one had."""
+        """Elect a leader that has the whole log of the last one."""
         self.earlier[self.term] = list(self.log)
         self.term += 1
         self.proposer.term_changed()
 
     def overtake(self) -> None:
-        """The next leader has nothing of what was not applied, and has as much of its own."""
+        """Elect a leader whose own entries replace all unapplied ones."""
         self.election()
         lost = len(self.log) - self.applied
         del self.log[self.applied :]
@@ -160,7 +162,7 @@ class World:
             self.place(None)
 
     def comeback(self) -> None:
-        """The next leader has what an earlier one had."""
+        """Elect a leader that has an earlier leader's log."""
         fitting = [str(term) for term, log in self.earlier.items() if self.may_lead(log)]
         if fitting:
             log = list(self.earlier[int(self.choose(fitting))])
@@ -171,13 +173,13 @@ class World:
         return log[: self.applied] == self.log[: self.applied]
 
     def arrive(self) -> None:
-        """A forward, late: whoever leads in its term takes it, or thinks so."""
+        """Deliver a late forward to the node that leads in its term, or believes so."""
         if self.forwards:
             term, entry = self.forwards.pop(0)
             (self.log if term == self.term else self.earlier[term]).append((term, entry))
 
     def stream(self) -> None:
-        """Part of what follows is installed at once, whatever is in it."""
+        """Install some of the following entries at once, whatever they contain."""
         ahead = (len(self.log) - self.applied + 1) // 2
         for _ in range(ahead):
             _term, entry = self.log[self.applied]
@@ -227,7 +229,7 @@ class World:
 @settings(deadline=None, max_examples=150, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
 def test_every_command_ends_once_and_truthfully(virtual: Any, data: st.DataObject) -> None:
-    """Resolved: it was applied. Not applied: it was not, and never will be. Else it is said to be unknown."""
+    """A resolved command was applied. One that is "not applied" never will be. All others are reported as unknown."""
 
     async def work() -> None:
         world = World(lambda options: data.draw(st.sampled_from(list(options))))

@@ -1,4 +1,4 @@
-"""Sealing from within a node: an election on the way is waited for, and nothing else is."""
+"""A node that seals its cluster waits out an election, but retries nothing else."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Run = Callable[[Coroutine[Any, Any, None]], None]
 
 
 def refusing(node: Any, monkeypatch: pytest.MonkeyPatch, *errors: RequestError) -> list[bytes]:
-    """Let the next proposals of a seal fail; those that were made."""
+    """Make the next proposals of a seal fail, and return the list of proposals."""
     sealing = node.parts.sealing
     propose, left, made = sealing._propose, list(errors), []
 
@@ -29,7 +29,7 @@ def refusing(node: Any, monkeypatch: pytest.MonkeyPatch, *errors: RequestError) 
 
 
 def test_an_election_is_waited_for(run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was certainly not applied is proposed again, until there is a seal; asked again, it is the same one."""
+    """A seal that was certainly not applied is proposed until it succeeds. Asking again returns the same seal."""
 
     async def work() -> None:
         async with start_node() as node:
@@ -47,7 +47,7 @@ def test_an_election_is_waited_for(run: Run, start_node: Any, monkeypatch: pytes
 def test_what_no_waiting_mends_is_told(
     run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch, error: RequestError
 ) -> None:
-    """An unknown outcome, which the operator has to look at, and what would be refused again."""
+    """An unknown outcome needs the operator's attention, and a refusal would only repeat."""
 
     async def work() -> None:
         async with start_node() as node:
@@ -61,7 +61,7 @@ def test_what_no_waiting_mends_is_told(
 
 
 def test_there_is_an_end_to_waiting(run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without a leader it is said that nothing was applied."""
+    """Without a leader, the error says that nothing was applied."""
 
     async def work() -> None:
         async with start_node() as node:

@@ -1,4 +1,4 @@
-"""The node socket, with a whole node at one end and a worker's store, or a rude stranger, at the other."""
+"""The node socket, between a whole node and either a worker's store or a misbehaving client."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
 
 def hang(node: NodeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
-    """From now on nothing that is proposed comes to an end."""
+    """Make all later proposals hang."""
 
     async def submit(_entry: bytes, _timeout_s: float) -> None:
         await asyncio.Event().wait()
@@ -48,7 +48,7 @@ def hang(node: NodeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def cut(node: NodeRuntime) -> None:
-    """End every connection, as a node does that dies."""
+    """Close every connection, as a dying node does."""
     for connection in list(node.parts.server.connections):
         connection.abort()
 
@@ -89,7 +89,7 @@ def test_a_worker_can_do_everything(run: Run, connected: Any) -> None:
 
 
 def test_many_keys_are_read_at_one_revision(run: Run, connected: Any) -> None:
-    """In the order that was asked for, None for a missing one; over the socket as in the node, many as few."""
+    """Records come in the requested order, None for a missing key, over the socket or not, for any number of keys."""
 
     async def work() -> None:
         async with connected() as (node, store):
@@ -107,7 +107,7 @@ def test_many_keys_are_read_at_one_revision(run: Run, connected: Any) -> None:
 
 
 def test_a_transport_shows_its_figures_in_the_status(run: Run, connected: Any) -> None:
-    """The newest that it told, beside those of others."""
+    """The status shows each transport's newest figures."""
 
     async def work() -> None:
         async with connected() as (node, store):
@@ -137,7 +137,7 @@ def test_commands_of_one_tick_travel_and_commit_together(run: Run, connected: An
 def test_the_first_commands_of_a_tick_do_not_wait_for_the_last(
     run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node begins with a busy worker's commands while the worker is still reading other requests."""
+    """The node starts on a busy worker's commands while the worker is still reading other requests."""
 
     async def work() -> None:
         async with connected() as (_node, store):
@@ -215,7 +215,7 @@ async def _no_quorum(*_call: Any) -> Any:
 
 
 def test_the_socket_is_its_owners_alone(run: Run, start_node: Any, layout: Layout) -> None:
-    """0600, in a folder of 0700."""
+    """The socket has mode 0600, in a folder with mode 0700."""
 
     async def work() -> None:
         async with start_node():
@@ -230,7 +230,7 @@ def test_the_socket_is_its_owners_alone(run: Run, start_node: Any, layout: Layou
 def test_a_socket_that_is_removed_is_made_anew(
     run: Run, start_node: Any, layout: Layout, eventually: Any, monkeypatch: Any, what: str
 ) -> None:
-    """A cleaner of temporary files keeps no worker that comes later from the node."""
+    """A cleaner of temporary files does not cut later workers off from the node."""
 
     async def work() -> None:
         monkeypatch.setattr(server_module, "LOOK_S", 0.01)
@@ -265,7 +265,7 @@ def test_another_node_is_refused_clearly(run: Run, start_node: Any, layout: Layo
 
 
 async def speak(layout: Layout, *messages: Any) -> list[Any]:
-    """Send a frame by hand; what came back until the node closed the connection."""
+    """Send a frame by hand, and return the answers until the node closes the connection."""
     reader, writer = await asyncio.open_unix_connection(str(layout.node_socket()))
     payload = msgpack.packb(list(messages))
     writer.write(len(payload).to_bytes(4, "big") + payload)
@@ -280,7 +280,7 @@ async def speak(layout: Layout, *messages: Any) -> list[Any]:
 
 
 def test_another_protocol_is_refused_clearly(run: Run, start_node: Any, layout: Layout) -> None:
-    """Both releases are named, whatever else the newer one says."""
+    """The error names both releases, whatever else the newer one sends."""
 
     async def work() -> None:
         async with start_node():
@@ -295,7 +295,7 @@ def test_another_protocol_is_refused_clearly(run: Run, start_node: Any, layout: 
 def test_a_node_and_a_command_line_of_two_releases_understand_each_other(
     run: Run, start_node: Any, layout: Layout
 ) -> None:
-    """A backup before an upgrade is made by the release that is installed, of a node that still runs the other."""
+    """Before an upgrade, the newly installed release backs up a node that still runs the old one."""
 
     async def work() -> None:
         assert NodeClient(layout.node_socket, "node1", pending_max=1)._hello.protocol == 1
@@ -312,7 +312,7 @@ def test_a_node_and_a_command_line_of_two_releases_understand_each_other(
 
 
 def test_a_refusal_reaches_who_says_more_than_hello(run: Run, start_node: Any, layout: Layout) -> None:
-    """What came in the same frame is not looked at, and does not drown the reason."""
+    """Other messages in the same frame are ignored, and do not hide the reason."""
 
     async def work() -> None:
         async with start_node() as node:
@@ -326,7 +326,7 @@ def test_a_refusal_reaches_who_says_more_than_hello(run: Run, start_node: Any, l
 
 
 def test_a_stranger_gets_nowhere(run: Run, start_node: Any, layout: Layout, logger: Any) -> None:
-    """A first message that is no hello, or no message at all, ends the connection unanswered."""
+    """If the first message is not a hello, or is invalid, the node closes the connection without an answer."""
 
     async def work() -> None:
         async with start_node() as node:
@@ -352,7 +352,7 @@ def test_who_does_not_say_hello_is_closed(run: Run, start_node: Any, layout: Lay
 
 
 def test_sent_and_then_disconnected_is_unknown(run: Run, connected: Any, monkeypatch: Any, eventually: Any) -> None:
-    """The node may have proposed it; only who never sent it may say that it was not applied."""
+    """The node may have proposed the command; only one that was never sent is certainly not applied."""
 
     async def work() -> None:
         async with connected() as (node, store):
@@ -367,7 +367,7 @@ def test_sent_and_then_disconnected_is_unknown(run: Run, connected: Any, monkeyp
 
 
 def test_not_sent_is_not_applied(run: Run, connected: Any) -> None:
-    """A command that still lay in this process when the connection went is safe to send again."""
+    """A command that was still in this process when the connection broke is safe to send again."""
 
     async def work() -> None:
         async with connected() as (node, store):
@@ -386,7 +386,7 @@ def test_not_sent_is_not_applied(run: Run, connected: Any) -> None:
 
 
 def test_a_read_that_was_cut_off_may_be_repeated(run: Run, connected: Any, monkeypatch: Any) -> None:
-    """It changed nothing, so it is never an unknown outcome."""
+    """A read changes nothing, so its outcome is never unknown."""
 
     async def work() -> None:
         async with connected() as (node, store):
@@ -403,7 +403,7 @@ def test_a_read_that_was_cut_off_may_be_repeated(run: Run, connected: Any, monke
 
 
 def test_who_can_ask_another_node_does_not_wait_for_this_one(run: Run, connected: Any, eventually: Any) -> None:
-    """It has no news while it is away, which may be for long."""
+    """A node that is down sends no updates, and may stay down for long."""
 
     async def work() -> None:
         async with connected() as (node, store):
@@ -419,7 +419,7 @@ def test_who_can_ask_another_node_does_not_wait_for_this_one(run: Run, connected
 
 
 def test_the_nodes_deadline_decides_the_outcome(run: Run, connected: Any, monkeypatch: Any) -> None:
-    """A command in flight at its deadline is unknown, told by the node; its late outcome disturbs nobody."""
+    """The node reports a command in flight at its deadline as unknown. Its late outcome does no harm."""
 
     async def work() -> None:
         async with connected() as (node, store):
@@ -436,7 +436,7 @@ def test_the_nodes_deadline_decides_the_outcome(run: Run, connected: Any, monkey
                 await store.propose(commands.put(b"a", b"1"), timeout_s=0.05)
             monkeypatch.setattr(node.parts.engine, "place", place)
             monkeypatch.setattr(node.parts.engine, "submit", submit)
-            for entry in late:  # what the node says of itself may be among them
+            for entry in late:  # the node's own reports may be among them
                 await submit(entry, 1.0)
             assert (await store.propose(commands.put(b"b", b"2"))).status == Status.OK
             assert (await store.get(b"a"))[0].value == b"1"
@@ -445,7 +445,7 @@ def test_the_nodes_deadline_decides_the_outcome(run: Run, connected: Any, monkey
 
 
 def test_a_change_that_was_never_sent_was_not_made(run: Run, connected: Any) -> None:
-    """Asked for when the connection had ended and nobody knew yet, it can be asked for again."""
+    """A change requested on a connection that had ended unnoticed can be requested again."""
 
     async def work() -> None:
         async with connected() as (_node, store):
@@ -498,7 +498,7 @@ def test_a_restart_of_the_node_is_survived(run: Run, start_node: Any, layout: La
 def test_a_worker_starts_before_its_node(
     run: Run, start_node: Any, layout: Layout, monkeypatch: Any, eventually: Any
 ) -> None:
-    """`connect` returns, requests say that the node is away, and later they work."""
+    """`connect` returns, requests report that the node is down, and later they work."""
 
     async def work() -> None:
         async with start_node():
@@ -517,7 +517,7 @@ def test_a_worker_starts_before_its_node(
 
 
 def test_too_many_waiting_in_one_worker_are_refused(run: Run, connected: Any, monkeypatch: Any) -> None:
-    """A worker does not pile up what the node would refuse anyway."""
+    """A worker does not queue commands that the node would refuse anyway."""
 
     async def work() -> None:
         async with connected() as (_node, store):
@@ -547,7 +547,7 @@ def test_a_page_too_large_for_the_socket_is_refused(run: Run, connected: Any, mo
 
 @pytest.mark.parametrize("method", ["drop_everything", "get"])
 def test_calls_are_checked(run: Run, connected: Any, method: str) -> None:
-    """An unknown method or wrong arguments are the caller's mistake, told as such."""
+    """An unknown method or wrong arguments are reported as the caller's error."""
 
     async def work() -> None:
         async with connected() as (_node, store):
@@ -561,7 +561,7 @@ def test_calls_are_checked(run: Run, connected: Any, method: str) -> None:
 def test_a_change_that_failed_in_the_middle_is_unknown(
     run: Run, connected: Any, monkeypatch: Any, fault: Exception
 ) -> None:
-    """The engine may have begun with it; a read that fails so can be repeated."""
+    """The engine may have started the change. A read that fails this way can be repeated."""
 
     async def fail(*_arguments: Any) -> None:
         raise fault
@@ -579,7 +579,7 @@ def test_a_change_that_failed_in_the_middle_is_unknown(
 
 
 def test_a_backup_is_a_whole_stream(run: Run, connected: Any) -> None:
-    """Taken while writes go on; label, length and content agree."""
+    """A backup taken during writes has a matching label, length and content."""
 
     async def work() -> None:
         async with connected() as (node, store):
@@ -625,7 +625,8 @@ def test_a_receiver_that_does_not_read_holds_the_stream_back(run: Run, connected
 
 
 def test_writes_that_may_be_old_are_refused(run: Run, connected: Any) -> None:
-    """For a moment after the worker stood still, and whenever the node reads them after their time."""
+    """Writes are refused briefly after the worker was paused, and whenever the node reads them after
+    their deadline."""
 
     async def work() -> None:
         async with connected() as (_node, store):
@@ -644,7 +645,7 @@ def test_writes_that_may_be_old_are_refused(run: Run, connected: Any) -> None:
 
 
 def test_a_worker_that_does_not_listen_gets_the_newest_news_later(run: Run, connected: Any, eventually: Any) -> None:
-    """Not all that it missed: a stopped process must not fill the node's memory."""
+    """The worker gets only the newest update: a stopped process must not fill the node's memory."""
 
     async def work() -> None:
         async with connected() as (node, store):
@@ -669,13 +670,13 @@ def test_a_worker_that_does_not_listen_gets_the_newest_news_later(run: Run, conn
 def test_after_a_fault_clients_are_told_at_once(
     run: Run, start_node: Any, layout: Layout, monkeypatch: Any, eventually: Any
 ) -> None:
-    """Before anything is closed, which may take long on a disk that hangs."""
+    """This happens before anything is closed, which may take long on a hung disk."""
 
     async def work() -> None:
         monkeypatch.setattr("raftkv_core.node.runtime.HOUSEKEEPING_S", 0.01)
         async with start_node(crash=True) as node:
             store = await worker.connect(layout.resolved_file)
-            # what the node says of itself would be what waits
+            # otherwise the node's own report would be the waiting command
             await eventually(lambda: node.parts.machine.members and not node.parts.proposer.waiting_commands)
             hang(node, monkeypatch)
             waiting = asyncio.ensure_future(store.propose(commands.put(b"a", b"1"), timeout_s=60.0))
@@ -698,7 +699,7 @@ def test_after_a_fault_clients_are_told_at_once(
 
 
 def test_stopping_lets_commands_under_way_finish(run: Run, start_node: Any, layout: Layout) -> None:
-    """A stop in order answers what it had taken, and refuses the rest as not applied."""
+    """A clean stop answers the accepted commands, and refuses the rest as not applied."""
 
     async def work() -> None:
         async with start_node():

@@ -1,4 +1,4 @@
-"""The cluster's clock: it may lag, it never runs ahead."""
+"""The cluster's clock may lag, but never runs ahead."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Virtual = Callable[[Any], Any]
 
 @dataclass
 class Machine:
-    """What the ticker asks the state machine."""
+    """The part of the state machine that the ticker uses."""
 
     state: State = field(default_factory=lambda: State(dedupe_keys=1))
     takes_commands: bool = True
@@ -59,7 +59,7 @@ class Bench:
         return future
 
     def after(self, seconds: float) -> int:
-        """Let time pass; the number of ticks proposed so far."""
+        """Let time pass, and return the number of ticks proposed so far."""
         self.clock.now += seconds
         self.ticker.poll()
         return len(self.proposed)
@@ -72,7 +72,7 @@ class Bench:
 
 
 def test_a_tick_names_what_passed_and_leaves_time_for_its_way(virtual: Virtual) -> None:
-    """Of the interval that every expiry allows for, the first three quarters are waited."""
+    """The ticker waits three quarters of the interval that every expiry allows for."""
 
     async def work() -> None:
         bench = Bench()
@@ -87,7 +87,7 @@ def test_a_tick_names_what_passed_and_leaves_time_for_its_way(virtual: Virtual) 
 
 
 def test_time_on_the_way_into_the_log_counts(virtual: Virtual) -> None:
-    """The next tick follows the time that the last one named, not the moment when it was applied."""
+    """The next tick counts from the time that the last one named, not from when it was applied."""
 
     async def work() -> None:
         bench = Bench()
@@ -103,7 +103,7 @@ def test_time_on_the_way_into_the_log_counts(virtual: Virtual) -> None:
 
 
 def test_what_took_longer_than_any_expiry_allows_for_is_given_back(virtual: Virtual) -> None:
-    """A tick that was on its way for five seconds moves the clock by one interval, and the rest is never counted."""
+    """A tick that took five seconds to apply moves the clock by one interval, and the rest is never counted."""
 
     async def work() -> None:
         bench = Bench()
@@ -119,7 +119,7 @@ def test_what_took_longer_than_any_expiry_allows_for_is_given_back(virtual: Virt
 
 
 def test_after_a_lost_tick_one_of_no_term_finds_out(virtual: Virtual) -> None:
-    """The lost one may still be applied, so time is counted anew once whatever was before is over."""
+    """The lost tick may still be applied, so time is counted again only once earlier proposals are settled."""
 
     async def work() -> None:
         bench = Bench()
@@ -155,7 +155,7 @@ def test_there_are_no_ticks_while_nothing_can_expire(virtual: Virtual) -> None:
 
 
 def test_a_node_that_leads_no_longer_ticks_no_longer(virtual: Virtual) -> None:
-    """And one that leads again, in a new term, begins anew."""
+    """A node stops ticking when it stops leading, and starts over when it leads in a new term."""
 
     async def work() -> None:
         bench = Bench()
@@ -171,7 +171,7 @@ def test_a_node_that_leads_no_longer_ticks_no_longer(virtual: Virtual) -> None:
 
 
 def test_a_term_that_is_led_again_goes_on(virtual: Virtual) -> None:
-    """A node that did not hear of its engine for a moment waits for the tick that is under way, as before."""
+    """A node that briefly lost contact with its engine keeps waiting for the tick in flight."""
 
     async def work() -> None:
         bench = Bench()
@@ -187,7 +187,7 @@ def test_a_term_that_is_led_again_goes_on(virtual: Virtual) -> None:
 
 
 def test_a_new_term_does_not_wait_for_a_tick_of_an_earlier_one(virtual: Virtual) -> None:
-    """Nor leave out what that one named: leases would end late though there is a leader."""
+    """Nor does it drop that tick's time, or leases would end late although there is a leader."""
 
     async def work() -> None:
         bench = Bench()
@@ -207,7 +207,7 @@ def test_a_new_term_does_not_wait_for_a_tick_of_an_earlier_one(virtual: Virtual)
 
 
 def test_what_one_tick_did_not_forget_is_soon_forgotten(virtual: Virtual) -> None:
-    """Or many writes with idempotency keys would fill the table with expired ones."""
+    """Otherwise many writes with idempotency keys would fill the table with expired ones."""
 
     async def work() -> None:
         bench = Bench()
@@ -221,7 +221,7 @@ def test_what_one_tick_did_not_forget_is_soon_forgotten(virtual: Virtual) -> Non
 
 
 def test_a_slow_disk_does_not_slow_the_clock(virtual: Virtual) -> None:
-    """Half a second for each entry of the log, and leases end on time all the same."""
+    """Leases end on time even if each log entry takes half a second."""
 
     async def work() -> None:
         bench = Bench()
@@ -239,14 +239,14 @@ def test_a_slow_disk_does_not_slow_the_clock(virtual: Virtual) -> None:
 
 
 def test_leases_end_though_leaders_change_all_the_time(virtual: Virtual) -> None:
-    """Time with a leader counts, however short each of them leads; one that stays ticks no more often than before."""
+    """Time counts however briefly each leader leads. A stable leader ticks no more often than before."""
 
     async def work() -> None:
         bench = Bench()
         bench.machine.state.leases = 1
 
         async def lead(seconds: int) -> tuple[int, int]:
-            """Ticks, and what they move the clock by."""
+            """Lead for a while. Return the number of ticks, and how far they move the clock."""
             before = len(bench.proposed)
             for _ in range(8 * seconds):
                 proposed = len(bench.proposed)
@@ -270,14 +270,14 @@ def test_leases_end_though_leaders_change_all_the_time(virtual: Virtual) -> None
 
 MOMENTS = st.sampled_from([0.01, 0.05, 0.05, 0.05, 0.2, 0.9, 1.5, 12.0])
 FAST = 1.01
-"""So much the clock may run ahead of that of who holds a lease."""
+"""How many times as fast as a lease holder's clock the leader's may run."""
 EVENTS = st.sampled_from(
     ["tick"] * 9 + ["poll", "apply", "hear"] * 2 + ["lease"] * 3 + ["lose", "setting", "term", "silence"]
 )
 
 
 class Real:
-    """The ticker on a state machine, while time passes as told; a tick is applied first and heard of later."""
+    """The ticker on a state machine, with time under the test's control. A tick's outcome arrives after its apply."""
 
     def __init__(self, node: Node) -> None:
         self.node, self.clock = node, Clock()
@@ -287,7 +287,7 @@ class Real:
         self.log: list[tuple[bytes, asyncio.Future[Outcome], int]] = []
         self.heard: list[tuple[asyncio.Future[Outcome], Outcome]] = []
         self.leases: dict[int, float] = {}
-        """When each may end at the earliest."""
+        """The earliest time at which each lease may end."""
         self.ticker.led(1)
 
     def propose(self, command: bytes, timeout_s: float) -> asyncio.Future[Outcome]:
@@ -340,7 +340,7 @@ class Real:
 )
 @examples(150)
 def test_no_lease_ends_early(tmp_path_factory: Any, plan: list[tuple[float, str]]) -> None:
-    """Whatever delays ticks, loses sight of them or changes their interval, and by a clock that runs fast."""
+    """This holds if ticks are delayed or lost, if their interval changes, and if the clock runs fast."""
 
     async def work() -> None:
         with Node(Storages("memory", tmp_path_factory.getbasetemp())) as node:

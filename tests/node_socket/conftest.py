@@ -1,3 +1,3 @@
-"""Virtual time, as tests of the node have it."""
+"""Reuses the virtual time of the node's tests."""
 
 from tests.node.conftest import virtual  # noqa: F401 - fixtures

@@ -1,4 +1,4 @@
-"""What a node that decides alone has acknowledged, as its workers see it."""
+"""A node without peers publishes its newest acknowledged index to its workers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def acknowledged() -> Iterator[Acknowledged]:
 
 
 def test_what_a_node_says_is_seen_at_once(acknowledged: Acknowledged) -> None:
-    """Each number replaces the last; 0, as at the beginning, has workers ask."""
+    """Each number replaces the last. The initial 0 makes workers ask the node."""
     node, worker = socket.socketpair()
     with node, worker:
         seen = Seen()
@@ -33,7 +33,7 @@ def test_what_a_node_says_is_seen_at_once(acknowledged: Acknowledged) -> None:
 
 
 def test_a_node_that_is_gone_is_asked(acknowledged: Acknowledged) -> None:
-    """Its memory outlives it, and another node may have acknowledged more by now."""
+    """The shared memory outlives the node, and another node may have acknowledged more by now."""
     node, worker = socket.socketpair()
     with worker:
         seen = Seen()
@@ -60,7 +60,7 @@ def test_what_is_not_the_nodes_memory_is_refused(acknowledged: Acknowledged) -> 
 
 
 def test_without_a_descriptor_to_spare_the_node_is_asked(acknowledged: Acknowledged) -> None:
-    """A worker with many clients may have none left; it goes on as one that sees nothing."""
+    """A worker with many clients may have no descriptor left; it then works without the shared memory."""
     acknowledged.say(7)
     seen = Seen()
     with pytest.raises(OSError, match="descriptor"):

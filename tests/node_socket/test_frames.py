@@ -31,7 +31,7 @@ Virtual = Callable[[Any], Any]
 
 
 class Wire(asyncio.Transport):
-    """Remembers what was written."""
+    """Records the written data."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -85,7 +85,7 @@ async def sent(*messages: NodeMessage) -> list[bytes]:
 
 
 def test_what_is_said_in_one_tick_is_one_frame(virtual: Virtual) -> None:
-    """One write for any number of messages; the next tick's are the next frame."""
+    """All messages of one tick take one write; those of the next tick form the next frame."""
 
     async def work() -> None:
         node = Node()
@@ -118,7 +118,7 @@ def test_frames_come_together_however_they_are_cut(virtual: Virtual, piece: int)
 
 
 def test_an_answer_that_is_kept_does_not_disturb_the_frames_behind_it(virtual: Virtual) -> None:
-    """A result is decoded by whoever asked, later; its bytes stay what they were."""
+    """The caller decodes a result later, so its bytes must not change meanwhile."""
 
     async def work() -> None:
         value = msgspec.msgpack.encode(b"x" * 1_000)
@@ -136,7 +136,7 @@ def test_an_answer_that_is_kept_does_not_disturb_the_frames_behind_it(virtual: V
 
 
 def test_a_large_answer_goes_out_in_several_frames(virtual: Virtual) -> None:
-    """Outcomes that together are too long are divided, and keep their ids."""
+    """Outcomes that are too long for one frame are split, and keep their ids."""
 
     async def work() -> None:
         outcomes = [Outcome(0, number, b"x" * (1 << 20)) for number in range(20)]
@@ -155,7 +155,7 @@ def test_a_large_answer_goes_out_in_several_frames(virtual: Virtual) -> None:
 
 
 def test_a_frame_that_is_too_long_ends_the_connection(virtual: Virtual) -> None:
-    """From its length alone, before anything is kept."""
+    """The length field alone decides, before any data is buffered."""
 
     async def work() -> None:
         worker = Worker(frame_bytes_max=100)
@@ -186,7 +186,7 @@ def framed(payload: bytes) -> bytes:
     ],
 )
 def test_what_is_no_frame_ends_the_connection(virtual: Virtual, payload: bytes) -> None:
-    """Wrong shapes, extension types, trailing bytes, lengths that lie, bottomless nesting."""
+    """This covers wrong shapes, extension types, trailing bytes, false lengths and endless nesting."""
 
     class Server(FrameProtocol[list[WorkerMessage], NodeMessage]):
         def frame_received(self, frame: list[WorkerMessage]) -> None:
@@ -203,14 +203,14 @@ def test_what_is_no_frame_ends_the_connection(virtual: Virtual, payload: bytes) 
 
 
 def test_commands_keep_their_bytes() -> None:
-    """Any bytes: they are the log's business."""
+    """A command may contain any bytes; the socket does not interpret them."""
     message = Propose(1, 5_000, [bytes(range(256)), b"\x00"])
     data = msgspec.msgpack.encode([message])
     assert msgspec.msgpack.decode(data, type=list[WorkerMessage]) == [message]
 
 
 def test_errors_survive_the_journey() -> None:
-    """Class, code, remedy, and whether to retry; each request gets an exception of its own."""
+    """Class, code, remedy and retryability survive, and each request gets its own exception."""
     kinds = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, RequestError)]
     assert NoSpace in kinds
     for kind in kinds:
@@ -227,7 +227,7 @@ def test_errors_survive_the_journey() -> None:
 
 
 def test_an_engines_own_error_says_the_same_about_the_outcome() -> None:
-    """A class that only the engine knows reaches clients as what it is a kind of."""
+    """An error class that only the engine knows reaches clients as its base class."""
 
     class LeaderIsSilent(OutcomeUnknown):
         pass

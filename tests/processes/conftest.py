@@ -1,4 +1,4 @@
-"""What tests of processes share: waiting for a condition, and configurations without a file."""
+"""Shared by the tests of processes: waiting for a condition, and configurations without a file."""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ except ConfigError:
 
 @pytest.mark.parametrize("begins", [FOLLOWER, CONNECTED])
 def test_a_child_does_not_outlive_a_killed_parent(begins: str, until: Callable[..., object]) -> None:
-    """kill -9 of the parent ends the child, also a transport's that only connected to its node."""
+    """kill -9 of the parent ends the child, even a transport's process that only connected to its node."""
     child = begins + "print('following', flush=True); time.sleep(60)"
     parent = (
         "import sys, time; from raftkv_core.processes.children import Child; import os\n"
@@ -65,7 +65,7 @@ def test_a_child_does_not_outlive_a_killed_parent(begins: str, until: Callable[.
 
 
 def test_a_child_whose_parent_is_gone_already_ends_at_once() -> None:
-    """A parent that died before the child could ask the kernel is noticed all the same."""
+    """The child notices a parent that died before the child could ask the kernel."""
     environ = {**os.environ, PARENT_PID: "1" if os.getpid() != 1 else "2"}
     command = [sys.executable, "-c", FOLLOWER + "print('still here')"]
     ended = subprocess.run(command, check=False, env=environ, stdout=subprocess.PIPE)
@@ -74,14 +74,14 @@ def test_a_child_whose_parent_is_gone_already_ends_at_once() -> None:
 
 
 def test_a_process_run_by_hand_follows_nobody() -> None:
-    """Without a supervisor in the environment nothing is asked of the kernel."""
+    """Without a supervisor in the environment, the process asks the kernel for nothing."""
     follow_supervisor({})
 
 
 def test_what_a_child_leaves_behind_ends_with_it(
     started: list[Child], tmp_path: Path, until: Callable[..., object]
 ) -> None:
-    """A dead master's workers go too, even those that did not ask for it."""
+    """A dead master's workers end too, even those that did not ask for it."""
     grandchild = tmp_path / "grandchild"
     child = Child(["sh", "-c", f"sleep 60 & echo $! > {grandchild}.new; mv {grandchild}.new {grandchild}"],
                   environ=os.environ)  # fmt: skip
@@ -92,7 +92,7 @@ def test_what_a_child_leaves_behind_ends_with_it(
 
 
 def test_the_end_of_a_child_is_told_as_it_was(started: list[Child], until: Callable[..., object]) -> None:
-    """An exit status stays what it is, a signal is its negative number."""
+    """An exit status is reported unchanged, and a signal as its negative number."""
     for command, code in (("exit 3", 3), ("kill -KILL $$", -signal.SIGKILL)):
         child = Child(["sh", "-c", command], environ=os.environ)
         started.append(child)
@@ -103,7 +103,7 @@ def test_the_end_of_a_child_is_told_as_it_was(started: list[Child], until: Calla
 
 
 def test_readiness_is_one_line_then_the_end() -> None:
-    """The supervisor reads `ready` and the end of the pipe; without one, or with one that is gone, no error."""
+    """The supervisor reads `ready` and the end of the pipe. A missing or dead supervisor is not an error."""
     read, write = os.pipe()
     notify_ready({READY_FD: str(write)})
     assert os.read(read, 64) == b"ready\n"

@@ -1,4 +1,4 @@
-"""The supervisor's log lines look like everybody else's."""
+"""The supervisor's log lines look like those of the other processes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftkv_core.processes.lines import Lines
 
 
 def test_console_lines_are_for_people() -> None:
-    """Time, level, event, then fields; a value that would be misread is quoted; debug is left out."""
+    """A line has time, level, event and fields. Ambiguous values are quoted, and debug lines are left out."""
     to = io.StringIO()
     say = Lines(LoggingSettings(), to, node="node1")
     say("debug", "not shown")
@@ -24,7 +24,7 @@ def test_console_lines_are_for_people() -> None:
 
 
 def test_json_lines_are_for_programs() -> None:
-    """One object a line, whatever the values are."""
+    """Each line is one JSON object, whatever the values are."""
     to = io.StringIO()
     Lines(LoggingSettings(format="json"), to, node="node1")("info", "ready", pid=7, path=Path("/x"))
     line = json.loads(to.getvalue())

@@ -89,8 +89,8 @@ def serve(tmp_path: Path, until: Callable[..., object]) -> Iterator[Serve]:
 
 
 def test_a_node_starts_and_stops(serve: Serve) -> None:
-    """The node's lines and the supervisor's come out together; SIGTERM ends with 0; nothing is left in run/
-    but the resolved configuration, for its owner's eyes."""
+    """The node and the supervisor log to the same stream, and SIGTERM exits with 0. Only the resolved
+    configuration stays in run/, readable only by its owner."""
     serve.start()
     serve.ready()
     assert re.search(r"started .*node=node1", serve.said), "the node's own line"
@@ -103,7 +103,7 @@ def test_a_node_starts_and_stops(serve: Serve) -> None:
 def test_what_lies_in_the_current_folder_is_no_module(
     serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A file of the user's that is named like one of Python's own is not run."""
+    """A user's file with the name of a standard module is not imported."""
     (tmp_path / "queue.py").write_text("raise SystemExit('this is mine')")
     monkeypatch.chdir(tmp_path)
     serve.start("-P")  # as the installed command is
@@ -112,7 +112,7 @@ def test_what_lies_in_the_current_folder_is_no_module(
 
 
 def test_the_supervisor_imports_little() -> None:
-    """Neither plugins' libraries nor an event loop, nor what is slow to import: it starts first, others wait."""
+    """The others wait for the supervisor, so it imports no plugin library, event loop or other slow module."""
     code = (
         "import sys, os; import raftkv_core.cli.serve, raftkv_core.cli.up\n"
         "from raftkv_core.registry import Registry; from raftkv_core.config import load_config\n"
@@ -135,7 +135,7 @@ def test_another_node_is_refused_with_the_reason(serve: Serve) -> None:
 
 
 def test_damaged_data_is_refused_for_good(serve: Serve) -> None:
-    """What storage kept does not read: `serve` ends with 3, so that no service manager tries it again and again."""
+    """With unreadable storage, `serve` exits with 3, so that no service manager keeps restarting it."""
     serve.start()
     serve.ready()
     assert serve.stop() == 0
@@ -148,7 +148,7 @@ def test_damaged_data_is_refused_for_good(serve: Serve) -> None:
 @pytest.mark.http
 @pytest.mark.needs("root", "namespaces")
 def test_an_address_that_comes_later_is_waited_for(serve: Serve) -> None:
-    """After a start of the machine, whose network may take longer than the service manager thinks."""
+    """After a boot, the network may come up later than the service manager expects."""
     http = 'http = { bind = "10.77.0.1:8080", insecure = true }'
     serve.file.write_text(serve.file.read_text().replace("use = []", http))
     process = serve.start(within=("unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-"))
@@ -161,7 +161,7 @@ def test_an_address_that_comes_later_is_waited_for(serve: Serve) -> None:
 
 
 def test_a_wrong_configuration_is_refused(serve: Serve) -> None:
-    """A key that nothing knows ends `serve` with 2, before anything is made; however the file was named."""
+    """An unknown key makes `serve` exit with 2 before it creates anything, however the file was passed."""
     serve.write(more="[log]\nsink = true\n")
     for named in ((), ("--config",)):
         assert serve.start(named=named).wait(timeout=60) == 2
@@ -172,7 +172,7 @@ def test_a_wrong_configuration_is_refused(serve: Serve) -> None:
 @pytest.mark.pysyncobj
 @pytest.mark.parametrize("key", ["join_token_file", "join_ca_file"])
 def test_a_missing_file_of_who_joins_is_told_before_anything_is_written(serve: Serve, key: str) -> None:
-    """By its key; `config check` says the same, but not of a node that has data, which joined long ago."""
+    """The error names the key. `config check` reports it too, but not for a node that has data and so has joined."""
     joining = f"join_addr = '127.0.0.1:1'\n{key} = 'none'\n[consensus]\nuse = 'pysyncobj'\n"
     serve.file.write_text(serve.file.read_text().replace("bootstrap = true\n", joining))
     assert serve.start().wait(timeout=60) == 2
@@ -185,7 +185,7 @@ def test_a_missing_file_of_who_joins_is_told_before_anything_is_written(serve: S
 
 
 def test_a_missing_file_is_told_before_anything_is_written(serve: Serve) -> None:
-    """By its key, with the remedy; `config check` says the same."""
+    """The error names the key and the remedy, and `config check` reports the same."""
     serve.write(more="[cluster]\nsecret_file = 'none'\n")
     assert serve.start().wait(timeout=60) == 2
     assert re.fullmatch(
@@ -197,7 +197,7 @@ def test_a_missing_file_is_told_before_anything_is_written(serve: Serve) -> None
 
 
 def test_an_empty_directory_stays_empty_unless_a_cluster_begins(serve: Serve) -> None:
-    """The disk may not be mounted, and who then chooses another engine is not told whose the directory is."""
+    """The disk may not be mounted. Also, a user who then chooses another engine must not get an ownership error."""
     serve.file.write_text(serve.file.read_text().replace("bootstrap = true", ""))
     assert serve.start().wait(timeout=60) == 2
     assert "is empty, and the configuration does not start a new cluster; set node.bootstrap = true" in serve.said
@@ -217,7 +217,7 @@ def test_what_is_unsafe_is_told_at_every_start(serve: Serve) -> None:
 
 @pytest.mark.long
 def test_a_second_serve_changes_nothing(serve: Serve, tmp_path: Path) -> None:
-    """Who comes second is told the first one's pid, and does not touch what the first one's children read."""
+    """The second `serve` names the first one's pid, and does not touch the files that its children read."""
     first = serve.start()
     serve.ready()
     resolved = serve.data.resolved_file.read_bytes()
@@ -231,7 +231,7 @@ def test_a_second_serve_changes_nothing(serve: Serve, tmp_path: Path) -> None:
 
 
 def test_a_killed_node_comes_back_where_it_was(serve: Serve) -> None:
-    """After kill -9 of the node there is another one soon, on the same socket path; it stops cleanly."""
+    """After kill -9 of the node, a new one soon runs on the same socket path, and stops cleanly."""
     serve.start()
     serve.ready()
     socket, pid = serve.data.node_socket(), int(serve.data.pid_file.read_text())
@@ -259,7 +259,7 @@ def test_a_killed_supervisor_takes_the_node_along(serve: Serve) -> None:
 
 @pytest.mark.long
 def test_many_kills_leave_one_socket_folder(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a killed node leaves outside its data directory is used again by the next, and goes with a clean stop."""
+    """The next node reuses a killed node's socket folder, and a clean stop removes it."""
     with tempfile.TemporaryDirectory() as short:
         runtime = Path(short)
         monkeypatch.setenv("XDG_RUNTIME_DIR", short)

@@ -56,7 +56,7 @@ while True:
 
 
 class Fakes:
-    """Fake node and transports, what they noted, and what the supervisor said."""
+    """A fake node and transports, their notes, and the supervisor's log."""
 
     def __init__(self, folder: Path, until: Callable[..., object]) -> None:
         self.script = folder / "fake.py"
@@ -97,7 +97,7 @@ class Fakes:
         self.said.append(f"{level} {event} " + " ".join(f"{name}={value}" for name, value in fields.items()))
 
     def behave(self, supervised: Supervised, node: str) -> None:
-        """From its next start on, the node does this."""
+        """Set the node's behaviour from its next start on."""
         supervised.launch = self.launch(node)
 
     def notes(self, *events: str) -> list[str]:
@@ -116,7 +116,7 @@ class Fakes:
         self.until(there)
 
     def lose_node(self, supervised: Supervised) -> None:
-        """Return when the node was seen to end."""
+        """Return once the supervisor has seen the node end."""
 
         def gone() -> bool:
             supervised.step()
@@ -125,7 +125,7 @@ class Fakes:
         self.until(gone)
 
     def lose_transport(self, supervised: Supervised) -> None:
-        """Return when one was seen to end."""
+        """Return once the supervisor has seen a transport end."""
 
         def gone() -> bool:
             supervised.step()
@@ -134,7 +134,7 @@ class Fakes:
         self.until(gone)
 
     def let_node_be_ready(self) -> None:
-        """One that is `patient`."""
+        """Let a `patient` node become ready."""
         Path(f"{self.notes_file}.ready").touch()
 
     def kill_node(self, supervised: Supervised) -> None:
@@ -170,7 +170,7 @@ def test_transports_start_when_the_node_is_ready(fakes: Fakes) -> None:
 
 
 def test_a_transport_that_waits_imports_while_the_node_starts(fakes: Fakes) -> None:
-    """It is there sooner, serves nobody before the node is ready, and is told of as any other."""
+    """The transport starts sooner, serves nobody before the node is ready, and is logged like any other."""
     supervised = fakes.start("patient", "imports")
     fakes.until(lambda: sorted(fakes.notes()) == ["node start", "t0 import"])
     supervised.step()
@@ -197,7 +197,7 @@ def test_a_transport_that_fails_while_it_waits_is_told_when_the_node_is_ready(fa
 
 
 def test_a_stop_ends_a_transport_that_waits(fakes: Fakes) -> None:
-    """It never served, so it is not let go first."""
+    """The transport never served, so the stop does not release it first."""
     supervised = fakes.start("slow", "imports")
     fakes.until(lambda: sorted(fakes.notes()) == ["node start", "t0 import"])
     supervised.stop()
@@ -207,7 +207,7 @@ def test_a_stop_ends_a_transport_that_waits(fakes: Fakes) -> None:
 
 
 def test_a_node_that_was_ready_for_a_moment_is_replaced(fakes: Fakes) -> None:
-    """It was ready, so its death is a crash to mend, though both are seen at once."""
+    """The node was ready, so its death is a crash to recover from, although both are seen at once."""
     supervised = fakes.start("brief", "good")
     node = psutil.Process(supervised.node_pid)
     fakes.until(lambda: node.status() == psutil.STATUS_ZOMBIE)
@@ -220,7 +220,7 @@ def test_a_node_that_was_ready_for_a_moment_is_replaced(fakes: Fakes) -> None:
 
 
 def test_a_node_that_takes_long_is_mentioned(fakes: Fakes) -> None:
-    """Whoever waits for a long replay sees that it goes on."""
+    """The log shows that a long replay is still running."""
     supervised = fakes.start("slow")
     for _ in range(2):
         assert supervised.wake_at == fakes.time + 10.0
@@ -232,7 +232,7 @@ def test_a_node_that_takes_long_is_mentioned(fakes: Fakes) -> None:
 
 
 def test_transports_stop_before_the_node(fakes: Fakes) -> None:
-    """Requests under way end while the node still answers; then it stops, and all went well."""
+    """Running requests finish while the node still answers. Then the node stops, and the exit is clean."""
     supervised = fakes.start("good", "good", "good")
     fakes.reach(supervised, State.RUNNING)
     fakes.until(lambda: len(fakes.notes("start")) == 3)
@@ -247,7 +247,7 @@ def test_transports_stop_before_the_node(fakes: Fakes) -> None:
 
 
 def test_what_does_not_stop_in_time_is_killed(fakes: Fakes) -> None:
-    """A transport that hangs costs its time, not the node's clean stop; a node that hangs is told apart."""
+    """A hung transport delays the stop, but the node still stops cleanly. A hung node is reported separately."""
     supervised = fakes.start("deaf", "deaf")
     fakes.reach(supervised, State.RUNNING)
     fakes.until(lambda: len(fakes.notes("start")) == 2)
@@ -281,7 +281,7 @@ def test_force_ends_everything_now(fakes: Fakes) -> None:
 
 
 def test_a_dead_node_is_replaced_while_transports_go_on(fakes: Fakes) -> None:
-    """kill -9 of the node leads to a new one; the transport never notices but for its absence."""
+    """kill -9 of the node starts a new one; the transport only notices the gap."""
     supervised = fakes.start("good", "good")
     fakes.reach(supervised, State.RUNNING)
     fakes.until(lambda: len(fakes.pids("t0")) == 1)
@@ -299,7 +299,7 @@ def test_a_dead_node_is_replaced_while_transports_go_on(fakes: Fakes) -> None:
 
 
 def test_restarts_come_later_each_time_until_the_node_is_ready(fakes: Fakes) -> None:
-    """A node that never gets ready is started ever less often; one that did is started at once again."""
+    """A node that never gets ready is restarted less and less often; one that was ready is restarted at once."""
     supervised = fakes.start("good", patience=Patience(restart_first=1.0, restart_most=4.0))
     fakes.reach(supervised, State.RUNNING)
     fakes.kill_node(supervised)
@@ -320,7 +320,7 @@ def test_restarts_come_later_each_time_until_the_node_is_ready(fakes: Fakes) -> 
 
 @pytest.mark.parametrize("code", [2, 3, 6])
 def test_a_node_that_refuses_is_not_started_again(fakes: Fakes, code: int) -> None:
-    """What is refused, and a state that cannot go on, do not mend themselves: the status is the node's own."""
+    """Refusals and fatal faults would repeat, so the supervisor exits with the node's status."""
     supervised = fakes.start("good", "good")
     fakes.reach(supervised, State.RUNNING)
     fakes.until(lambda: len(fakes.notes("start")) == 2)
@@ -335,7 +335,7 @@ def test_a_node_that_refuses_is_not_started_again(fakes: Fakes, code: int) -> No
 
 @pytest.mark.parametrize(("behaviour", "code"), [("exit2", 2), ("exit3", 3), ("exit6", 6), ("exit0", 1)])
 def test_a_node_that_never_was_ready_ends_everything(fakes: Fakes, behaviour: str, code: int) -> None:
-    """A first start that fails is told to whoever started it, instead of being tried for ever."""
+    """A failed first start is reported to the user, instead of being retried forever."""
     supervised = fakes.start(behaviour, "good", "imports")
     fakes.reach(supervised, State.ENDED)
     assert supervised.exit_code == code
@@ -354,7 +354,7 @@ def test_a_node_that_is_not_to_be_restarted_stays_down(fakes: Fakes) -> None:
 
 
 def test_a_dead_transport_is_replaced_beside_the_node(fakes: Fakes) -> None:
-    """kill -9 of a front end leads to a new one, later each time; node and other transport notice nothing."""
+    """kill -9 of a transport starts a new one, later each time. The node and the other transport notice nothing."""
     supervised = fakes.start("good", "good", "good")
     fakes.reach(supervised, State.RUNNING)
     fakes.until(lambda: len(fakes.notes("start")) == 3)
@@ -375,7 +375,7 @@ def test_a_dead_transport_is_replaced_beside_the_node(fakes: Fakes) -> None:
 
 
 def test_a_transport_that_stood_may_fail_to_come_back_at_once(fakes: Fakes) -> None:
-    """The port may not be free yet, so its refusal is no reason to end; one that lived for long begins anew."""
+    """The port may not be free yet, so the failure is not fatal. A long run resets the delay."""
     supervised = fakes.start("good", "good", patience=Patience(restart_first=1.0, restart_most=4.0))
     fakes.reach(supervised, State.RUNNING)
     [transport] = supervised._transports
@@ -398,7 +398,7 @@ def test_a_transport_that_stood_may_fail_to_come_back_at_once(fakes: Fakes) -> N
 
 
 def test_a_stop_while_a_transport_is_away_is_clean(fakes: Fakes) -> None:
-    """It is not waited for, and not started again."""
+    """The stop neither waits for the transport nor restarts it."""
     supervised = fakes.start("good", "good")
     fakes.reach(supervised, State.RUNNING)
     fakes.until(lambda: len(fakes.notes("start")) == 2)
@@ -440,7 +440,7 @@ def test_a_node_that_cannot_be_started_for_now_is_tried_again(fakes: Fakes) -> N
 
 
 def test_a_transport_that_refuses_passes_its_status_on(fakes: Fakes) -> None:
-    """A configuration that only the transport could judge ends with the status of a wrong configuration."""
+    """If only the transport can detect a wrong configuration, the exit status is still that of a wrong one."""
     supervised = fakes.start("good", "exit2")
     fakes.reach(supervised, State.ENDED)
     assert supervised.exit_code == 2
@@ -457,7 +457,7 @@ def test_a_transport_that_cannot_be_started_ends_everything(fakes: Fakes) -> Non
 
 
 def test_a_node_that_stops_untidily_is_told(fakes: Fakes) -> None:
-    """A stop that was asked for succeeds only if the node says so."""
+    """A requested stop succeeds only if the node exits cleanly."""
     supervised = fakes.start("untidy")
     fakes.reach(supervised, State.RUNNING)
     supervised.stop()
@@ -467,7 +467,7 @@ def test_a_node_that_stops_untidily_is_told(fakes: Fakes) -> None:
 
 
 def test_a_stop_while_the_node_is_away_is_clean(fakes: Fakes) -> None:
-    """Nothing is started again once the end was asked for."""
+    """Nothing is restarted after a stop was requested."""
     supervised = fakes.start("good")
     fakes.reach(supervised, State.RUNNING)
     fakes.kill_node(supervised)
@@ -479,7 +479,7 @@ def test_a_stop_while_the_node_is_away_is_clean(fakes: Fakes) -> None:
     assert len(fakes.pids("node")) == 1
 
 
-# `run`: the same in a process of its own, with real signals
+# `run`: the same in a separate process, with real signals
 
 MAIN = """
 import os, sys
@@ -529,7 +529,7 @@ def test_a_signal_stops_in_order(
 
 
 def test_a_second_signal_forces(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
-    """Who asks twice does not want to wait."""
+    """A second signal stops everything without waiting."""
     process = main("good", "deaf")
     fakes.until(lambda: len(fakes.notes("start")) == 2)
     process.send_signal(signal.SIGTERM)
@@ -541,7 +541,7 @@ def test_a_second_signal_forces(fakes: Fakes, main: Callable[..., subprocess.Pop
 
 
 def test_a_killed_supervisor_leaves_nobody(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
-    """kill -9 of the supervisor ends node and transports, though they would not listen to SIGTERM."""
+    """kill -9 of the supervisor ends node and transports, even those that ignore SIGTERM."""
     process = main("deaf", "deaf")
     fakes.until(lambda: len(fakes.notes("start")) == 2)
     children = psutil.Process(process.pid).children()
@@ -565,7 +565,7 @@ def test_a_killed_node_is_replaced_for_real(fakes: Fakes, main: Callable[..., su
 
 
 def test_orphans_of_a_container_are_buried(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
-    """As process 1 (here: a subreaper) the supervisor does not collect the zombies that others leave."""
+    """As process 1 (here: a subreaper), the supervisor reaps the orphans of other processes."""
     process = main("orphan", first="import ctypes; ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)\n")
     orphan = Path(f"{fakes.notes_file}.orphan")
     fakes.until(lambda: orphan.exists() and orphan.read_text().endswith("\n"))

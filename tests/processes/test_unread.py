@@ -1,4 +1,4 @@
-"""A node goes on while nobody reads its log."""
+"""A node keeps running while nobody reads its log."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def running(program: str) -> Iterator[subprocess.Popen[str]]:
 
 
 def test_lines_that_nobody_reads_are_dropped_and_counted() -> None:
-    """The process goes on; once somebody reads, the log says how many lines are missing."""
+    """The process keeps running. Once somebody reads, the log says how many lines are missing."""
     lines = 20_000
     program = f"for number in range({lines}): say('info', 'a line')\nprint('goes on', flush=True)\nsys.stdin.read()"
     with running(program) as process:
@@ -54,7 +54,7 @@ def test_lines_that_nobody_reads_are_dropped_and_counted() -> None:
 
 
 def test_the_last_lines_are_written() -> None:
-    """Also those of a process that another one forked."""
+    """A process writes its last lines before it exits, also if it was forked."""
     program = "say('info', 'one')\nif not os.fork(): sys.exit(say('info', 'two'))\nos.wait()\nsay('info', 'three')"
     with running(program) as process:
         assert process.stderr is not None
@@ -63,7 +63,7 @@ def test_the_last_lines_are_written() -> None:
 
 @pytest.mark.http
 def test_a_node_serves_and_stops_while_nobody_reads_its_log(tmp_path: Path) -> None:
-    """From its first line on."""
+    """The node works even if nobody has read a single line."""
     node = Deployment(tmp_path, storage="memory")
     os.mkfifo(node.log)
     reader = os.open(node.log, os.O_RDONLY | os.O_NONBLOCK)

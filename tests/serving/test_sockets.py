@@ -29,7 +29,7 @@ def test_connections_fit_below_the_limit_of_open_files(
     fitting: int,
     raised: int | None,
 ) -> None:
-    """The limit is raised as far as it may be; what does not fit is given up, and said."""
+    """The limit is raised as far as allowed. If that is too little, fewer connections are allowed, with a warning."""
     limits = [soft, hard]
     monkeypatch.setattr(resource, "getrlimit", lambda _: tuple(limits))
     monkeypatch.setattr(resource, "setrlimit", lambda _, new: limits.__setitem__(slice(None), new))
@@ -39,7 +39,7 @@ def test_connections_fit_below_the_limit_of_open_files(
 
 
 def test_sockets_share_a_port_with_each_other_alone() -> None:
-    """Several of one transport listen at one port; another transport that would share it is refused, and told why."""
+    """One transport's sockets share a port. Another transport on that port is refused, with the reason."""
     sockets = listen("transport.lines.bind", "127.0.0.1:0", 3)
     try:
         (port,) = {each.getsockname()[1] for each in sockets}

@@ -19,7 +19,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_a_change_counts_at_once(file: Path) -> None:
-    """The new token is taken, the old one is not; the same when the file was replaced as a whole."""
+    """The new token is accepted and the old one is not, also if the whole file was replaced."""
     tokens = TokenFile(file)
     assert tokens.allows(b"old")
     file.write_text("newer")
@@ -32,7 +32,7 @@ def test_a_change_counts_at_once(file: Path) -> None:
 
 
 def test_a_missing_file_lets_nobody_in(file: Path) -> None:
-    """Until it is back."""
+    """All tokens are refused until the file is back."""
     tokens = TokenFile(file)
     file.unlink()
     assert not tokens.allows(b"old")
@@ -42,13 +42,13 @@ def test_a_missing_file_lets_nobody_in(file: Path) -> None:
 
 @pytest.mark.parametrize("content", ["", "\n\n", "# only a comment\n"])
 def test_a_file_without_token_is_refused_at_start(file: Path, content: str) -> None:
-    """An empty file must not mean that no token is asked for."""
+    """An empty file must not mean that no token is required."""
     file.write_text(content)
     with pytest.raises(ConfigError, match="contains no token"):
         TokenFile(file)
 
 
 def test_no_file_is_refused_at_start(file: Path) -> None:
-    """With the remedy."""
+    """The error names the remedy."""
     with pytest.raises(ConfigError, match="No such file or directory; expected one token per line"):
         TokenFile(file.with_name("missing"))

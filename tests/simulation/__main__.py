@@ -1,11 +1,11 @@
-"""Simulates clusters of whole nodes, one from each seed, and stops at the first that does what it must not.
+"""Simulates a cluster of whole nodes for each seed, and stops at the first violation.
 
     python -m tests.simulation --seeds 1000                     # seeds 0 to 999, 10 faults in each
     python -m tests.simulation --seeds 1000 --holders           # with clients that hold locks and leases
     python -m tests.simulation --seeds 1000 --writers           # with clients that give writes up and write on
     python -m tests.simulation --seeds 1 --start 4711 --trace   # one again, with everything that happened
 
-The same seed does the same again, in every process and on every machine.
+A seed gives the same run in every process and on every machine.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Clients that write, compare-and-set and read registers at every level, with retries, and what they saw."""
+"""Clients that write, compare-and-set and read registers at every level, with retries, and their history."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ATTEMPTS = 4
 
 
 class History:
-    """What all clients saw. Times are a count of everything that began or ended."""
+    """The observations of all clients. Time is a counter of the starts and ends of operations."""
 
     def __init__(self, world: World) -> None:
         self.operations: dict[bytes, list[Operation]] = {key: [] for key in KEYS}
@@ -33,7 +33,7 @@ class History:
         self._counter = itertools.count(1)
         self._versions: dict[tuple[bytes, int], bytes] = {}
         self._revisions: dict[bytes, int] = {}
-        """Of each value: a command takes effect once."""
+        """The revision of each value: a command takes effect only once."""
         self._stale: list[tuple[bytes, int, int, str]] = []
 
     def now(self) -> int:
@@ -47,7 +47,7 @@ class History:
             self.done += 1
 
     def version(self, key: bytes, revision: int, value: bytes) -> None:
-        """This value was made by that revision, somebody saw."""
+        """Record that a client saw this value at this revision."""
         known = self._versions.setdefault((key, revision), value)
         if known != value:
             self._world.referee.complain(f"{key!r} has {known!r} and {value!r} at revision {revision}")
@@ -62,7 +62,7 @@ class History:
         self._stale.append((key, seen_revision, as_of, who))
 
     def check(self) -> int:
-        """Complains of what cannot be; returns how many registers could not be decided."""
+        """Complain of impossible histories. Return how many registers could not be decided."""
         undecided = 0
         for key, operations in self.operations.items():
             try:
@@ -80,7 +80,7 @@ class History:
 
 
 class Client:
-    """One operation after the other. It stays with a node until that one fails."""
+    """Runs one operation at a time, and stays with a node until that node fails."""
 
     def __init__(self, world: World, number: int) -> None:
         self._world = world
@@ -110,7 +110,7 @@ class Client:
             await self._read(key, "stale")
 
     async def write_and_read(self, writer: Host, reader: Host) -> None:
-        """At one node, then by lease at another."""
+        """Write at one node, then make a lease read at another."""
         key = self._random.choice(KEYS)
         self._host = writer
         await self._write(key)
@@ -193,7 +193,7 @@ class Client:
     # ---------------------------------------------------------------- retries
 
     async def _propose(self, command: bytes, *, retry: bool) -> Any:
-        """The outcome; None if it is not known, False if it was certainly not carried out."""
+        """Return the outcome; None if it is unknown, False if the command was certainly not applied."""
         known = False
         for _attempt in range(ATTEMPTS):
             host = self._pick()
@@ -232,5 +232,5 @@ class Client:
 
 
 async def write_once(parts: Assembly, key: bytes, value: bytes, timeout_s: float) -> Outcome:
-    """For whoever only wants to see that it can be done."""
+    """Write once, to check that the cluster accepts writes."""
     return await parts.store.propose(commands.put(key, value), timeout_s=timeout_s)

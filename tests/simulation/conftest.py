@@ -1,4 +1,4 @@
-"""Whole nodes are simulated with the plugin `pysyncobj`; where it is not installed there is nothing here."""
+"""The simulation needs the plugin `pysyncobj`; without it, no tests are collected here."""
 
 from __future__ import annotations
 

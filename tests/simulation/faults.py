@@ -1,4 +1,4 @@
-"""What happens to the nodes: drawn from the seed, one after the other."""
+"""The faults that hit the nodes, drawn from the seed one after another."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ MEMBERS_LEAST = 3
 HOSTS_MOST = 7
 CHANGE_S = 3.0
 RAFT = (Ack, Append, Beat, Newer, PreVote, PreVoted, Takeover, Vote, VoteRequest)
-"""Messages that any Raft must bear to lose, to get twice, and late. What a request asks for is sent once."""
+"""Messages that Raft must tolerate being lost, duplicated or late. Requests are sent only once."""
 
 Fault = Callable[[], None]
 T = TypeVar("T")
 
 
 class Faults:
-    """Of one world."""
+    """Injects the faults of one world."""
 
     def __init__(self, world: World) -> None:
         self.counted: Counter[str] = Counter()
@@ -50,7 +50,7 @@ class Faults:
         self._over = False
         self._changing = False
         self.changes = 0
-        """Of the members, that are under way, or may still come."""
+        """Number of membership changes that are in progress or may still take effect."""
         self._calm = asyncio.Event()
         self._scene: asyncio.Future[None] | None = None
         crashes: list[Fault] = [self.kill, self.power_loss, self.crash_soon, self.power_of_all, self.kill_leader]
@@ -78,7 +78,8 @@ class Faults:
             self._all = [getattr(self, name) for name in world.plan.faults]
 
     async def run(self, end: float) -> None:
-        """A crash is among them, and at least one in the first half, when there is time to see what comes of it."""
+        """Inject faults until `end`. At least one crash comes in the first half, so that its effects have
+        time to show."""
         world, choice = self._world, self._random
         steps = world.steps
         crash_at = choice.randrange(max(1, steps // 2))
@@ -100,7 +101,7 @@ class Faults:
         fault()
 
     def calm(self) -> None:
-        """Nothing fails from now on."""
+        """Stop injecting faults."""
         self._over = True
         self._calm.set()
         world = self._world
@@ -117,7 +118,7 @@ class Faults:
         self._keep_up()
 
     def _keep_up(self) -> None:
-        """As a supervisor: what is down is started."""
+        """Restart nodes that are down, as a supervisor would."""
         for host in self._world.hosts.values():
             host.start()
         if not self._world.over:
@@ -126,7 +127,7 @@ class Faults:
     def _later(self, seconds: float, work: Callable[[], object]) -> None:
         self._world.loop.call_later(seconds, work)
 
-    # ---------------------------------------------------------------- whom
+    # ---------------------------------------------------------------- choosing victims
 
     def _host(self) -> Host:
         return self._random.choice([host for host in self._world.hosts.values() if not host.gone])
@@ -164,7 +165,7 @@ class Faults:
             self._later(self._random.uniform(0.01, 0.5), host.start)
 
     def crash_soon(self) -> None:
-        """In the middle of a disk operation."""
+        """Crash a node in the middle of a disk operation."""
         self.crashes += 1
         host = self._up()
         if host is not None:
@@ -172,7 +173,7 @@ class Faults:
             host.excused = True
 
     def restart(self) -> None:
-        """In order, as an upgrade does it."""
+        """Restart a node cleanly, as an upgrade does."""
         host = self._up()
         if host is not None:
             host.excused = True
@@ -186,7 +187,7 @@ class Faults:
         self._later(self._random.uniform(0.05, 1.5), lambda: clock.thaw(suspended=suspended))
 
     def stand_still(self) -> None:
-        """One node at a time, for longer than its clients wait."""
+        """Pause one node at a time, for longer than its clients wait."""
         if not any(host.clock.frozen for host in self._world.hosts.values()):
             clock = (self._leader() or self._host()).clock
             clock.freeze()
@@ -246,7 +247,7 @@ class Faults:
         self._world.network.partition(names[:middle], names[middle:])
 
     def slow(self) -> None:
-        """A follower that lags, or a leader that is hard to reach."""
+        """Slow down a follower, or make the leader hard to reach."""
         one = self._host()
         for other in self._world.hosts:
             if other != one.node_id:
@@ -259,7 +260,7 @@ class Faults:
         self._world.network.heal()
 
     def _make_unreliable(self) -> None:
-        """Messages of one Raft to another are lost, come twice, or late. Once for each life."""
+        """Make Raft's messages get lost, duplicated or delayed. Done once for each process."""
         share = self._world.plan.unreliable
         for host in self._world.hosts.values() if share else ():
             if host.parts is not None and not getattr(host.parts, "unreliable", False):
@@ -314,11 +315,11 @@ class Faults:
         self._play(scenes.hidden_writes)
 
     def _play(self, scene: Callable[[World, random.Random], Coroutine[Any, Any, None]]) -> None:
-        """One at a time."""
+        """Play a scene, unless another one is running."""
         if self._scene is not None:
             if not self._scene.done():
                 return
-            self._scene.result()  # raises what went wrong in it
+            self._scene.result()  # raises the scene's error
         self._scene = asyncio.ensure_future(scene(self._world, self._random))
 
     # ---------------------------------------------------------------- members
@@ -331,7 +332,7 @@ class Faults:
             self._ask(host, lambda parts: parts.store.transfer_leadership(target, timeout_s=CHANGE_S))
 
     def add(self) -> None:
-        """A new node. It is fed the store, or the log, before it counts."""
+        """Add a new node. It gets the store or the log before it votes."""
         host = self._up()
         if host is None or self._changing or len(self._world.hosts) >= HOSTS_MOST:
             return
@@ -340,7 +341,7 @@ class Faults:
         self._change(host, lambda parts: parts.store.add_member(added.member, timeout_s=CHANGE_S))
 
     def remove(self) -> None:
-        """One that is removed stays away: it comes back under a new id only."""
+        """Remove a member. It can come back only under a new id."""
         host = self._up()
         if host is None or self._changing:
             return
@@ -363,7 +364,7 @@ class Faults:
         self._keep(self._settle(self._ask(host, work, done)))
 
     async def _settle(self, asking: asyncio.Task[bool]) -> None:
-        if not await asking:  # it may lie in a connection that was cut, and arrive when all is well
+        if not await asking:  # it may be stuck in a cut connection, and arrive after the faults
             await self._calm.wait()
             await asyncio.sleep(CHANGE_S)
         self.changes -= 1
@@ -371,7 +372,7 @@ class Faults:
     def _ask(
         self, host: Host, work: Callable[[Any], Coroutine[Any, Any, Any]], done: Callable[[], None] = lambda: None
     ) -> asyncio.Task[bool]:
-        """Whether it is known what became of it."""
+        """Request a change, and return whether its outcome is known."""
 
         async def ask() -> bool:
             try:

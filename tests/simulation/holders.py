@@ -1,10 +1,10 @@
-"""Clients that hold what ends unless it is kept alive, are paused and killed, and check what they were promised.
+"""Clients that hold locks and leases, get paused and killed, and check their guarantees.
 
-- Of those who hold a lock as `docs/coordination.md` tells them to, no two believe it at the same moment; and what it
-  protects, which refuses a lower token than it has seen, takes the writes of whoever holds it.
-- A lease lives for its whole time from when that was asked for, and with a leader there it ends soon after.
-- A watch tells each change of the claims once and in order, whichever nodes it goes by.
-- A counter has each addition that was acknowledged, none that was not applied, and any other once at the most.
+- No two clients that follow `docs/coordination.md` believe at the same moment that they hold a lock. The protected
+  resource, which refuses a lower token than it has seen, accepts the holder's writes.
+- A lease lives for its whole time, counted from the request. With a leader, it ends soon after that.
+- A watch reports each change of the claims once and in order, whichever nodes it uses.
+- A counter has every acknowledged addition, none that was not applied, and any other at most once.
 """
 
 from __future__ import annotations
@@ -28,36 +28,36 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 HOLDERS_FROM = 50
-"""Numbers of these clients, so that no other has their names."""
+"""The first number of these clients, so that their names are unique."""
 WATCHERS = 2
 KIND, LOCK, COUNTER = b"locks", "job", b"count"
 TTLS_S = (0.8, 1.6)
 LIFE_S = 12.0
-"""Of a client's process, at the most."""
+"""Longest lifetime of a client's process."""
 PAUSES = 0.1
-"""How probable one is after each answer, and before each write."""
+"""Probability of a pause after each answer, and before each write."""
 PAUSE_S = 6.0
-"""At the most: long enough for another to get the lock, and to write."""
+"""Longest pause: long enough for another client to get the lock and write."""
 LATE = 0.02
-"""How much longer than told a lease may last, beside two `tick_ms`."""
+"""The fraction by which a lease may outlast its time to live, in addition to two `tick_ms`."""
 
 
 class Holdings:
-    """What all of them were told, in one world."""
+    """The answers that all holders of one world have got."""
 
     def __init__(self, world: World) -> None:
         self.seen: Counter[str] = Counter()
         self.additions: dict[int, bool | None] = {}
-        """Each another number; None: it is not known whether it was added."""
+        """Whether each addition was applied, by its unique number; None if unknown."""
         self.claimed: dict[int, int] = {}
-        """Who waited for a lock and got it: lease by token."""
+        """The leases of waiters that got a lock, by token."""
         self._world = world
         self._believe: dict[str, float] = {}
-        """Until when each holder of the lock takes it for its own."""
+        """Until when each holder believes that it has the lock."""
         self._alive: dict[int, float] = {}
         """Leases, and until when each must live."""
         self._highest = 0
-        """Of the tokens that came with writes."""
+        """The highest token that came with a write."""
         self._clients = [Holder(world, HOLDERS_FROM + n, self) for n in range(world.plan.holders)]
         watchers = WATCHERS if world.plan.holders else 0
         self._watchers = [Watcher(world, HOLDERS_FROM - n, self) for n in range(1, watchers + 1)]
@@ -83,7 +83,7 @@ class Holdings:
         self._believe.pop(who, None)
 
     def write(self, who: str, token: int) -> None:
-        """To what the lock protects."""
+        """Write to the resource that the lock protects."""
         if token >= self._highest:
             self._highest = token
             self.seen["writes of holders"] += 1
@@ -99,11 +99,11 @@ class Holdings:
         self._alive[lease] = max(until_s, self._alive.get(lease, 0.0))
 
     def let_go(self, lease: int) -> None:
-        """It may end from now on."""
+        """Allow the lease to end from now on."""
         self._alive.pop(lease, None)
 
     def look(self, machine: StateMachine) -> None:
-        """Right after the newest entry was applied for the first time."""
+        """Check the state right after the newest entry was first applied."""
         now = self._world.loop.time()
         for lease, until_s in list(self._alive.items()):
             if until_s <= now:
@@ -112,7 +112,7 @@ class Holdings:
                 self._world.referee.complain(f"the lease {lease} ended {until_s - now:.3f} s early")
 
     async def check_end(self, host: Host) -> None:
-        """Of one more lease, in a cluster that is well."""
+        """Check that one more lease ends on time, in a healthy cluster."""
         plan, loop = self._world.plan, self._world.loop
         ttl_s, lease = TTLS_S[0], 1
         await host.calls(lambda parts: parts.store.propose(commands.lease_grant(lease, round(ttl_s * 1_000))))
@@ -126,7 +126,7 @@ class Holdings:
     # ---------------------------------------------------------------- at the end
 
     async def check(self, host: Host) -> None:
-        """All of it, by the changes that a node has."""
+        """Check all guarantees against one node's history of changes."""
         claims: list[Change] = await host.calls(lambda parts: _changes(parts, KIND + b"/", KIND + b"0"))
         for watcher in self._watchers:
             watcher.check(claims)
@@ -145,7 +145,7 @@ class Holdings:
 
 
 class Holder(Client):
-    """Does one thing after the other, until its process is killed; then it begins anew."""
+    """Does one thing at a time until its process is killed, and then starts over."""
 
     def __init__(self, world: World, number: int, all_of_them: Holdings) -> None:
         super().__init__(world, number)
@@ -186,7 +186,7 @@ class Holder(Client):
             await self._propose(commands.delete(claim.key), retry=False)
 
     async def _work(self, lease: int, token: int, ttl_s: float) -> None:
-        """By the rules of the manual: renew, look at the clock, write."""
+        """Work as the manual says: renew, check the clock, write."""
         until_s = 0.0
         for _time in range(self._random.randrange(1, 6)):
             sent_s = self._now()
@@ -203,7 +203,7 @@ class Holder(Client):
             await asyncio.sleep(ttl_s / 3)
 
     async def _hold_lease(self) -> None:
-        """Kept alive early, late, and too late."""
+        """Hold a lease, and renew it early, late, and too late."""
         ttl_s, lease, sent_s = self._random.choice(TTLS_S), self._random.getrandbits(62) + 2, self._now()
         ttl_ms, token = round(ttl_s * 1_000), self._token()
         if self._random.random() < 0.5:
@@ -222,7 +222,7 @@ class Holder(Client):
         await self._propose(commands.lease_revoke(lease), retry=False)
 
     async def _renew(self, lease: int, ttl_s: float) -> bool | None:
-        """None: it is not known."""
+        """Return whether the lease was renewed; None if unknown."""
         sent_s = self._now()
         outcome = await self._propose(commands.lease_keepalive([lease]), retry=False)
         if not isinstance(outcome, Outcome) or outcome.status != Status.OK:
@@ -238,7 +238,7 @@ class Holder(Client):
         self._all.additions[number] = outcome if outcome is None else bool(outcome)
 
     async def _pause(self) -> None:
-        """Perhaps, as by SIGSTOP."""
+        """Sometimes pause, as after SIGSTOP."""
         if self._random.random() < PAUSES:
             await asyncio.sleep(self._random.uniform(0, PAUSE_S))
 
@@ -247,7 +247,7 @@ class Holder(Client):
 
 
 class Watcher(Client):
-    """Watches all claims, now at this node, then at that."""
+    """Watches all claims, switching between nodes."""
 
     def __init__(self, world: World, number: int, all_of_them: Holdings) -> None:
         super().__init__(world, number)
@@ -279,7 +279,7 @@ class Watcher(Client):
 
 
 def _claims(parts: Any) -> Claims:
-    """Of one process, whose requests share a watch."""
+    """Return the `Claims` of one process, whose requests share a watch."""
     if not hasattr(parts, "claims"):
         parts.claims = Claims(parts.store, KIND)
     claims: Claims = parts.claims
@@ -291,7 +291,7 @@ def _exists(machine: StateMachine, lease: int) -> bool:
 
 
 async def _changes(parts: Assembly, start: bytes, end: bytes) -> list[Change]:
-    """All that anybody was told of, which storage may not have yet."""
+    """Return all acknowledged changes. A linearizable read first waits until storage has them."""
     await parts.store.range(start, end, level="linearizable")
     page = await parts.store.changes(0, start=start, end=end, limit=1_000_000)
     return page.changes

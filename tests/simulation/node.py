@@ -40,15 +40,15 @@ STORAGE = StoragePlugin(
 LOG_LATENCY_S = (0.000_1, 0.000_6)
 STORE_LATENCY_S = (0.000_5, 0.004)
 PIECE_BYTES = 512
-"""Of a stream, so that something can come between."""
+"""Size of a stream's pieces: small, so that other events can come in between."""
 
 
 class HostRegistry(Registry):
-    """The plugins of a simulated node, whose storage is that of its machine."""
+    """The plugins of a simulated node, which uses its machine's storage."""
 
     known = registry_of(STORAGE, PYSYNCOBJ).rows
     checked: ClassVar[dict[Any, Any]] = {}
-    """Settings that were; it takes long."""
+    """Caches checked settings, because checking is slow."""
 
     def __init__(self, medium: StoreMedium) -> None:
         super().__init__([])
@@ -68,7 +68,7 @@ class HostRegistry(Registry):
 
 
 class HostData(DataDirectory):
-    """A data directory whose identity is kept by the machine. Its data is never damaged."""
+    """A data directory whose identity the simulated machine keeps. Its data is never damaged."""
 
     faulty = ""
 
@@ -109,7 +109,7 @@ class MemoryStream:
 
 
 class Lines:
-    """Stands in for structlog: lines go to the trace, if there is one to read."""
+    """Stands in for structlog: lines go to the trace, if there is one."""
 
     def __init__(self, say: Callable[..., None], **fields: Any) -> None:
         self._say = say
@@ -125,7 +125,7 @@ class Lines:
 
 
 class Host:
-    """A machine with one node: what is left when its process ends, and the process while it runs."""
+    """A machine with one node: its running process, and the state that survives that process."""
 
     def __init__(self, world: World, node_id: str, address: str, *, founder: bool) -> None:
         self.world = world
@@ -152,9 +152,9 @@ class Host:
         self.life: Life | None = None
         self.lives = 0
         self.gone = False
-        """Removed from the cluster for good."""
+        """Whether the node was removed from the cluster for good."""
         self.excused = False
-        """Something was done to this life that may stop it."""
+        """Whether a fault was injected that may stop this process."""
 
     def __repr__(self) -> str:
         return self.node_id
@@ -183,7 +183,7 @@ class Host:
 
     @property
     def parts(self) -> Assembly | None:
-        """While it serves."""
+        """The node's parts while it serves, else None."""
         life = self.life
         return None if life is None or not life.serving else life.node.parts
 
@@ -196,28 +196,28 @@ class Host:
             life.process.start(life.run())
 
     def kill(self) -> None:
-        """As kill -9."""
+        """End the process as kill -9 does."""
         if self.life is not None:
             self._end(silently=False)
             self.medium.kill()
             self.disk.kill()
 
     def power_loss(self) -> None:
-        """What was not synced is gone, but for what the seed keeps of it."""
+        """Lose the unsynced data, except for the part that the seed keeps."""
         if self.life is not None:
             self._end(silently=True)
             self.medium.power_loss(self.random)
             self.disk.power_loss(self.random)
 
     def ended(self, life: Life) -> None:
-        """The process has ended by itself."""
+        """Handle a process that has ended by itself."""
         if self.life is life:
             self._end(silently=False)
             self.medium.kill()
             self.disk.kill()
 
     def stop(self) -> None:
-        """As SIGTERM."""
+        """Stop the node as SIGTERM does."""
         if self.life is not None:
             self.life.stop.set()
 
@@ -230,7 +230,7 @@ class Host:
         self.clock.thaw()
 
     async def calls(self, work: Callable[[Assembly], Coroutine[Any, Any, Any]]) -> Any:
-        """What a request to the node answers. Raises Died if the node does before it answers."""
+        """Send a request to the node and return its answer. Raises Died if the node dies first."""
         life = self.life
         if life is None or not life.serving:
             raise Died(self.node_id)
@@ -243,7 +243,7 @@ class Host:
         task = life.process.start(work(life.node.parts))
         try:
             await asyncio.wait((task,))
-        except asyncio.CancelledError:  # whoever asked hangs up
+        except asyncio.CancelledError:  # the caller hangs up
             task.cancel()
             raise
         if task.cancelled():
@@ -252,7 +252,7 @@ class Host:
 
 
 class Died(Exception):
-    """The node was not there, or went away before it answered."""
+    """The node was down, or died before it answered."""
 
 
 class Life:
@@ -286,7 +286,7 @@ class Life:
             world.trace("failed", host.node_id, str(error))
             if not host.excused:
                 world.referee.complain(f"{host} stopped by itself: {error}")
-        except Exception as error:  # noqa: BLE001 - whatever it is, a node must not end so
+        except Exception as error:  # noqa: BLE001 - no exception may end a node
             if not self.process.ended:
                 world.referee.complain(f"{host} ended with {error!r}")
         finally:
@@ -317,7 +317,7 @@ class Life:
         return thread
 
     def end(self, *, silently: bool) -> None:
-        """Nothing that this life began has an effect any more."""
+        """End the process, so that nothing it started has any further effect."""
         self.serving = False
         if not self.over.done():
             self.over.set_result(None)
@@ -330,7 +330,7 @@ class Life:
 
 
 class WholeNode(NodeRuntime):
-    """The node's own runtime, in these surroundings, with somebody who looks at everything it does."""
+    """The node's real runtime in simulated surroundings, observed by the referee."""
 
     def __init__(self, around: Surroundings, life: Life) -> None:
         super().__init__(around.config, around.registry, around.data, logger=around.logger)
@@ -338,7 +338,7 @@ class WholeNode(NodeRuntime):
         self._life = life
 
     async def _listen(self, parts: Assembly, _socket: Path) -> None:
-        """There are no workers. What the node does is watched from here on, before its engine does anything."""
+        """Listen to nothing, as there are no workers. Start observing the node before its engine does anything."""
         life = self._life
         life.host.world.referee.born(life.host, parts)
         parts.node_machine = Watched(parts.node_machine, life)  # type: ignore[assignment]
@@ -352,7 +352,7 @@ class WholeNode(NodeRuntime):
 
 
 class Watched:
-    """A node's machine; the referee sees what it is told, entry by entry."""
+    """Wraps a node's machine, and shows each entry to the referee."""
 
     def __init__(self, machine: Any, life: Life) -> None:
         self._machine = machine
@@ -364,7 +364,7 @@ class Watched:
 
     @property
     def applied(self) -> Position:
-        """What is asked for most, without the detour."""
+        """The most frequent attribute, without the detour."""
         applied: Position = self._machine.applied
         return applied
 

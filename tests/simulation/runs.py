@@ -1,4 +1,4 @@
-"""Many seeds, one after the other or in several processes. A module of its own: the processes import it by name."""
+"""Runs many seeds, in this process or in several. It is a separate module because the processes import it by name."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tests.simulation.mutations import mutated
 from tests.simulation.world import Result, run_seed
 
 COLLECT_EVERY = 10
-"""Seeds, between two collections of garbage: nodes that died are full of cycles."""
+"""Seeds between two garbage collections: dead nodes are full of reference cycles."""
 AT_ONCE = 4
 """Seeds that a process takes at a time."""
 LIFE_SEEDS = 80
-"""After which a process makes room for the next one: so few need not collect their garbage, some MiB a seed."""
+"""Seeds after which a process is replaced. With so few, it need not collect its garbage of some MiB a seed."""
 
 
 def results(
@@ -28,7 +28,7 @@ def results(
     keep_trace: bool,
     jobs: int,
 ) -> Iterator[Result]:
-    """In order, so that the same run stops at the same seed."""
+    """Yield the results in order, so that the same run stops at the same seed."""
     run = partial(_run, steps=steps, mutation=mutation, conditions=dict(conditions), keep_trace=keep_trace)
     if jobs == 1:
         gc.disable()

@@ -1,6 +1,6 @@
-"""Several faults in the one order that hurts, where chance alone would take too many seeds to find it.
+"""Scripted sequences of faults that random seeds would take too long to find.
 
-Each begins with a network that is whole and leaves one. They are only played in seeds whose plan names them.
+Each starts and ends with a healthy network. They run only in seeds whose plan names them.
 """
 
 from __future__ import annotations
@@ -22,27 +22,30 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 CLIENTS_FROM = 100
-"""Numbers of the clients of scenes, so that no other writes the same."""
+"""The first number of the scenes' clients, so that their writes are unique."""
 WRITES = 20
 WRITE_S = 0.03
-"""Between two writes, which would be one entry otherwise."""
+"""Pause between two writes, which would otherwise share an entry."""
 LOOK_S = 0.005
 ELECTED_S = 0.8
 CHANGE_S = 3.0
 MISSED_S = 4.0
-"""For the log to be trimmed."""
+"""Time for the log to be trimmed."""
 WORD_S = 0.3, 0.7
 """Longer than a leader waits before it sends another store."""
 LOST_S = 6.0
-"""For who writes: until another leads, and longer."""
+"""The writers' timeout: longer than it takes to elect another leader."""
 VOTED_S = 0.02
-"""A leader who hands over is done as soon as the next one stands for election."""
+"""A leadership transfer ends as soon as the successor stands for election."""
 
 
 async def restart_backer(world: World, choice: random.Random) -> None:
-    """A vote within the lease: a leader reaches one member only, by whom he has his lease, and the others have long
-    been waiting to be elected. Then he reaches nobody, and that member's process ends and is back at once. Who is
-    elected before the lease is over is written to; the old leader is read from."""
+    """A vote during a lease.
+
+    The leader reaches only one member, which backs its lease, while the others wait for an election. Then the leader
+    reaches nobody, and that member restarts at once. A client writes to any node that is elected before the lease
+    ends, and reads from the old leader.
+    """
     two = _leader_and_other(world, choice)
     if two is None:
         return
@@ -66,9 +69,11 @@ async def restart_backer(world: World, choice: random.Random) -> None:
 
 
 async def second_term(world: World, choice: random.Random) -> None:
-    """An acknowledgement of an old term: a leader writes to one follower only, whose answers are long on their way.
-    He is overtaken, what he wrote is cut off, and he leads again with less in his log than those answers speak of.
-    They come when he is with the minority once more."""
+    """An acknowledgement from an old term.
+
+    The leader replicates to only one follower, whose answers are delayed. It is deposed, its entries are truncated,
+    and it leads again with a shorter log than those answers cover. They arrive when it is in the minority again.
+    """
     two = _leader_and_other(world, choice)
     if two is None:
         return
@@ -94,9 +99,11 @@ async def second_term(world: World, choice: random.Random) -> None:
 
 
 async def short_reigns(world: World, choice: random.Random) -> None:
-    """Raft's figure 8: each leader is isolated as soon as he leads or a few milliseconds later, and the one before is
-    back. So what few members have is spread by leaders who are gone before they have spread anything of their own
-    term."""
+    """Raft's figure 8.
+
+    Each leader is isolated within milliseconds of its election, and the previous one comes back. So leaders replicate
+    entries that few members have, and vanish before they replicate any entry of their own term.
+    """
     ends = world.loop.time() + choice.uniform(4.0, 8.0)
     seen = 0
     while world.loop.time() < ends:
@@ -111,9 +118,11 @@ async def short_reigns(world: World, choice: random.Random) -> None:
 
 
 async def lost_writes(world: World, choice: random.Random) -> None:
-    """Writes that nobody answers before another leads: some were passed on and are committed by the next leader, some
-    are in a log that is cut, in a connection to who leads no more, or in the stream that a node gets. What is told of
-    each must be so, and none is made twice."""
+    """Writes that get no answer before the leader changes.
+
+    Some were replicated, and the next leader commits them. Others are in a truncated log, in a connection to the old
+    leader, or in a stream that a node gets. Each reported outcome must be true, and no write is applied twice.
+    """
     two = _leader_and_other(world, choice)
     if two is None:
         return
@@ -138,8 +147,11 @@ async def lost_writes(world: World, choice: random.Random) -> None:
 
 
 async def second_store(world: World, choice: random.Random) -> None:
-    """A store too many: a follower that missed more than the log has is sent one, and its word that it has it is so
-    long on its way that it is sent another. Before it has that, the word arrives, and the entries after it follow."""
+    """A needless second snapshot.
+
+    A follower that is behind the log gets a snapshot. Its acknowledgement is so late that the leader sends another.
+    Before that one is installed, the acknowledgement arrives, and the entries after it follow.
+    """
     two = _leader_and_other(world, choice)
     if two is None:
         return
@@ -166,8 +178,10 @@ async def second_store(world: World, choice: random.Random) -> None:
 
 
 async def hidden_writes(world: World, choice: random.Random) -> None:
-    """Writes that a follower passed on, made under a leader of whom it hears no more: the next one sends it a store,
-    from which it cannot tell what became of them."""
+    """Forwarded writes whose leader goes silent.
+
+    The next leader sends the follower a snapshot, from which it cannot tell whether they were applied.
+    """
     two = _leader_and_other(world, choice)
     if two is None:
         return
@@ -183,7 +197,7 @@ async def hidden_writes(world: World, choice: random.Random) -> None:
 
 
 async def check_told(world: World, host: Host) -> None:
-    """At the end, when all is well."""
+    """Check the reported outcomes at the end, when the cluster is healthy."""
     for key, times in world.told.items():
         record, _info = await host.calls(lambda parts, key=key: parts.store.get(key, timeout_s=CHANGE_S))
         made = 0 if record is None else record.version
@@ -191,11 +205,11 @@ async def check_told(world: World, host: Host) -> None:
             world.referee.complain(f"{key!r} was written {made} times, and {' or '.join(map(str, times))} was told")
 
 
-# -------------------------------------------------------------------- whom, and what is asked of them
+# -------------------------------------------------------------------- finding nodes and sending requests
 
 
 def _leader(world: World) -> Host | None:
-    """The newest."""
+    """Return the newest leader."""
     leading = [host for host in world.hosts.values() if host.parts and host.parts.engine.leads]  # type: ignore[attr-defined]
     return max(leading, key=_term, default=None)
 
@@ -221,7 +235,7 @@ def _names(world: World, *, but: tuple[Host, Host]) -> list[str]:
 
 
 async def _outrun(world: World, follower: Host) -> None:
-    """Cut it off, until who leads the others has let go of what it lacks."""
+    """Cut the follower off until the leader has trimmed the entries that it lacks."""
     world.network.isolate(follower.node_id)
     world.network.break_connections(follower.node_id, deliver=False)
     lacked = _log(follower).last_index if follower.parts else 0
@@ -248,7 +262,7 @@ async def _try(world: World, host: Host, work: Callable[[Any], Coroutine[Any, An
 
 
 async def _write_key(world: World, host: Host, key: bytes) -> None:
-    """Once, with nothing against repetition."""
+    """Write once, without an idempotency key."""
     world.told[key] = (0, 1)
     with suppress(Died, OutcomeUnknown):
         try:

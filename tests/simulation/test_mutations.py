@@ -1,6 +1,6 @@
-"""The simulation notices bugs: each that is planted, within so many seeds.
+"""The simulation finds each planted bug within a given number of seeds.
 
-With SIMULATION_LONG=1 (tox -e simulation) all of them, else those that are noticed within a few.
+SIMULATION_LONG=1 (tox -e simulation) tests all bugs; otherwise only those that take few seeds.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from tests.simulation.world import run_seed
 pytestmark = [pytest.mark.pysyncobj, pytest.mark.timeout(900)]
 QUICK_SEEDS = 10
 CLIENTS_COST = 3
-"""A seed with clients that hold locks, or give writes up, takes so many times as long."""
+"""A seed with clients that hold locks or abandon writes takes this many times as long."""
 SLOW = ("acks-of-any-term", "lost-tail")
-"""They come up late. Others of their kind (`ack-before-sync`, `commit-of-any-term`) come up soon."""
+"""Bugs that take many seeds to find. Similar ones (`ack-before-sync`, `commit-of-any-term`) are found quickly."""
 CHOSEN = [
     pytest.param(name, marks=[pytest.mark.long] if name in SLOW else [])
     for name, bug in MUTATIONS.items()
@@ -28,7 +28,7 @@ CHOSEN = [
 
 @pytest.mark.parametrize("name", CHOSEN)
 def test_a_planted_bug_is_noticed(name: str) -> None:
-    """Within as many seeds as it says."""
+    """Each bug is found within the number of seeds that it states."""
     with mutated(name) as bug:
         assert bug is not None
         noticed = (run_seed(seed, conditions=bug.conditions).complaint for seed in range(bug.seeds))
@@ -37,7 +37,7 @@ def test_a_planted_bug_is_noticed(name: str) -> None:
 
 @pytest.mark.long
 def test_without_a_planted_bug_nothing_is_noticed() -> None:
-    """Under the conditions of each that has any: what is noticed is the bug."""
+    """Each bug's conditions alone cause no complaint, so a complaint is due to the bug."""
     for conditions in {str(bug.conditions): bug.conditions for bug in MUTATIONS.values() if bug.conditions}.values():
         result = run_seed(1, conditions=conditions)
         assert not result.complaint, f"{dict(conditions)}: {result.complaint}"

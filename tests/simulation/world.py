@@ -1,4 +1,4 @@
-"""One seed: nodes, what happens to them, who watches, and what must be so at the end."""
+"""The world of one seed: its nodes, faults and observers, and the checks at the end."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ from tests.simulation.scenes import check_told
 from tests.simulation.writers import Writer
 
 STEPS = 10
-"""Faults in a seed, unless told."""
+"""Default number of faults in a seed."""
 SECONDS = 10.0
-"""Simulated, of faults and clients, at the least."""
+"""Minimum simulated time with faults and clients."""
 LIVELY_S = 20.0
-"""Simulated, after the faults, until everything must be as it should."""
+"""Simulated time after the faults within which the cluster must recover."""
 CLIENTS = 4
 LOOK_S = 1.0
 PORT = 7_000
@@ -45,15 +45,15 @@ NO_CONDITIONS: Mapping[str, Any] = MappingProxyType({})
 WRITERS: Mapping[str, Any] = MappingProxyType(
     {"writers": 8, "think_s": 0.2, "step_s": 4.0, "faults": ("stand_still", "isolate_leader", "heal", "kill")}
 )
-"""With clients that give writes up, and nodes that stand still for long."""
+"""Conditions for clients that abandon writes, with nodes that pause for long."""
 HOLDERS: Mapping[str, Any] = MappingProxyType({"holders": 6, "drift": 0.01, "step_s": 2.0, "poll_s": 0.05})
-"""With clients that hold locks and leases. Those allow for clocks that run one in a hundred too fast, and end soon if
-the time is looked at often; and it takes a while without a fault to get one."""
+"""Conditions for clients that hold locks and leases. Leases tolerate clocks that run 1 % fast, and end promptly
+if the ticker polls often. Getting one takes some time without a fault."""
 
 
 @dataclass
 class Plan:
-    """What a seed draws first: how the nodes are set up."""
+    """The setup of the nodes, which a seed draws first."""
 
     choice: random.Random
     founders: int = field(init=False)
@@ -68,34 +68,34 @@ class Plan:
         self.commit_delay_ms = choice.choice((5, 50, 300))
         self.tick_ms = 500
         self.poll_s = 0.4
-        """Between two looks whether a tick is due."""
+        """Time between two checks for a due tick."""
         self.think_s = 0.4
         self.step_s = 0.9
-        """Between two faults, on average."""
+        """Average time between two faults."""
         self.drift = 0.04
-        """Clocks run so much faster or slower, at most; the engine is set up for more."""
+        """Maximum drift of the clocks, as a fraction; the engine is configured for more."""
         self.holders = 0
-        """Clients that hold locks and leases. Without them, a seed does what it did before there were any."""
+        """Number of clients that hold locks and leases. With 0, they do not affect the seed's run."""
         self.writers = 0
-        """Clients that give writes up and write on."""
+        """Number of clients that abandon writes and keep writing."""
         self.unreliable = choice.choice((0.0, 0.0, 0.02, 0.1))
-        """Of messages between the nodes' Rafts: dropped, sent twice, or late."""
+        """Fraction of Raft's messages that are dropped, duplicated or delayed."""
         self.late_s = 0.5
-        """How late, at the most."""
+        """Maximum delay of such a message."""
         self.faults: tuple[str, ...] = ()
-        """The only ones, by name; none named: all."""
+        """Names of the faults to inject; empty: all."""
         self.batch_bytes = guard.BATCH_BYTES
-        """Of entries in one message. Few: a member may have part of what its leader has, and not the rest."""
+        """Bytes of entries in one message. With few, a member may have only a part of its leader's entries."""
         self.digest_every = state.DIGEST_EVERY_INDEXES
-        """Indexes, between two comparisons of what the nodes hold."""
+        """Indexes between two comparisons of the nodes' digests."""
         self.flight_bytes = choice.choice((300, guard.FLIGHT_BYTES))
-        """Of entries that a member was sent and has not acknowledged, before it is sent no more."""
+        """Limit on the bytes of entries that a member was sent and has not acknowledged."""
         self.engine = {"heartbeat_ms": 180, "election_min_ms": 600, "election_max_ms": 1_100}
 
 
 @dataclass(frozen=True)
 class Result:
-    """What a seed was."""
+    """The result of one seed."""
 
     seed: int
     complaint: str
@@ -109,12 +109,12 @@ class Result:
     streams: int
     undecided: int
     held: dict[str, int]
-    """What became of locks and leases."""
+    """Statistics on locks and leases."""
     trace: list[str]
 
 
 class World:
-    """Made inside a running loop."""
+    """Create it inside a running loop."""
 
     def __init__(self, seed: int, steps: int, conditions: Mapping[str, Any]) -> None:
         self.loop = asyncio.get_running_loop()
@@ -138,23 +138,23 @@ class World:
         self.holdings = Holdings(self)
         self.writers = [Writer(self, number, is_plain=number % 2 == 0) for number in range(self.plan.writers)]
         self.told: dict[bytes, tuple[int, ...]] = {}
-        """How often each key of `scenes.lost_writes` may have been written, by what its client was told."""
+        """How often each key of `scenes.lost_writes` may have been written, according to its client's answer."""
         self.undecided = 0
         self._stopped: asyncio.Future[None] = self.loop.create_future()
 
     def fork(self) -> random.Random:
-        """A source of one's own, so that one part's draws do not move another's."""
+        """Return a separate random source, so that one part's draws do not shift another's."""
         return seeded(self.random.random())
 
     def trace(self, *event: Any) -> None:
         self.lines.append(f"{self.loop.time():.6f} {event}")
 
     def line(self, node_id: str, event: str, fields: dict[str, Any]) -> None:
-        """A log line of a node."""
+        """Handle a node's log line."""
         self.lines.append(f"{self.loop.time():.6f}     {node_id}: {event} {fields}")
 
     def stop(self) -> None:
-        """There is something to complain of."""
+        """Stop the run because of a complaint."""
         if not self._stopped.done():
             self._stopped.set_result(None)
 
@@ -163,14 +163,14 @@ class World:
         return host
 
     def add_host(self) -> Host:
-        """A machine that is in no cluster yet."""
+        """Add a machine that is not in a cluster yet."""
         number = len(self.hosts) + 1
         return self._add(Member(f"node{number}", f"127.0.0.1:{PORT + number}"), founder=False)
 
     # ---------------------------------------------------------------- the run
 
     async def run(self) -> None:
-        """Raises Complaint."""
+        """Run the seed. Raises Complaint."""
         own_tasks(self.loop)
         work = asyncio.ensure_future(self._all())
         await asyncio.wait((work, self._stopped), return_when=asyncio.FIRST_COMPLETED)
@@ -181,7 +181,7 @@ class World:
         await work
 
     def end(self) -> None:
-        """Nobody is started again."""
+        """End the run; no node is restarted."""
         self.over = True
         for host in self.hosts.values():
             host.gone = True
@@ -216,7 +216,7 @@ class World:
     # ---------------------------------------------------------------- the end
 
     async def _lively(self, clients: list[Client]) -> set[str]:
-        """Nothing fails any more: every node works, and all agree. Returns who they are."""
+        """Check that every node works and all agree, once the faults are over. Return their ids."""
         deadline = self.loop.time() + LIVELY_S
         members: set[str] = await self._until(
             self._settled_members, deadline, "there is no leader that all members follow"
@@ -283,7 +283,7 @@ class World:
 
 @contextmanager
 def small(plan: Plan) -> Iterator[None]:
-    """What comes after many entries, or many bytes, comes within ten seconds; and chance is the seed's."""
+    """Shrink thresholds so that rare events come within ten seconds, and take all randomness from the seed."""
     constants: list[tuple[Any, str, Any]] = [
         (guard, "BATCH_BYTES", plan.batch_bytes),
         (guard, "FLIGHT_BYTES", plan.flight_bytes),
@@ -307,8 +307,7 @@ def small(plan: Plan) -> Iterator[None]:
 
 
 def run_seed(seed: int, steps: int = STEPS, conditions: Mapping[str, Any] = NO_CONDITIONS) -> Result:
-    """All of it; nothing is raised but what is wrong with the simulation itself. `conditions` are of the plan, set
-    and not drawn."""
+    """Run one seed. Raises only for errors in the simulation itself. `conditions` set fields of the plan."""
     worlds: list[World] = []
 
     async def whole() -> str:

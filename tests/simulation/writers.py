@@ -1,7 +1,7 @@
-"""Clients that give writes up, write on elsewhere, and check that no older value comes back.
+"""Clients that abandon writes, continue at another node, and check that no older value comes back.
 
-Some are the Python client: its own steps decide what is sent where. The others are like curl: they send a write once,
-and may find an older value of theirs again, but none that was sent longer ago than `docs/consistency.md` says.
+Some use the Python client's own retry steps. The others are like curl: they send a write once, and may see one of
+their older values again, but only within the time that `docs/consistency.md` states.
 
 A linearizable history allows both, as a write of unknown outcome may take effect at any later time. So the order
 within each client is checked here.
@@ -30,17 +30,17 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 REQUEST_S: Final = 1.0
-"""A node's time-out for a write, `request_timeout_s`."""
+"""A node's timeout for a write, `request_timeout_s`."""
 ELECTION_S: Final = 2.0
-"""A leader that stood still for less may take an entry that another member sent it before."""
+"""A leader that was paused for less than this may accept an entry that another member sent before the pause."""
 LATE_S: Final = STILL_S + REQUEST_S + ELECTION_S
 TIMEOUTS_S = (0.3, 1.0, 3.0)
 REMEMBERED_S: Final = 60
-"""As the simulated nodes are configured."""
+"""The value that the simulated nodes are configured with."""
 
 
 class Writer:
-    """The only one that writes its key: numbers, each greater than the one before."""
+    """The only writer of its key. It writes increasing numbers."""
 
     def __init__(self, world: World, number: int, *, is_plain: bool) -> None:
         self._world = world
@@ -49,11 +49,11 @@ class Writer:
         self._is_plain = is_plain
         self._nodes = Nodes([f"http://{host}" for host in world.hosts], "", None, None)
         self._sent: dict[int, float] = {}
-        """When, by number."""
+        """The time at which each number was sent."""
         self._newest = 0
         """The highest number that was acknowledged or read."""
         self._known_s = 0.0
-        """When it was there for the last time."""
+        """The last time at which that number was known to be current."""
 
     async def run(self, until_s: float) -> None:
         loop = self._world.loop
@@ -87,7 +87,7 @@ class Writer:
             self._newest, self._known_s = number, self._world.loop.time()
 
     async def look(self, host: Host) -> None:
-        """Complains of an older value."""
+        """Read the key, and complain of an older value."""
         began = self._world.loop.time()
         try:
             record, _info = await host.calls(lambda parts: parts.store.get(self._key.encode(), timeout_s=REQUEST_S))
@@ -104,7 +104,7 @@ class Writer:
             )
 
     async def _run(self, steps: Steps[bool]) -> bool:
-        """As the drivers of the client do it."""
+        """Carry out steps as the client's drivers do."""
         try:
             step = next(steps)
             while True:
@@ -123,7 +123,7 @@ class Writer:
             return bool(end.value)
 
     async def _send(self, node_id: str, data: bytes, patience: float) -> Incoming:
-        """What reached a machine is read once its node runs, though its client may be gone."""
+        """Send a request. Once it reaches a machine, the node reads it when it runs, even if the client is gone."""
         host = self._world.hosts[node_id]
         life = host.life
         if life is None or not life.serving:
@@ -144,7 +144,7 @@ class Writer:
 
 
 async def _answer(parts: Assembly, data: bytes) -> Incoming:
-    """What the HTTP transport answers to a put, and to a transaction of nothing."""
+    """Answer a put or an empty transaction as the HTTP transport does."""
     head, _, body = data.partition(b"\r\n\r\n")
     first, *lines = head.decode().split("\r\n")
     key = dict(line.split(": ", 1) for line in lines).get("idempotency-key")

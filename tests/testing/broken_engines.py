@@ -98,7 +98,7 @@ class NamesTheNextPosition(SoloConsensus):
 
 
 class SaysNotAppliedAtItsEnd(SoloConsensus):
-    """Takes an entry, and calls it not applied when it is stopped before the disk has it."""
+    """Accepts an entry, and reports it as not applied if it is stopped before the entry is on disk."""
 
     async def submit(self, entry: bytes, timeout_s: float) -> Position | None:
         position = await super().submit(entry, timeout_s)
@@ -211,7 +211,7 @@ class HasNoCode(SoloConsensus):
 
 
 class LeadsAlone(SoloConsensus):
-    """Calls itself a cluster: every member a leader of its own."""
+    """Claims to be a cluster, but every member leads alone."""
 
     async def bootstrap(self, members: Sequence[Member], base: Position) -> None:
         await super().bootstrap(members[:1], base)
@@ -236,7 +236,7 @@ class BeginsBelowItsBase(SoloConsensus):
 
 
 class BeginsItsLogAnew(Journal):
-    """Takes a directory without a log for a new one, and shows nobody that there is none."""
+    """Treats a directory without a log as new, and does not report the missing log."""
 
     async def surviving_log(self) -> None:
         return None
@@ -273,7 +273,7 @@ class ReadsBeforeItsTermHasCommitted(ReferenceRaft):
 
 
 class PassesOverNoops(ReferenceRaft):
-    """Shows its machine neither its NOOP and CONFIG entries nor that they are passed."""
+    """Neither passes NOOP and CONFIG entries to its machine nor advances past them."""
 
     def _apply(self, entries: Sequence[Entry]) -> None:
         commands = [entry for entry in entries if entry.kind == EntryKind.COMMAND]
@@ -393,7 +393,7 @@ class ForgetsItsMembers(ReferenceRaft):
 
 
 class ForgetsItsMembersWithItsLog(ReferenceRaft):
-    """Reads them from the log only, also after that was trimmed."""
+    """Reads its members only from the log, even after that was trimmed."""
 
     async def start(self, machine: Machine) -> None:
         await super().start(machine)

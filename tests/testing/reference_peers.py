@@ -1,4 +1,4 @@
-"""The reference Raft, part two: what members say to each other."""
+"""The reference Raft, part two: messages between members."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Peers(RaftState):
             await self.context.clock.sleep(TICK_S)
 
     def _sent_s_ago(self) -> float:
-        """How old the newest round is that a majority has answered."""
+        """Return the age of the newest round that a majority has answered."""
         if len(self.members_now) == 1:
             return 0.0
         return self.context.clock.boottime() - self.round_sent.get(self._agreed_round(), self.quorum_at)

@@ -1,4 +1,4 @@
-"""A small Raft over the core's log: the replicated engine that the consensus contract is tried on.
+"""A small Raft on the core's log: the replicated engine with which the consensus contract itself is tested.
 
 Correct before fast, and short before either: one connection to each peer, a message each way at a time, everything
 that promises durability goes out by the log's `barrier`. An election needs a majority of the newest CONFIG entry in

@@ -1,4 +1,4 @@
-"""The reference Raft, part one: what a member knows, its log, its machine, and its connections."""
+"""The reference Raft, part one: a member's state, log, machine and connections."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ RUN_BYTES: Final = 64 << 10
 
 
 class Link:
-    """A connection to a peer, made again whenever it breaks. What cannot be sent is lost."""
+    """A connection to a peer that reconnects whenever it breaks. Messages that cannot be sent are lost."""
 
     def __init__(self, raft: RaftState, address: str) -> None:
         self.address = address
         self.waiting: dict[int, asyncio.Future[Any]] = {}
-        """Answers that are owed for what was sent on it."""
+        """Pending answers to the requests sent on this link."""
         self._raft = raft
         self._writer: Any = None
         self.task = raft.context.spawn(self._keep(), f"link to {address}")
@@ -55,7 +55,7 @@ class Link:
             with suppress(OSError, asyncio.TimeoutError):
                 reader, self._writer = await self._raft.context.network.connect(self.address, 0.5)
                 try:
-                    await reader.read()  # nothing ever comes on it, but its end
+                    await reader.read()  # no data ever arrives here, only the end
                 finally:
                     self._writer.close()
                     self._writer = None
@@ -69,7 +69,7 @@ class Link:
 
 
 class RaftState(Consensus):
-    """What one member knows, and what it does by itself."""
+    """One member's state and local actions."""
 
     entry_bytes_max = ENTRY_BYTES_MAX
 
@@ -163,7 +163,7 @@ class RaftState(Consensus):
         self.wake.set()
 
     def _count(self) -> None:
-        """Commit what a majority has, if it is of this term."""
+        """Commit entries of this term that a majority has."""
         if self.role != "leader":
             return
         matches = [self.log.synced_index if peer == self.me else self.match.get(peer, 0) for peer in self.members_now]

@@ -1,4 +1,4 @@
-"""The consensus contract itself: a right engine passes it, and each wrong one fails the test of what it does."""
+"""Tests the consensus contract itself: a correct engine passes, and each broken one fails the test for its bug."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class TestReference(ConsensusContract):
 
 
 class Broken(NamedTuple):
-    """The engine, what it claims, the test that catches it, and what that says."""
+    """An engine, its capabilities, the test that catches it, and that test's message."""
 
     engine: type[Consensus]
     claims: tuple[ConsensusCapability, ...]
@@ -303,7 +303,7 @@ BROKEN = [
 
 @pytest.mark.parametrize("case", BROKEN, ids=[f"{case.engine.__name__}-{case.test}" for case in BROKEN])
 def test_a_broken_engine_is_caught(case: Broken) -> None:
-    """The test that states the broken sentence fails, and says what the contract asks."""
+    """The test for the broken rule fails, and says what the contract requires."""
     contract = _contract(case.engine, case.claims)()
     with pytest.raises(AssertionError, match=case.says):
         getattr(contract, case.test)()
@@ -311,12 +311,12 @@ def test_a_broken_engine_is_caught(case: Broken) -> None:
 
 @pytest.mark.parametrize("test", ["test_a_lost_log_is_refused", "test_a_foreign_log_is_refused"])
 def test_an_engine_may_keep_its_own_log(test: str) -> None:
-    """One that shows its log and keeps its history there passes, though it judges nothing itself."""
+    """An engine that exposes its log and stores its history there passes, without any checks of its own."""
     getattr(_contract(Journal, ())(), test)()
 
 
 def test_an_engine_that_cannot_be_simulated_runs_in_the_real_world() -> None:
-    """On real files, sockets and time, without the tests of faults."""
+    """The contract runs on real files, sockets and time, without the fault tests."""
     contract = _contract(ReferenceRaft, ("replicated", "linearizable_reads"))()
     assert contract.test_a_power_loss_loses_nothing_acknowledged is None
     contract.test_a_follower_forwards()
@@ -324,7 +324,7 @@ def test_an_engine_that_cannot_be_simulated_runs_in_the_real_world() -> None:
 
 
 def test_what_is_not_claimed_is_not_tested() -> None:
-    """Tests of a capability exist for engines that claim it, and are no skips for others."""
+    """A capability's tests exist only for engines that claim it; for others they do not count as skips."""
     alone, several = _contract(ReferenceRaft, ONE), _contract(ReferenceRaft, SEVERAL)
     assert alone.test_a_follower_forwards is None
     assert several.test_a_follower_forwards is not None

@@ -1,4 +1,4 @@
-"""The checker of registers says yes to what one order explains, and no to everything else."""
+"""The register checker accepts exactly the histories that some order of operations explains."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def read(seen: bytes | None, begin: float, end: float) -> Operation:
 
 
 def test_reads_see_what_was_written_before_them() -> None:
-    """Or what is being written meanwhile, from one moment on."""
+    """A read may also see a concurrent write, which takes effect at one moment."""
     assert linearizable([write(A, 1, 2), read(A, 3, 4)])
     assert not linearizable([write(A, 1, 2), read(None, 3, 4)])
     assert linearizable([write(A, 1, 9), read(None, 2, 3), read(A, 4, 5)])
@@ -30,14 +30,14 @@ def test_reads_see_what_was_written_before_them() -> None:
 
 
 def test_an_unknown_outcome_stays_open() -> None:
-    """It may take effect late, or never; but once."""
+    """Such a write may take effect late or never, but at most once."""
     assert linearizable([write(A, 1, None), read(None, 2, 3)])
     assert linearizable([write(A, 1, None), write(B, 2, 3), read(B, 4, 5), read(A, 6, 7)])
     assert not linearizable([write(A, 1, None), write(B, 2, 3), read(A, 4, 5), read(B, 6, 7), read(A, 8, 9)])
 
 
 def test_compare_and_set() -> None:
-    """It writes if the register holds what was expected, and else says what it holds."""
+    """It writes if the register holds the expected value, and otherwise reports the actual one."""
     done = Operation("cas", 3, 4, value=B, expected=A)
     refused = Operation("cas", 5, 6, value=C, expected=A, seen=B, succeeded=False)
     assert linearizable([write(A, 1, 2), done, refused, read(B, 7, 8)])
@@ -46,7 +46,7 @@ def test_compare_and_set() -> None:
 
 
 def test_a_search_without_end_is_given_up() -> None:
-    """That is said apart: it is neither yes nor no."""
+    """The result is then "undecided", neither yes nor no."""
     values = [b"%d" % number for number in range(12)]
     history = [*(write(value, 1, 100) for value in values), read(b"never", 1, 100)]
     with pytest.raises(Undecided):
@@ -57,7 +57,7 @@ def test_a_search_without_end_is_given_up() -> None:
     st.lists(st.tuples(st.sampled_from("rw"), st.integers(0, 9), st.integers(1, 9), st.integers(0, 3)), max_size=5)
 )
 def test_it_agrees_with_trying_every_order(drawn: list[tuple[str, int, int, int]]) -> None:
-    """Small histories, sensible or not."""
+    """The checker agrees with brute force on small histories, valid or not."""
     history = [
         write(b"w%d" % place, begin, begin + length)
         if kind == "w"

@@ -22,7 +22,7 @@ print(*ports.free_ports(count))
 
 @pytest.fixture
 def few(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> range:
-    """Four ports next to each other that nobody drew and where nothing listens are all that there are."""
+    """Limit the range to four adjacent ports that are neither drawn nor in use."""
     first = next(
         first
         for first in iter(lambda: random.SystemRandom().randrange(2_000, ports.FIRST - 4), None)
@@ -54,7 +54,7 @@ def test_no_port_twice_in_a_process(few: range) -> None:
 
 
 def test_a_block_is_drawn_as_a_whole(few: range) -> None:
-    """Its ports go to nobody else; where one is taken, there is no block."""
+    """Nobody else gets a block's ports, and a block cannot contain a port that is taken."""
     assert ports.free_block([0, -2]) in few[2:]
     left = ports.free_ports(2)
     assert len({*few} - {*left}) == 2
@@ -71,7 +71,7 @@ def test_no_block_where_something_listens(few: range) -> None:
 
 
 def test_no_port_of_another_process(few: range) -> None:
-    """What another process drew stays its own while it lives, though nothing listens there; then it is free."""
+    """A port stays reserved while the process that drew it lives, even if nothing listens there."""
     mine = ports.free_ports(2)
     theirs = drawn_elsewhere(few, 2)
     assert sorted([*mine, *map(int, theirs.stdout.split())]) == list(few), theirs.stderr

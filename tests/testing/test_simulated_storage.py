@@ -23,7 +23,7 @@ def keys(medium: StoreMedium) -> list[bytes]:
 
 
 def test_a_kill_loses_nothing_that_was_committed() -> None:
-    """What was open is gone."""
+    """Only open transactions are lost."""
     medium = StoreMedium()
     storage = SimulatedStorage(medium)
     put(storage, b"a", b"b")
@@ -35,7 +35,7 @@ def test_a_kill_loses_nothing_that_was_committed() -> None:
 
 @pytest.mark.parametrize(("at_risk", "least"), [(None, 1), (1, 3), (0, 4)])
 def test_a_power_loss_leaves_a_prefix(at_risk: int | None, least: int) -> None:
-    """At least what was synced, or what the engine says is never at risk."""
+    """At least the synced commits survive, and those that the engine says are never at risk."""
     left = set()
     for seed in range(30):
         medium = StoreMedium(commits_at_risk=at_risk)
@@ -51,7 +51,7 @@ def test_a_power_loss_leaves_a_prefix(at_risk: int | None, least: int) -> None:
 
 
 def test_a_restored_store_is_there_wholly_or_not_at_all() -> None:
-    """Activated, it survives anything; before, nothing of it is seen."""
+    """After activation the new store survives anything; before, none of it is visible."""
     medium = StoreMedium()
     storage = SimulatedStorage(medium)
     put(storage, b"old")
@@ -67,7 +67,7 @@ def test_a_restored_store_is_there_wholly_or_not_at_all() -> None:
 
 
 def test_the_dead_write_nothing() -> None:
-    """And a commit fails when it is told to, with nothing changed."""
+    """A dead process cannot write. A commit also fails on request, and then changes nothing."""
     medium = StoreMedium()
     storage = SimulatedStorage(medium)
     medium.failing = True

@@ -23,7 +23,7 @@ ADDRESS = "127.0.0.1:7002"
 
 
 class Pair:
-    """`here` connects to `there`, which remembers what it hears."""
+    """`here` connects to `there`, which records the data it receives."""
 
     def __init__(self) -> None:
         self.network = SimulatedNetwork(random.Random(1), delay_s=(0.01, 0.01))
@@ -33,7 +33,7 @@ class Pair:
         self.heard = bytearray()
         self.ended: list[str] = []
         self.writers: list[asyncio.StreamWriter] = []
-        """Of the listening end."""
+        """The writers of the listening end."""
         self.kept: list[asyncio.StreamWriter] = []
 
     async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -53,7 +53,7 @@ class Pair:
 
 
 def run(work: Callable[[Pair], Coroutine[Any, Any, None]]) -> None:
-    """With two nodes, which end afterwards."""
+    """Run `work` with two nodes, and end them afterwards."""
 
     async def whole() -> None:
         pair = Pair()
@@ -65,7 +65,7 @@ def run(work: Callable[[Pair], Coroutine[Any, Any, None]]) -> None:
 
 
 def test_data_arrives_late_in_order_and_then_the_end() -> None:
-    """A connection takes its time, keeps its order, and closing delivers what was written."""
+    """A connection has latency and keeps the order, and closing it delivers the written data."""
 
     async def work(pair: Pair) -> None:
         _reader, writer = await pair.connect()
@@ -82,7 +82,7 @@ def test_data_arrives_late_in_order_and_then_the_end() -> None:
 
 
 def test_a_cut_is_one_way_and_healing_delivers() -> None:
-    """What is written over a cut link waits, as TCP sends it again; the other way goes on."""
+    """Data on a cut link waits, as TCP would retransmit it; the other direction still works."""
 
     async def work(pair: Pair) -> None:
         reader, writer = await pair.connect()
@@ -103,7 +103,7 @@ def test_a_cut_is_one_way_and_healing_delivers() -> None:
 
 @pytest.mark.parametrize("deliver", [True, False])
 def test_a_connection_breaks_after_delivery_or_before(deliver: bool) -> None:
-    """Both ends see a reset; what was under way arrived first, or is lost."""
+    """Both ends see a reset; data in flight either arrived first or is lost."""
 
     async def work(pair: Pair) -> None:
         reader, writer = await pair.connect()
@@ -120,7 +120,7 @@ def test_a_connection_breaks_after_delivery_or_before(deliver: bool) -> None:
 
 
 def test_a_request_is_delivered_and_its_answer_lost() -> None:
-    """The way back is cut, then the connection breaks: what makes a client send twice."""
+    """The way back is cut, and then the connection breaks. This is how a client comes to send twice."""
 
     async def work(pair: Pair) -> None:
         reader, writer = await pair.connect()
@@ -137,7 +137,7 @@ def test_a_request_is_delivered_and_its_answer_lost() -> None:
 
 
 def test_who_does_not_listen_or_refuses_is_refused() -> None:
-    """With an error that the real network has, after the time it takes to hear so."""
+    """The error is one that a real network gives, and comes after the network's delay."""
 
     async def work(pair: Pair) -> None:
         with pytest.raises(ConnectionRefusedError):
@@ -177,7 +177,7 @@ def _again(pair: Pair) -> Endpoint:
 
 
 def test_a_killed_process_resets_and_a_dead_machine_is_silent() -> None:
-    """Peers of a killed process hear at once; those of a machine without power only when it is back."""
+    """Peers notice a killed process at once, but a machine without power only when it is back."""
 
     async def work(pair: Pair) -> None:
         reader, _writer = await pair.connect()
@@ -222,7 +222,7 @@ def test_a_frozen_node_does_nothing_until_it_thaws() -> None:
 
 
 def test_a_node_keeps_what_it_synced() -> None:
-    """Its log writes in simulated time, on a disk that forgets, does not answer, or goes down at any moment."""
+    """Its log writes in simulated time, on a disk that may lose data, hang or fail at any moment."""
 
     async def work() -> None:
         simulation = Simulation(seed=3)
@@ -259,7 +259,7 @@ def test_a_node_keeps_what_it_synced() -> None:
 
 
 def test_a_log_that_begins_above_the_store_is_refused() -> None:
-    """Entries between the two are gone, so the next life of the node does not begin on them."""
+    """The entries between the two are gone, so the node does not restart on them."""
 
     async def work() -> None:
         simulation = Simulation()
@@ -282,7 +282,7 @@ def test_a_log_that_begins_above_the_store_is_refused() -> None:
 
 
 def test_a_failed_task_is_a_fault_of_its_node() -> None:
-    """`spawn` tells the reason; a task of a life that ended tells nothing, and listens to nobody."""
+    """`spawn` reports the reason. A dead process's task reports nothing and receives nothing."""
 
     async def work() -> None:
         simulation = Simulation()
@@ -309,7 +309,7 @@ def test_a_failed_task_is_a_fault_of_its_node() -> None:
 
 
 def test_threads_are_turns_of_the_virtual_loop() -> None:
-    """What would run in a thread runs on the loop, in order, with its result or its error."""
+    """Work for a thread runs on the loop, in order, with its result or its error."""
 
     async def work() -> None:
         loop = asyncio.get_running_loop()
@@ -325,7 +325,7 @@ def test_threads_are_turns_of_the_virtual_loop() -> None:
 
 
 def test_the_virtual_loop_does_not_wait_for_ever() -> None:
-    """A wait without end, a loop without a pause and work without a limit fail, with what is wrong."""
+    """An endless wait, a loop that never pauses and unbounded work each fail with an explanation."""
 
     async def waits() -> None:
         await asyncio.get_running_loop().create_future()
@@ -343,7 +343,7 @@ def test_the_virtual_loop_does_not_wait_for_ever() -> None:
 
 
 def test_a_simulated_thread_does_one_thing_after_the_other() -> None:
-    """In the time of its node; who dies in between has done it and never knew."""
+    """Jobs run in their node's time. If the node dies in between, the job is done but never reported."""
 
     async def work() -> None:
         loop = asyncio.get_running_loop()
@@ -372,7 +372,7 @@ def test_a_simulated_thread_does_one_thing_after_the_other() -> None:
 
 
 def test_a_simulated_process_ends_with_all_that_it_began() -> None:
-    """Tasks of its tasks too; those of another go on, even if it was this one that connected to it."""
+    """Nested tasks end too. Another process's tasks continue, even if the dead process had connected to it."""
 
     async def work() -> None:
         own_tasks(asyncio.get_running_loop())

@@ -1,4 +1,4 @@
-"""The check of the documentation finds what a reader would stumble over."""
+"""The documentation check finds faults that a reader would run into."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ def check(tmp_path: Path, text: str) -> list[str]:
 
 
 def test_every_document_passes() -> None:
-    """In seconds; the build of the site, which finds more, is the matrix's."""
+    """This takes seconds. The matrix builds the site, which finds more."""
     assert [fault for path in documents() for fault in check_file(path)] == []
 
 
 def test_good_page_passes(tmp_path: Path) -> None:
-    """Links, headings and examples that hold are no faults."""
+    """Valid links, headings and examples pass."""
     assert check(tmp_path, GOOD) == []
 
 
@@ -61,6 +61,6 @@ def test_good_page_passes(tmp_path: Path) -> None:
     ],
 )
 def test_fault_is_named_with_its_place(tmp_path: Path, text: str, fault: str) -> None:
-    """Each kind of fault is found, and the line of an example is told."""
+    """Each kind of fault is found, with the line number for an example."""
     (found,) = check(tmp_path, text)
     assert found.startswith(fault)

@@ -1,4 +1,4 @@
-"""What runs the examples of the documentation finds those that are not true."""
+"""The runner of the documentation's examples finds those that are wrong."""
 
 from __future__ import annotations
 
@@ -89,8 +89,8 @@ def folder(tmp_path: Path) -> Path:
 
 
 def test_true_page_passes(folder: Path) -> None:
-    """Commands share a shell, code shares its names, files are written, terminals run beside, and what is not run
-    is not run."""
+    """Commands share a shell, code shares its names, files are written, terminals run in parallel, and examples
+    marked "not run" are skipped."""
     follow(folder, GOOD)
 
 
@@ -118,7 +118,7 @@ def test_true_page_passes(folder: Path) -> None:
     ],
 )
 def test_what_is_not_true_is_found(folder: Path, text: str, fault: str) -> None:
-    """Each kind of example fails when it is not as the page says, and the report names the line."""
+    """Each kind of example fails when it differs from the page, and the report names the line."""
     with pytest.raises(SybilFailure) as caught:
         follow(folder, f"# Page\n\n{text}\n")
     assert "page.md, line" in str(caught.value)
@@ -126,7 +126,7 @@ def test_what_is_not_true_is_found(folder: Path, text: str, fault: str) -> None:
 
 
 def test_terminal_is_interrupted(folder: Path) -> None:
-    """`^C` reaches the command, and what it prints before and after it is compared."""
+    """`^C` reaches the command, and its output before and after is compared."""
     page = """
 <!-- terminal: t -->
 ```console
@@ -161,7 +161,7 @@ begun
     ],
 )
 def test_three_dots_stand_for_what_varies(shown: str, got: str, same: bool) -> None:
-    """In a line for anything in it, as a line for any lines; nothing else is special."""
+    """Within a line, `...` matches any text; as a whole line, it matches any lines. Nothing else is special."""
     assert same_text(shown, got) is same
 
 
@@ -174,7 +174,7 @@ def test_documents_are_compared_by_value() -> None:
 
 
 def test_every_block_is_known_with_its_comment(tmp_path: Path) -> None:
-    """Line, language, text; and the reason why one is not run. A comment inside a block is part of the block."""
+    """Each block has its line, language, text and reason not to run. A comment inside a block belongs to it."""
     page = tmp_path / "page.md"
     page.write_text("<!-- not run: too long -->\n```console\n$ a\n```\n- or:\n  ```text\n  <!-- file: x -->\n  ```\n")
     first, second = blocks(page)
@@ -185,5 +185,5 @@ def test_every_block_is_known_with_its_comment(tmp_path: Path) -> None:
 
 
 def test_a_kill_is_over_when_the_process_is_gone(folder: Path) -> None:
-    """The next command meets what a reader would meet, who is slower than a machine."""
+    """The next command finds the state that a human reader, who is slower than a machine, would find."""
     follow(folder, KILL)

@@ -1,4 +1,4 @@
-"""The check of the built site finds what a page would fetch from elsewhere, or in vain."""
+"""The check of the built site finds resources that are external or missing."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def faults(tmp_path: Path, page: str, style: str = "") -> list[str]:
 
 
 def test_page_that_loads_its_own_passes(tmp_path: Path) -> None:
-    """A link that a person may follow loads nothing; what is in the page or in the site is there."""
+    """A plain link loads nothing, and inline or local resources are fine."""
     assert faults(tmp_path, GOOD, "a { background: url(data:image/svg+xml;x) } b { src: url('one two.png') }") == []
 
 
@@ -42,13 +42,13 @@ def test_page_that_loads_its_own_passes(tmp_path: Path) -> None:
     ],
 )
 def test_outside_fetch_is_named(tmp_path: Path, page: str, fault: str) -> None:
-    """Scripts, styles, images and fonts, however a page asks for them."""
+    """This covers scripts, styles, images and fonts, however a page loads them."""
     (found,) = faults(tmp_path, page)
     assert found.startswith("docs/page.html loads ")
     assert fault in found
 
 
 def test_outside_fetch_of_a_style_is_named(tmp_path: Path) -> None:
-    """Fonts come by styles."""
+    """Styles can load fonts, so they are checked too."""
     style = "@font-face { src: url(https://a.b/c.woff2) }"
     assert faults(tmp_path, "", style) == ["style.css loads https://a.b/c.woff2, which is outside this site"]

@@ -8,7 +8,7 @@ from tools.interpreters import find_interpreters
 
 
 def fake_python(path: Path, answer: str) -> Path:
-    """An executable that answers what a Python would."""
+    """Create an executable that answers like a Python."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(f"#!/bin/sh\n{answer}\n")
     path.chmod(0o755)
@@ -20,7 +20,7 @@ def says(version: str, release: str, path: Path, implementation: str = "cpython"
 
 
 def test_pyenv_interpreters_are_found_off_the_path(tmp_path: Path) -> None:
-    """One that lies in pyenv's folder counts as present though PATH does not lead there."""
+    """An interpreter in pyenv's folder is found although it is not on PATH."""
     path = tmp_path / "pyenv/versions/3.12.9/bin/python3.12"
     fake_python(path, says("3 12", "3.12.9", path))
     (found,) = find_interpreters({"PATH": "/nowhere", "HOME": "/nowhere", "PYENV_ROOT": str(tmp_path / "pyenv")})
@@ -37,7 +37,7 @@ def test_shim_that_fails_is_passed_over(tmp_path: Path) -> None:
 
 
 def test_oldest_first_and_one_of_each(tmp_path: Path) -> None:
-    """Of two of a version the one on PATH is taken; other implementations are not."""
+    """If a version exists twice, the one on PATH wins. Other implementations are ignored."""
     for folder, version, release in (("a", "3.13", "3.13.1"), ("a", "3.10", "3.10.2"), ("b", "3.13", "3.13.0")):
         path = tmp_path / folder / f"python{version}"
         fake_python(path, says(version.replace(".", " "), release, path))

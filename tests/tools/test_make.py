@@ -1,4 +1,4 @@
-"""`make up` on machines as they are: too old, incomplete, interrupted."""
+"""`make up` on real machines: too old, incomplete or interrupted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def executable(path: Path, script: str) -> None:
 
 
 def set_up(tmp_path: Path, python: str) -> subprocess.CompletedProcess[str]:
-    """tools/venv.sh where the given script is the only Python."""
+    """Run tools/venv.sh with the given script as the only Python."""
     executable(tmp_path / "bin/python3", python)
     for tool in ("cat", "rm"):
         (tmp_path / "bin" / tool).symlink_to(shutil.which(tool) or tool)
@@ -51,7 +51,7 @@ PYTHON = """case "$*" in
     *python_build.py) exit {slow} ;;
     "-m venv"*) echo "made by $0" >&2; exit 9 ;;
 esac"""
-"""One that says which it is when it is taken."""
+"""A fake Python that identifies itself when it is chosen."""
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ esac"""
 def test_a_python_that_was_built_to_be_fast_is_taken(
     tmp_path: Path, named: str, slow: set[str], taken: str | None
 ) -> None:
-    """Also where one of its version lies before it on PATH; and a folder's name may have blanks."""
+    """This holds even if another of its version comes first on PATH, or a folder's name has spaces."""
     for place in ("new/python3.13", "new/python3.11", "old/python3.11", "old/python3.10"):
         folder, _, name = place.partition("/")
         python = PYTHON.format(version=name.removeprefix("python"), slow=int(folder in slow))
@@ -95,7 +95,7 @@ esac"""
     ("status", "error"), [(0, "WARNING: you are root"), (3, "ERROR: no space left\nERROR: on device")]
 )
 def test_installing_shows_progress_and_errors(tmp_path: Path, status: int, error: str) -> None:
-    """One line instead of pages of pip, with its warnings; when it fails, its errors whole, its status, a remedy."""
+    """One line and pip's warnings replace pages of output. A failure shows all errors, the status and a remedy."""
     packages = " ".join(f"package{number}" for number in range(60))
     executable(tmp_path / "venv/bin/python", PIP.format(packages=packages, error=error, status=status))
     done = set_up(tmp_path, "exit 1")
@@ -113,8 +113,7 @@ def test_installing_shows_progress_and_errors(tmp_path: Path, status: int, error
 
 
 def start_make_up(tmp_path: Path, raftkv: str, arguments: str) -> subprocess.Popen[str]:
-    """`make up` with a .venv that is complete and holds the given script as raftkv; its Python tells what it is to
-    do."""
+    """Start `make up` with a complete .venv whose raftkv is the given script, and whose Python prints its orders."""
     venv = tmp_path / "venv"
     executable(venv / "bin/python", 'echo "python $@"')
     executable(venv / "bin/raftkv", raftkv)
@@ -131,14 +130,14 @@ def start_make_up(tmp_path: Path, raftkv: str, arguments: str) -> subprocess.Pop
 
 
 def test_make_up_passes_its_arguments(tmp_path: Path) -> None:
-    """ARGS go to `raftkv up` as they are; nothing is installed again, and no Go program is built that nobody uses."""
+    """ARGS reach `raftkv up` unchanged. Nothing is reinstalled, and no unused Go program is built."""
     make = start_make_up(tmp_path, 'echo "$@"', "--nodes 1 --storage memory")
     output, errors = make.communicate(timeout=120)
     assert (make.returncode, output, errors) == (0, "up --nodes 1 --storage memory\n", "")
 
 
 def test_make_test_ends_without_the_program(tmp_path: Path) -> None:
-    """It is a part of what is tested."""
+    """The sidecar's program is part of the tested product."""
     venv = tmp_path / "venv"
     executable(venv / "bin/python", 'echo "python $@"; exit 1')
     (venv / ".tox-installed").touch()

@@ -1,4 +1,4 @@
-"""`make test` and `make matrix` run what they should and are red when something did not run."""
+"""`make test` and `make matrix` run the right tests, and fail if something did not run."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ PYTHONS = [Interpreter((3, minor), f"3.{minor}.0", Path(f"/python3.{minor}")) fo
 
 
 def test_the_gate_runs_everything_once() -> None:
-    """The newest runs the tests, the others see that all starts and works together."""
+    """The newest Python runs the tests; the others check that everything starts and works together."""
     assert plan(PYTHONS, everything=False) == ["py310-mid", "py311-mid", "py312-gate"]
     assert plan(PYTHONS[:1], everything=False) == ["py310-gate"]
 
 
 def test_the_matrix_runs_everything_at_both_ends() -> None:
-    """What works on the oldest and the newest works between them, but for what does not install or start there."""
+    """The oldest and newest Python run everything. Those in between only need to install and start."""
     assert plan(PYTHONS, everything=True) == ["py310-brief", "py311-mid", "py312-full"]
     assert plan(PYTHONS[:1], everything=True) == ["py310-full"]
 
@@ -37,7 +37,7 @@ def test_every_check_of_tox_is_run() -> None:
 
 
 def test_interpreter_that_ran_nothing_is_a_fault() -> None:
-    """A Python that is here but passed no test makes the run red."""
+    """An installed Python that passed no test fails the run."""
     results = [Result("py310-core", True, 1, passed=3), Result("py311-core", True, 1, skipped=3)]
     for everything in (False, True):
         faults = summary_faults(results, PYTHONS[:2], everything=everything)
@@ -55,7 +55,7 @@ def test_test_that_no_environment_ran_is_a_fault() -> None:
 
 
 def test_last_line_is_the_sum(capsys: pytest.CaptureFixture[str]) -> None:
-    """The sum stands alone on the last line, the reasons of all skips above it."""
+    """The total is alone on the last line, with the reasons for all skips above it."""
     results = [
         Result("lint", True, 1, passed=1),
         Result("py310-core", True, 1, passed=5, skipped=2, skips={"needs root": 2}),
@@ -78,7 +78,7 @@ def test_any_failure_or_fault_makes_it_red(faults: list[str], capsys: pytest.Cap
 
 
 def test_failures_stand_once_more_above_the_table(capsys: pytest.CaptureFixture[str]) -> None:
-    """Whoever sees the end of a long output sees what failed, and why."""
+    """The end of a long output shows what failed, and why."""
     results = [Result("py310-core", False, 1, failed=1, failures={"test_it.py::test_a": "assert 1 == 2\nline 99"})]
     assert print_summary(results, [], PYTHONS) == 1
     said = capsys.readouterr().out
@@ -86,7 +86,7 @@ def test_failures_stand_once_more_above_the_table(capsys: pytest.CaptureFixture[
 
 
 def test_nothing_run_is_red(capsys: pytest.CaptureFixture[str]) -> None:
-    """An empty matrix is no success."""
+    """An empty matrix is not a success."""
     assert print_summary([], [], PYTHONS) == 1
 
 
@@ -107,7 +107,7 @@ def test_bad_status_is_a_failure_whatever_was_reported(tmp_path: Path) -> None:
 
 
 def test_how_far_the_tests_are(tmp_path: Path) -> None:
-    """By the newest line of each log that says so; the name alone for what has none yet."""
+    """Progress comes from the newest progress line of each log; an environment without one shows only its name."""
     (tmp_path / "gate").write_text("..... [  9%]\n..... [ 35%]\n...")
     (tmp_path / "go").write_text("building")
     running = {name: tmp_path / name for name in ("gate", "go", "lint")}

@@ -1,4 +1,4 @@
-"""The program of the engine "sidecar" is built where it can be, and it is said what its absence costs."""
+"""The sidecar's program is built where possible; otherwise a message explains the consequences."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tools import sidecar
 
 @pytest.fixture
 def binary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where the program would be; it cannot be built."""
+    """The path of a program that cannot be built."""
 
     def fail(_program: object) -> Path:
         raise RuntimeError("no Go")
@@ -32,7 +32,7 @@ def run(monkeypatch: pytest.MonkeyPatch, *arguments: str) -> int:
 def test_a_start_goes_on_with_an_older_program(
     binary: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """What failed and what it costs are said; that an old program is there, too."""
+    """The warning says what failed, what the consequence is, and whether an old program exists."""
     assert run(monkeypatch, "--optional") == 0
     output, errors = capsys.readouterr()
     assert (output, errors.endswith("no Go\nSo this engine does not run here.\n")) == ("", True), errors
@@ -44,14 +44,14 @@ def test_a_start_goes_on_with_an_older_program(
 def test_what_needs_it_does_not(
     binary: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """`make sidecar` and `make test` end there."""
+    """`make sidecar` and `make test` stop at a failed build."""
     assert run(monkeypatch) == 1
     assert capsys.readouterr().err == "error: no Go\n"
     assert not binary.exists()
 
 
 def test_go_is_not_fetched_for_what_is_there(binary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A machine without Go and network goes on with the program that somebody built for it."""
+    """A machine without Go and network uses a program that was built for it elsewhere."""
     monkeypatch.setattr(sidecar, "go_here", lambda _module: None)
     binary.touch()
     packing.stamp_of(binary).write_text(packing.fingerprint(sidecar.MODULE, sidecar.VERSION))

@@ -1,4 +1,4 @@
-"""`make soak` does as much as it is asked."""
+"""`make soak` runs as much as its options ask for."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ def test_an_engine_is_run_for_as_long_as_is_asked() -> None:
 
 
 def test_kills_are_counted() -> None:
-    """For each engine, and no time with all faults beside them."""
+    """Kills are counted for each engine, and no timed run with all faults is added."""
     found = list(runs(["--kills", "100"]))
     assert [run[run.index("--kills") + 1] for run in found] == ["100", "100"]
 
 
 def test_seeds_are_simulated_from_the_first_on() -> None:
-    """What failed yesterday can be left behind."""
+    """A run can start after a seed that failed earlier."""
     [run] = runs(["--seeds", "50", "--start", "7000"])
     assert run[1] == "simulation"
     assert (run[run.index("--seeds") + 1], run[run.index("--start") + 1]) == ("50", "7000")
 
 
 def test_without_options_it_is_a_little_of_each() -> None:
-    """Seeds, then both engines."""
+    """By default it runs seeds, then both engines."""
     assert [run[1] for run in runs([])] == ["simulation", "robustness", "robustness"]
 
 
 def test_an_unknown_engine_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
-    """Before anything is set up."""
+    """The error comes before anything is set up."""
     with pytest.raises(SystemExit):
         list(runs(["--engine", "zab"]))
     assert "zab" in capsys.readouterr().err

@@ -128,7 +128,7 @@ class Greeting:
     def _is_strange(self, history_id: bytes) -> bool:
         """Whether a peer has a different history than this node.
 
-        A lone member creates the first history itself, so it accepts none from others.
+        A lone member without a history must begin one itself, so it refuses any peer that has one.
         """
         mine = self.history_id()
         return bool(history_id) and (history_id != mine if mine else self.is_alone())

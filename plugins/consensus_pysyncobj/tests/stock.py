@@ -1,4 +1,4 @@
-"""Stock PySyncObj without sockets, threads or time, so that what it does wrong can be shown step by step.
+"""Stock PySyncObj without sockets, threads or time, to show its faults step by step.
 
     nodes = Cluster("abc", clock)
     a = nodes.elect("a")

@@ -1,4 +1,4 @@
-"""The engine keeps the consensus contract: three members on simulated networks, disks and clocks."""
+"""The engine passes the consensus contract, with three members on simulated networks, disks and clocks."""
 
 from __future__ import annotations
 

@@ -402,7 +402,7 @@ def name_of(error: CallFailed) -> str:
 
 
 async def serve(config: dict[str, Any], plan_file: Path) -> None:
-    """Serve until told to stop."""
+    """Serve until the node asks for a stop."""
     sidecar = FakeSidecar(config, plan_file)
     node = socket.socket(fileno=sys.stdin.fileno())
     await asyncio.get_running_loop().create_unix_connection(lambda: sidecar.wire, sock=node)

@@ -1,5 +1,5 @@
-"""A sidecar that is no Raft: one member, which always leads. It keeps the contract of docs-boundary.md, or breaks it
-as a test tells it to, in a file that is looked at whenever something happens:
+"""A fake sidecar without Raft: one member, which always leads. It follows the contract of docs-boundary.md, or breaks
+it as the test's plan says. The plan is a file that it reads again at every event:
 
     {"exits": [[74, "the disk is full"]]}     how its first lives end, before they serve; null: that one does not
     {"submit": "refuse"}                      answers NOT_APPLIED; "crash": appends and dies; "panic": the same,
@@ -12,7 +12,7 @@ as a test tells it to, in a file that is looked at whenever something happens:
     {"snapshot": PATH}                        has the node's store written there, at the next trim
     {"restore": PATH}                         begins with that stream; {"stream": "cut"}: is gone before its end,
                                               "short": ends it too early
-    {"stop": "hang"}                          does not end when it is told to
+    {"stop": "hang"}                          ignores the request to stop
     {"protocol": 2}                           speaks another one
 
 It runs in a process of its own: `fake_sidecar.py PLAN run`, see one_node.py.

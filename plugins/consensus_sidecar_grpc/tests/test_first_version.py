@@ -77,7 +77,7 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
 async def serving(
     folder: Path, lines: list[dict[str, Any]], **more: Any
 ) -> AsyncIterator[tuple[NodeRuntime, str, str]]:
-    """A node whose log goes to `lines`, and the addresses of its sidecar and its own."""
+    """Run a node that logs to `lines`; yield it, its sidecar's address and its own."""
     raft, node, sidecar = (f"127.0.0.1:{port}" for port in free_ports(3))
     settings = {"tcp": True, "node_bind": node, "sidecar_bind": sidecar, "disk_timeout_ms": 60_000, **more}
     config = Config(
@@ -97,7 +97,7 @@ async def serving(
 
 
 def test_it_sets_and_deletes(tmp_path: Path, program: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It writes over TCP without a token, all clients read what it set, and the node warns that this is so."""
+    """A program writes over TCP without a token, all clients read its values, and the node logs a warning."""
     monkeypatch.setattr(first_version, "TIMEOUT_S", 60.0)  # the disk may have other work
     lines: list[dict[str, Any]] = []
 

@@ -1,4 +1,4 @@
-"""The LMDB engine under the storage contract, for each combination of settings that changes what it does."""
+"""The LMDB engine passes the storage contract with each combination of settings that changes its behaviour."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _registered() -> StoragePlugin:
 
 
 class TestByDefault(StorageContract):
-    """Every sentence of the interface, with the settings that people have, but a reserve that is quick to copy."""
+    """The whole contract with default settings, except for a small reserve that is quick to copy."""
 
     plugin = _registered()
     settings: ClassVar = {"reserve_bytes": 1 << 20}
@@ -26,7 +26,7 @@ class TestByDefault(StorageContract):
 
 @pytest.mark.long
 class TestMetasync(StorageContract):
-    """The same with each commit synced to the end. Creation and activation take the same steps as by default."""
+    """The contract with each commit fully synced. Creation and activation take the same steps as by default."""
 
     plugin = _registered()
     test_a_crash_in_creation_leaves_a_store_or_none = None
@@ -37,7 +37,7 @@ class TestMetasync(StorageContract):
 
 @pytest.mark.long
 class TestNewEngine(StorageContract):
-    """The same with LMDB 1.0. Creation and activation take the same steps as by default."""
+    """The contract with LMDB 1.0. Creation and activation take the same steps as by default."""
 
     plugin = _registered()
     test_a_crash_in_creation_leaves_a_store_or_none = None

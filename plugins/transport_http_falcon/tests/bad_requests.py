@@ -1,5 +1,8 @@
-"""What broken and hostile clients send, as tables: for the transport on a store in memory (the tests beside this
-file) and for a real node (tests/integration/test_bad_input.py)."""
+"""Tables of requests that broken and hostile clients send.
+
+The tests beside this file send them to the transport on an in-memory store, and tests/integration/test_bad_input.py
+sends them to a real node.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ MALFORMED = [
     b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
     b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
 ]
-"""Could be read in two ways, or in none: 400 `malformed_request`."""
+"""Ambiguous or unparsable requests: 400 `malformed_request`."""
 
 NOT_SERVED: list[tuple[bytes, int, str]] = [
     (b"GET /livez HTTP/1.1\r\n\r\n", 400, "bad_host"),
@@ -61,7 +64,7 @@ NOT_SERVED: list[tuple[bytes, int, str]] = [
     (b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Content-Length: 4194305\r\n\r\n", 413, "value_too_large"),
     (b"POST /v1/txn HTTP/1.1\r\n" + HOST + b"Content-Length: 99999999999999\r\n\r\n", 413, "body_too_large"),
 ]
-"""Well-formed, and not possible: the status and its code."""
+"""Well-formed requests that cannot be served, with their status and code."""
 
 BAD_INSERTS = [
     b"",
@@ -102,7 +105,7 @@ BAD_INSERTS = [
     b"\x91" * 100_000,
     b"\x83\xa2op\xa3SET\xa3key\xa1a\xa5value\xcf\xff\xff\xff\xff\xff\xff\xff\xff",
 ]
-"""Bodies of `/insert-val` that are no command: `error`."""
+"""Bodies of `/insert-val` that are not commands; the answer is `error`."""
 
 PUT = {"op": "put", "key": "a", "value": "1"}
 COMPARE = {"key": "a", "target": "version", "operator": "=", "value": 1}
@@ -135,7 +138,7 @@ MALFORMED_TRANSACTIONS: list[Any] = [
     {"compare": [{**COMPARE, "value": 1.0}]},
     {"compare": [{**COMPARE, "target": "value"}]},
 ]
-"""Documents that are no transaction: 400 `malformed_body`."""
+"""Documents that are not transactions: 400 `malformed_body`."""
 
 TRANSACTIONS_BEYOND_LIMITS: list[tuple[Any, int, str]] = [
     ({"then": [{**PUT, "key": ""}]}, 400, "empty_key"),
@@ -164,7 +167,7 @@ NO_TRANSACTIONS: list[tuple[bytes, str, int, str]] = [
     (b"{}", "text/plain", 415, "content_type"),
     (b"{}", "", 415, "content_type"),
 ]
-"""Bodies that are no document: content type, status, code."""
+"""Bodies that are not documents, with content type, status and code."""
 
 BAD_READS = [
     ("level=strong", "bad_parameter"),
@@ -222,7 +225,7 @@ NO_MEMBERS = [
 """Node ids and addresses that cannot join: 400."""
 
 BAD_EVENT_IDS = [b"-1", b"x", b"1.0", b"1_0", b"\xb2", b"9223372036854775808", b"9" * 5_000]
-"""Values of Last-Event-ID that no watch gives: 400 `bad_last_event_id`."""
+"""Values of Last-Event-ID that no watch produces: 400 `bad_last_event_id`."""
 
 
 def _field(value: bytes) -> bytes:
@@ -283,4 +286,4 @@ JSON_BOMBS: dict[str, bytes] = {
 """The same in JSON."""
 
 TOO_MANY = {"a million empty maps", "a million compares"}
-"""Of both: 413 `txn_too_large`."""
+"""The JSON and msgpack bodies that get 413 `txn_too_large`."""

@@ -1,4 +1,4 @@
-"""What schemathesis has to be told for `test_openapi.py`; it imports this because SCHEMATHESIS_HOOKS says so."""
+"""Hooks for the schemathesis run in `test_openapi.py`, which names this module in SCHEMATHESIS_HOOKS."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A program: the whole transport under real gunicorn, as RAFTKV_RESOLVED says; a store of its own in each worker."""
+"""Runs the transport under real gunicorn, configured by RAFTKV_RESOLVED. Each worker has its own store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The API of the store that this one replaces, as its clients know it."""
+"""The predecessor's API behaves as its clients expect."""
 
 from __future__ import annotations
 

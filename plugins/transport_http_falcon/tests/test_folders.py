@@ -56,7 +56,7 @@ def test_folders(tree: Any, query: str, rows: list[str], folders: list[str]) -> 
 
 @pytest.mark.parametrize("flags", ["", "&keys_only", "&reverse", "&level=stale"])
 def test_pages_of_folders(tree: Any, flags: str) -> None:
-    """`limit` counts both, `next` leads on behind either, and all pages show one revision."""
+    """`limit` counts keys and folders, `next` continues after either, and all pages show one revision."""
     document = tree.get(f"/v1/kv?prefix=app/&delimiter=/&limit=1{flags}").json()
     tree.request("DELETE", "/v1/kv?prefix=app/")
     pages = [shown(document)]
@@ -100,7 +100,7 @@ def test_what_folders_have_not(tree: Any, query: str) -> None:
 
 
 class Keys:
-    """As much of a store as a list reads."""
+    """The part of a store that a list reads."""
 
     def __init__(self, keys: set[bytes]) -> None:
         self.keys = sorted(keys)

@@ -196,7 +196,7 @@ def test_it_ends_with_its_supervisor(gunicorn: Start) -> None:
 
 
 class TestStopping:
-    """SIGTERM: see the contract for what is under way."""
+    """Stopping with SIGTERM. The contract suite covers requests in progress."""
 
     def test_idle_connections_and_watches_do_not_hold_it_up(self, gunicorn: Start) -> None:
         """A stop closes them at once, long before their timeouts."""
@@ -295,7 +295,7 @@ class TestTls:
 
 
 class TestRefusals:
-    """What cannot work is said at start, in one line, with exit status 2."""
+    """An unusable setup fails at start, with one line and exit status 2."""
 
     @pytest.mark.parametrize(
         ("settings", "message"),

@@ -1,4 +1,4 @@
-"""Leases over HTTP: alone, by a key's own time, in transactions; and counters."""
+"""Leases over HTTP: explicit ones, a key's own time to live, and leases in transactions. Also counters."""
 
 from __future__ import annotations
 

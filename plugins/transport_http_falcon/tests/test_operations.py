@@ -109,7 +109,7 @@ class TestMetrics:
 
 
 class TestCounters:
-    """Counts of all workers, and of those that are gone."""
+    """Counters cover all workers, including those that have ended."""
 
     def test_totals_are_of_all_workers(self) -> None:
         """Each worker has its own counters, and the totals add them up."""

@@ -1,4 +1,4 @@
-"""What the core sees of the plugin before anything of it runs."""
+"""The plugin as the core sees it before it starts."""
 
 from __future__ import annotations
 

@@ -292,7 +292,7 @@ def test_a_watcher_that_never_reads_is_cut_off(serve: Callable[..., Any], eventu
 def test_many_who_never_read_share_a_limit(serve: Callable[..., Any], eventually: Callable[..., Any]) -> None:
     """The client that has read nothing for the longest time is disconnected. One that reads stays."""
     served = serve(answers_bytes_max=4 << 20)
-    for number in range(9):  # more than the system takes from us
+    for number in range(9):  # more than the kernel buffers
         served.request("PUT", f"/v1/kv/a{number}", b"v" * 1_000_000)
     with ExitStack() as stack, watching(served, "/v1/watch?after=0") as stream:
         assert [stream.event()[1]["key"] for _ in range(9)] == [f"a{number}" for number in range(9)]

@@ -5,8 +5,9 @@
         limit = req.query().number("limit")
 
 The description is the only source for the parameters that `req.query()` accepts, the right that the router demands,
-`/openapi.json`, and the table of routes in docs/http-api.md. For a new route, write its handler and add its path to
-`serving/routes.py`; new parameters go into `parameters`, new documents into `shapes`.
+`/openapi.json`, and the table of routes in the built site. For a new route, write its handler and add its path to
+`serving/routes.py` and to the overview in docs/http-api.md; new parameters go into `parameters`, new documents into
+`shapes`.
 
 Texts are Markdown. Links are relative to docs/http-api.md.
 """
