@@ -151,7 +151,7 @@ class Follower:
         try:
             await self._store.audit(event)
         except RequestError:
-            _logger.warning("could not send this event to the node's audit log: %r", event)
+            _logger.warning("the node did not take a line for the audit log: %r", event)
 
     async def reported(self) -> None:
         """Wait until all pending reports are sent."""

@@ -50,7 +50,7 @@ class TokenFile:
             _logger.info("token file %s was read again: %d tokens", self._path, len(self._tokens))
         except ConfigError as error:
             if self._tokens:
-                _logger.error("token file: %s; its tokens are refused until it is fixed", error)
+                _logger.error("token file: %s; nobody is let in until it is back", error)
             self._tokens, self._seen = [], None
 
     def _stamp(self) -> tuple[int, int, int] | None:

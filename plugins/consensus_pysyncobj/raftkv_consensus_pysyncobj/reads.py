@@ -62,7 +62,7 @@ async def _lead(engine: RaftNode, level: Level, deadline: float) -> int:
     asked = raft.round
     await engine.until(lambda: not engine.leads_in(term) or rounds.agreed() >= asked, deadline)
     if not engine.leads_in(term) or rounds.agreed() < asked:
-        raise Unavailable("the leader cannot reach a majority; retry")
+        raise Unavailable("no majority is answering the leader; retry")
     return index
 
 
