@@ -27,6 +27,7 @@ include_patterns = [
     "plugins/consensus_sidecar_grpc/README.md",
     "plugins/consensus_sidecar_grpc/docs-boundary.md",
     "plugins/transport_etcd/README.md",
+    "plugins/transport_http_falcon/README.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
 ]
