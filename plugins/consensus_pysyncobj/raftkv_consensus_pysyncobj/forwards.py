@@ -30,14 +30,14 @@ async def forward(engine: RaftNode, leader: str, entry: bytes, deadline: float) 
 
 
 def forwarded(engine: RaftNode, peer: str, message: Forward) -> None:
-    """Handle an entry forwarded by a peer that takes this node for the leader."""
+    """Handle an entry forwarded by a peer that believes this node is the leader."""
     refused, position = "", Position(0, 0)
     try:
         check_entry(message.data)
     except MachineFault as error:
         refused = str(error)
     if not engine.leads or message.term != engine.raft.term or engine.handing_over:
-        refused = f"{engine.me} leads no more"
+        refused = f"{engine.me} is no longer the leader"
     if not refused:
         position = engine.append(EntryKind.COMMAND, message.data)
     engine.send(peer, Answer(message.id, position.index, position.term, refused, ""))

@@ -40,8 +40,8 @@ class OtherDirectory(WireError):
 def replacement(node_id: str) -> str:
     """Error for a node whose data directory is not the member's."""
     return (
-        f"{node_id} is a member with another data directory. A node that lost its disk comes back under a new id "
-        "only: start it with another node.id (NODE_ID) and node.bootstrap = false, then "
+        f"{node_id} is a member with another data directory. A node that lost its disk needs a new id: "
+        "start it with another node.id (NODE_ID) and node.bootstrap = false, then "
         f"`raftkv members replace {node_id} NEW_ID` at another member"
     )
 
@@ -89,11 +89,11 @@ class Greeting:
     is_alone: Callable[[], bool] = lambda: False
     """Whether this node is the only member."""
     closed: str = ""
-    """Reason for refusing every connection but those of kind "ask"; empty: members are let in."""
+    """If set, the reason for refusing every connection except those of kind "ask"."""
     missed_by: str = ""
-    """A member with a history that called while this node was closed, and so takes this node for a member."""
+    """A member with a history that called while this node was closed. It evidently counts this node as a member."""
     refusal: str = ""
-    """Why the newest caller was refused; empty if it was let in, or only came before this node had started."""
+    """Why the latest caller was refused; empty if it was admitted, or only called before this node had started."""
 
     def proof(self, *parts: bytes | str) -> bytes:
         """Sign `parts` with the secret. They are encoded as a list, so that adjacent parts cannot be shifted into
@@ -126,8 +126,10 @@ class Greeting:
         return bool(known and directory_id and known != directory_id)
 
     def _is_strange(self, history_id: bytes) -> bool:
-        """Whether a peer has another history than this node. A lone member must have the first one, so it accepts
-        none from others."""
+        """Whether a peer has a different history than this node.
+
+        A lone member without a history must begin one itself, so it refuses any peer that has one.
+        """
         mine = self.history_id()
         return bool(history_id) and (history_id != mine if mine else self.is_alone())
 
@@ -169,6 +171,6 @@ class Greeting:
         if self._is_strange(hello.history_id):
             return (
                 f"this is another history than {hello.history_id.hex()}: a cluster that was restored or recovered "
-                "takes no node with older data; start it with an empty data directory and a new node.id"
+                "refuses nodes with older data; start the node with an empty data directory and a new node.id"
             )
         return replacement(hello.node_id) if self.is_other(hello.node_id, hello.directory_id) else ""

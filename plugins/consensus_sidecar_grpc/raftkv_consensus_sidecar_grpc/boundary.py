@@ -108,7 +108,7 @@ class Boundary(StateMachineServicer):
     async def answer(self, kind: int, message: bytes) -> pb.NodeState:
         """Answer a request that arrived as a frame. Raises CallFailed."""
         if kind != pb.FRAME_APPLY_ENTRIES:
-            raise CallFailed(f"a node answers no frame of kind {kind}", grpc.StatusCode.INVALID_ARGUMENT)
+            raise CallFailed(f"the node does not accept frames of kind {kind}", grpc.StatusCode.INVALID_ARGUMENT)
         machine = self.machine
         if machine is None:
             raise CallFailed(STARTING, grpc.StatusCode.UNAVAILABLE)
@@ -118,7 +118,7 @@ class Boundary(StateMachineServicer):
     async def MakeDurable(self, request: pb.MakeDurableRequest, context: Context) -> pb.NodeState:
         async def make(machine: Machine) -> pb.NodeState:
             if request.index > machine.applied.index:
-                raise _Refused(f"index {request.index} is not applied here, {machine.applied.index} is the last")
+                raise _Refused(f"index {request.index} is not applied here; the last is {machine.applied.index}")
             await machine.make_durable(request.index)
             return node_state(machine)
 
@@ -140,14 +140,17 @@ class Boundary(StateMachineServicer):
         return await self._serve(context, lambda machine: self._restore(machine, requests))
 
     async def Apply(self, command: pb.Command, context: Context) -> pb.ApplyResponse:
-        """Propose a command from the sidecar or a first-version program. Any client may do that, so it needs no
-        session, but perhaps a token. The sidecar passes that of its caller."""
+        """Propose a command from the sidecar or a first-version program.
+
+        Any client may do that, so the call needs no session, but it may need a token. The sidecar forwards its
+        caller's token.
+        """
         if self._tokens is not None and (refusal := self._tokens.refusal(context.invocation_metadata() or ())):
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, refusal)
         await self._machine(context)
         return await propose(self._context.propose, command, context.time_remaining())
 
-    # ---------------------------------------------------------------- their work
+    # ---------------------------------------------------------------- implementation of the calls
 
     async def _apply(self, machine: Machine, entries: Sequence[Entry]) -> pb.NodeState:
         async with self._applying:  # an abandoned call may still wait for room
@@ -162,7 +165,7 @@ class Boundary(StateMachineServicer):
                         machine.set_engine_state(entry.data, Position(entry.index, entry.term))
                 machine.apply(lacking[0].index - 1, lacking)
                 if machine.applied == before:
-                    raise _Refused("the node failed and stops; its log says why")
+                    raise _Refused("the node has failed and is stopping; its log says why")
                 self.runs += 1
                 self._on_applied(lacking)
             return node_state(machine)
@@ -179,13 +182,13 @@ class Boundary(StateMachineServicer):
             self.restores += 1
         return node_state(machine)
 
-    # ---------------------------------------------------------------- around each
+    # ---------------------------------------------------------------- shared by all calls
 
     async def _begin(self, context: Context) -> Machine:
         """Return the machine for a call from the current sidecar; abort the call otherwise."""
         sent = dict(context.invocation_metadata() or ()).get(SESSION)
         if not self.session or sent != self.session:
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "this is another session's node")
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "this node belongs to another session")
         return await self._machine(context)
 
     async def _machine(self, context: Context) -> Machine:
@@ -226,10 +229,10 @@ def _lacking(machine: Machine, entries: Sequence[Entry]) -> list[Entry]:
     if not indexes or indexes != list(range(indexes[0], indexes[0] + len(indexes))):
         raise _Refused(f"entries {indexes} are not consecutive")
     if indexes[0] > applied.index + 1:
-        raise _Refused(f"entries from {indexes[0]} on leave a gap: {applied.index} is the last that is applied here")
+        raise _Refused(f"entries from {indexes[0]} on leave a gap: the last entry applied here is {applied.index}")
     for entry in entries:
         if entry.index == applied.index and entry.term != applied.term:
             raise _Refused(
-                f"entry {entry.index} has term {entry.term} there, and {applied.term} here: of another history"
+                f"entry {entry.index} has term {entry.term} there but {applied.term} here: the histories differ"
             )
     return [entry for entry in entries if entry.index > applied.index]

@@ -49,8 +49,11 @@ class MembersResource(Resource):
 
 
 class MembersAdminResource(MembersResource):
-    """Also POST: add `?node_id=…&address=host:port`, with `replaces=…` in place of that member; and DELETE: remove
-    `?node_id=…`."""
+    """Adds POST and DELETE.
+
+    POST `?node_id=…&address=host:port` adds a member; with `replaces=…` it replaces one. DELETE `?node_id=…` removes
+    a member.
+    """
 
     @manages("[add a member](#members)", "node_id", "address", "replaces")
     async def on_post(self, req: Request, resp: Response) -> None:
@@ -135,15 +138,15 @@ async def remove_member(store: Store, node_id: str, *, force: bool, timeout_s: f
 
 
 async def _see_leader(store: Store) -> None:
-    """Raise Unavailable if there is no leader within an election: then no change can succeed."""
+    """Raise Unavailable if no leader appears in the time of an election, since no change can succeed without one."""
     clock = asyncio.get_running_loop().time
     end = clock() + _ELECTION_S
     while not (await store.status()).get("leader"):
         if clock() >= end:
             away = [each["node_id"] for each in await _members(store) if each["reachable"] is False]
             raise Unavailable(
-                f"nothing was changed: no leader; {', '.join(away) or 'nobody'} away. A change needs a majority: "
-                "restart these nodes or, if they are lost for good, continue with one node by `raftkv recover`"
+                f"nothing was changed: no leader, with {', '.join(away) or 'no member'} away. A change needs a "
+                "majority: restart these nodes or, if they are lost for good, run `raftkv recover` on a survivor"
             )
         await asyncio.sleep(_LOOK_S)
 
@@ -166,7 +169,7 @@ async def _too_few_without(node_id: str, store: Store) -> str:
         return ""
     return (
         f"without {node_id}, {len(left) - len(away)} of {len(left)} members would be reached, too few for a "
-        f"majority ({', '.join(away)} away)"
+        f"majority (unreachable: {', '.join(away)})"
     )
 
 
@@ -188,8 +191,7 @@ def check_member(id_name: str, node_id: str, address_name: str, address: str) ->
 
 
 def _is_nobodys(host: str) -> bool:
-    """Whether no member can have this address: link-local ones belong to services such as cloud metadata, and
-    multicast ones to groups."""
+    """Whether the address is unfit for a member: multicast, or link-local like a cloud's metadata service."""
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:

@@ -5,8 +5,9 @@
         limit = req.query().number("limit")
 
 The description is the only source for the parameters that `req.query()` accepts, the right that the router demands,
-`/openapi.json`, and the table of routes in docs/http-api.md. For a new route, write its handler and add its path to
-`serving/routes.py`; new parameters go into `parameters`, new documents into `shapes`.
+`/openapi.json`, and the table of routes in the built site. For a new route, write its handler and add its path to
+`serving/routes.py` and to the overview in docs/http-api.md; new parameters go into `parameters`, new documents into
+`shapes`.
 
 Texts are Markdown. Links are relative to docs/http-api.md.
 """
@@ -45,8 +46,9 @@ Responder = Callable[..., Awaitable[None]]
 ResponderT = TypeVar("ResponderT", bound=Responder)
 
 Right = Literal["open", "any", "metrics", "read", "write", "admin"]
-"""What a caller needs. `open`: not even a token; `any`: a valid token, whatever its rights. For `read` and
-`write`, `req.store` checks each key; the router checks the others."""
+"""The right that a caller needs. `open`: not even a token; `any`: a valid token, whatever its rights. For `read` and
+`write`, `req.store` checks each key; the router checks the others.
+"""
 
 
 class Answer(NamedTuple):
@@ -170,7 +172,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`sealed`: the store refuses writes until its [engine is changed](clustering.md#change-the-engine); retries "
         "of writes applied before, with their idempotency key, still get their answer. `held`: another client holds "
         "it; `not_a_number`; `lease_exists`; `foreign_key`: a key stored among the claims is not a claim; "
-        "`not_granted`: the name lacks what it should lose; "
+        "`not_granted`: the name does not have the right or token to remove; "
         "`turn_passed`: the client's [next write](#trying-again) came first; `upgrade_first`: some nodes run a "
         "release without this request",
     ),
