@@ -117,12 +117,12 @@ def import_lines(
                 raise
             kind = (
                 OutcomeUnknown if error.outcome == "unknown" else ClientError
-            )  # others promise that nothing changed
+            )  # other error classes would promise that nothing changed
             raise kind(f"{error}. The {written:,} keys before that line were written") from error
     tell(answer, f"{answer['written']:,} keys written, revision {answer['revision']}", as_json=as_json)
     if skipped := answer.get("skipped"):
         typer.echo(
-            f'{skipped:,} keys with a time to live or a lease were skipped; to import them for good, remove "lease" '
+            f'{skipped:,} keys with a time to live or a lease were skipped; to import them anyway, remove "lease" '
             "from their lines",
             err=True,
         )

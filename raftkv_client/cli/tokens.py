@@ -48,7 +48,7 @@ Read = Annotated[
 ]
 Write = Annotated[
     list[str] | None,
-    typer.Option("--write", help="The right to write and read it; repeatable.", show_default=False),
+    typer.Option("--write", help="Like --read, plus the right to write; repeatable.", show_default=False),
 ]
 Admin = Annotated[bool, typer.Option("--admin", help="The right to do everything.")]
 Metrics = Annotated[bool, typer.Option("--metrics", help="The right to read /metrics.")]
@@ -66,7 +66,7 @@ def add(
     metrics: Metrics = False,
     subject: Annotated[
         str,
-        typer.Option("--subject", help="The common name of a certificate that leads to it.", show_default=False),
+        typer.Option("--subject", help="The common name of its client certificate.", show_default=False),
     ] = "",
     no_token: Annotated[bool, typer.Option("--no-token", help="Only add rights; make no new token.")] = False,
     config: Config = None,
@@ -129,10 +129,9 @@ def remove(
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """Remove a name with all its tokens, or only what the options say.
+    """Remove a name with all its tokens, or only the parts that the options select.
 
-    Returns when every member enforces that. Exit code 5 if some have not
-    confirmed it after 30 seconds.
+    Returns when every member enforces the change. Exit code 5 if some have not confirmed it after 30 seconds.
     """
     if token_id == "":  # most likely an unset shell variable, which must not remove the whole name
         raise InvalidRequest("--id is empty; give a token's id, or leave the option out to remove the whole name")
@@ -163,7 +162,7 @@ def can(
     config: Config = None,
     as_json: Json = False,
 ) -> None:
-    """Say whether a name has a right, and by which rule. Exit code 1 if it has not."""
+    """Say whether a name has a right, and by which rule. Exit code 1 if it does not."""
     if config:
         found = _on_this_machine(config, lambda names: names.can(name, right, os.fsencode(key)))
     else:
@@ -184,7 +183,7 @@ def _ask(connect: Connect, method: str, target: str, body: bytes = b"") -> Any:
 
 
 def _on_this_machine(path: Path, call: Callable[[Administration], Awaitable[dict[str, Any]]]) -> Any:
-    """Return the answer of the node with this configuration. Raises the server's errors, which it reports itself."""
+    """Return the answer of the local node with this configuration. The server's `raftkv` reports the errors."""
     import asyncio  # noqa: PLC0415 - slow to import
 
     try:

@@ -74,7 +74,7 @@ class MemoryStorage(Storage):
             self._restore.discard()
 
     def _switch(self, tables: MemoryTables) -> None:
-        """Replace the tables. The old ones live on only as long as snapshots use them."""
+        """Replace the tables. The old ones stay in memory only while snapshots use them."""
         self._tables, self._restore = tables, None
         self._generation += 1
 
@@ -239,7 +239,7 @@ class _MemoryWrite(WriteTransaction):
 
 def _check_key(key: bytes) -> None:
     if not 1 <= len(key) <= TABLE_KEY_BYTES_MAX:
-        raise StorageError(f"memory: a table key has 1 to {TABLE_KEY_BYTES_MAX} bytes, this one {len(key)}")
+        raise StorageError(f"memory: a table key must have 1 to {TABLE_KEY_BYTES_MAX} bytes, not {len(key)}")
 
 
 def _check_keys(keys: Collection[bytes]) -> None:

@@ -29,8 +29,10 @@ TOKEN_BYTES: Final = 32
 
 
 class Administration:
-    """Results are ready for JSON. Their `unconfirmed` lists the members that may not enforce the change yet. All
-    methods raise RequestError; on a `LimitedStore` they need the right `admin`."""
+    """Manages names. Results are ready for JSON; `unconfirmed` lists the members that may not enforce a change yet.
+
+    All methods raise RequestError. On a `LimitedStore` they need the right `admin`.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -81,7 +83,7 @@ class Administration:
             return ["all members"]
 
     async def _propose(self, command: bytes) -> Outcome:
-        """Members of a new cluster report their release just after they are ready, so wait a moment for that."""
+        """Propose, retrying briefly: members of a new cluster report their release only just after they are ready."""
         for _attempt in range(round(REPORTS_S / AGAIN_S)):
             try:
                 return await self._store.propose(command)
@@ -94,7 +96,9 @@ class Administration:
     async def can(self, name: str, right: str, key: bytes = b"") -> dict[str, Any]:
         """Say whether a name has a right, and by which rule. `read` and `write` need a key."""
         if right not in get_args(Right):
-            raise InvalidRequest(f"a right is read, write, admin or metrics, not {shown(right)}", code="bad_right")
+            raise InvalidRequest(
+                f"the right must be read, write, admin or metrics, not {shown(right)}", code="bad_right"
+            )
         known = (await self._names()).get(name)
         if known is None:
             raise Refused(f"there is no name {shown(name)}; `raftkv token list` shows the names", code="no_such_name")
@@ -106,7 +110,7 @@ class Administration:
         return {"allowed": bool(rule), "rule": rule}
 
     async def _names(self) -> dict[str, Name]:
-        """Return the names, including all changes that were acknowledged before."""
+        """Return the names, including every change acknowledged before this call."""
         await self._store.get_many([])  # a read barrier
         return decode_names((await self._store.names()).row)[1]
 
@@ -130,7 +134,7 @@ class Administration:
 def _token_id(text: str) -> bytes:
     if text and (len(text) != 2 * TOKEN_ID_BYTES or text.strip("0123456789abcdef")):
         raise InvalidRequest(
-            f"a token's id has {2 * TOKEN_ID_BYTES} hexadecimal digits, as `raftkv token list` shows it",
+            f"a token's id must have {2 * TOKEN_ID_BYTES} hexadecimal digits, as `raftkv token list` shows it",
             code="bad_token",
         )
     return bytes.fromhex(text)

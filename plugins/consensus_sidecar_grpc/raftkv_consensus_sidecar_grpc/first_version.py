@@ -24,7 +24,7 @@ ANSWER_S: Final = 0.1
 
 
 class Tokens:
-    """What callers must send as `authorization: Bearer TOKEN` in their metadata."""
+    """The tokens that callers must send in their metadata, as `authorization: Bearer TOKEN`."""
 
     def __init__(self, path: str) -> None:
         """Raises ConfigError for a file without a token."""
@@ -36,7 +36,7 @@ class Tokens:
         """Why a call is refused; "" if it is not."""
         scheme, _, token = str(dict(metadata).get("authorization", "")).partition(" ")
         if scheme.lower() != "bearer":
-            return "this node asks for a token: send the metadata `authorization: Bearer TOKEN`"
+            return "this node requires a token: send the metadata `authorization: Bearer TOKEN`"
         return "" if self._file.allows(token.strip().encode()) else "unknown token"
 
 
