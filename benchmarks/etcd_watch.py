@@ -1,7 +1,7 @@
 """etcd's clients for `benchmarks.many_clients`: leases, puts, and watches that cost the client next to nothing.
 
 A watch is gRPC's request as bytes on a connection of its own, because ten thousand channels of a gRPC library would
-take the machine from what is measured. It can receive 64 KiB, as it never gives the server more room.
+leave the server no processor time. It can receive 64 KiB, as it never gives the server more room.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ HEADERS: Final = {
 
 
 def watch_request(prefix: str) -> bytes:
-    """Everything that a client sends: the beginning of HTTP/2, its settings, the headers and the message."""
+    """Return all that a client sends: the preface of HTTP/2, its settings, the headers and the message."""
     end = prefix[:-1] + chr(ord(prefix[-1]) + 1)
     message = _field(1, _field(1, prefix.encode()) + _field(2, end.encode()))
     headers = b"".join(b"\0" + _text(name) + _text(value) for name, value in HEADERS.items())
@@ -59,7 +59,7 @@ class EtcdClient:
 
 
 def _field(number: int, value: bytes | int) -> bytes:
-    """Of a protobuf message."""
+    """Encode a field of a protobuf message."""
     if isinstance(value, int):
         return _varint(number << 3) + _varint(value)
     return _varint(number << 3 | 2) + _varint(len(value)) + value
@@ -74,7 +74,7 @@ def _varint(value: int) -> bytes:
 
 
 def _text(value: str) -> bytes:
-    """Of HPACK, uncompressed."""
+    """Encode a string for HPACK, uncompressed."""
     return bytes((len(value),)) + value.encode()
 
 

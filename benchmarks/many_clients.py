@@ -4,7 +4,7 @@ Each client has a lease, a watch of its own keys, and now and then writes one of
 
 - the processor time of a put of other keys, without the clients and beside their watches, less what those cost by
   themselves;
-- processor time and own memory of all processes while the clients do what they do;
+- processor time and own memory of all processes while the clients run;
 - how long it takes from a client's write to the event of its watch;
 - what one change costs that all clients watch, and how long it takes until all have heard of it.
 

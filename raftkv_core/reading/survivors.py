@@ -1,4 +1,4 @@
-"""Finds what is left of the compacted revision, for watches that start exactly there.
+"""Finds the surviving changes of the compacted revision, for watches that start exactly there.
 
 `Store.watch` refuses such a start, because it promises every change. etcd's clients expect it to work, with the puts
 of that revision but not its deletes:

@@ -90,7 +90,7 @@ class Failure(NamedTuple):
 def failure_of(error: Exception, *, needs_leader: bool = False) -> Failure:
     """Describe any exception, and log one that is a defect.
 
-    Only a client that `needs_leader` is told that there is none: Go's client gives a watch up after that text, and
+    Only a client that `needs_leader` gets the error "no leader": Go's client gives a watch up after that text, and
     resumes it after any other.
     """
     if not isinstance(error, errors.RequestError):

@@ -1,4 +1,4 @@
-"""What gRPC and the JSON gateway each provide to carry calls."""
+"""The interface that gRPC and the JSON gateway implement to carry calls."""
 
 from __future__ import annotations
 

@@ -69,7 +69,7 @@ class UnaryRoute(CodedRoute):
                 request = coding.request(exchange, method.request)
                 response = await method.answer_stranger(request, exchange.connection.address)
             coding.answer(exchange, response)
-        except Exception as error:  # noqa: BLE001 - the client is told, and a defect is logged
+        except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
             self.refuse(exchange, error)
 
     def _is_known(self, exchange: Exchange) -> bool:
@@ -96,7 +96,7 @@ class StreamRoute(CodedRoute):
             with self._node.needing_leader(exchange.fail) if exchange.head.needs_leader else nullcontext():
                 await self._method.serve(self.admit(exchange), _Call(exchange, self.coding, self._method))
             self.coding.end(exchange)
-        except Exception as error:  # noqa: BLE001 - the client is told, and a defect is logged
+        except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
             self.refuse(exchange, error)
 
 

@@ -20,7 +20,7 @@ _logger = logging.getLogger("raftkv.transport")
 
 
 class Worker:
-    """What the connections of one worker share: their limits, and how much of each is in use."""
+    """The limits that the connections of one worker share, and their current use."""
 
     def __init__(self, settings: EtcdSettings, figures: Figures) -> None:
         self.settings = settings
@@ -150,12 +150,12 @@ class ClientSocket(asyncio.Protocol):
                 self.worker.limit_unread()
 
     def count_buffered(self) -> None:
-        """Note what the socket has not taken."""
+        """Count the bytes that the socket has not taken."""
         before, self._buffered_bytes = self._buffered_bytes, self.transport.get_write_buffer_size() * self.is_full
         self.count_unread(self._buffered_bytes - before)
 
     def close(self) -> None:
-        """Close the socket, after what was written."""
+        """Close the socket once its buffer is sent."""
         if not self.is_closing:
             self.flush()
             self._end()

@@ -49,7 +49,7 @@ class Exchange(ABC):
 
     # The class holds what most exchanges never change, because setting it would cost each request a microsecond.
     body: bytes | bytearray = b""
-    """What has arrived and was not taken."""
+    """The received bytes that the route has not taken yet."""
     is_complete = False
     """The client has sent everything."""
     has_begun = False
@@ -85,7 +85,7 @@ class Exchange(ABC):
 
     @abstractmethod
     def end(self, trailers: Fields | None = None) -> None:
-        """End the answer, after what was added."""
+        """End the answer once its data is sent."""
 
     @property
     @abstractmethod
@@ -186,7 +186,7 @@ class Exchange(ABC):
             self.fail(node_stopping())
 
     def relieve(self) -> None:
-        """Wake those who wait in `drained`."""
+        """Wake the tasks that wait in `drained`."""
         if self._drainage is not None and not self.is_congested:
             self._drainage.set()
             self._drainage = None

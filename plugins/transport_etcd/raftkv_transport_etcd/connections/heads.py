@@ -13,7 +13,7 @@ HEAD_BYTES_MAX: Final = 16 << 10
 
 
 class Head(NamedTuple):
-    """What matters in the headers of a request."""
+    """The headers of a request that this server uses."""
 
     method: bytes
     path: bytes

@@ -16,7 +16,7 @@ from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Fields, Head
 __all__ = ["Http1"]
 
 AHEAD_BYTES_MAX: Final = 64 << 10
-"""What a client may send before the previous request is answered."""
+"""Limit on the bytes that a client sends before the previous request is answered."""
 UNUSED_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
 """How much of a refused body is read. A client that is still sending would lose the refusal if the socket closed."""
 STEP_BYTES: Final = 4 << 10

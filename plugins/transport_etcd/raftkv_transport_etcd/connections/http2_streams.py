@@ -36,7 +36,7 @@ _pack: Final = FRAME_HEAD.pack
 
 
 class Sender:
-    """What the streams of one connection share."""
+    """The window and the queue that the streams of one connection share."""
 
     def __init__(self, connection: ClientSocket, credit: int) -> None:
         self.connection = connection
@@ -156,7 +156,7 @@ class Stream(Exchange):
             self._taken_bytes = 0
 
     def flush(self) -> None:
-        """Send what there is room for. If only the connection lacks room, get in line for it."""
+        """Send as much as fits. If only the connection lacks room, get in line for it."""
         sender, connection, pending = self._sender, self.connection, self._pending
         while pending and self.window > 0:
             if connection.is_full or sender.window <= 0:

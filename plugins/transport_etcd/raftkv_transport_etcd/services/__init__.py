@@ -1,1 +1,1 @@
-"""etcd's services, implemented on a `Store`. `methods.py` lists what is served."""
+"""etcd's services, implemented on a `Store`. `methods.py` lists the methods."""

@@ -28,7 +28,7 @@ from raftkv_transport_etcd.services.rows import key_value, span_of
 __all__ = ["Claims"]
 
 FEW_CLAIMS: Final = 128
-"""The store reads so many rows without a thread."""
+"""The largest page that the store reads without a thread."""
 SESSION_S: Final = 60
 """Time to live of the lease that a client gets if it names none, as in etcd."""
 

@@ -98,7 +98,7 @@ class Followers:
                 group.task.cancel()
 
     def deliver(self, page: ChangesPage, watches: Iterable[Watch]) -> None:
-        """Send each watch what it lacks of the page, which must not begin after the watch's revision."""
+        """Send each watch the changes that it lacks. The page must not begin after the watch's revision."""
         header = WatchResponse(header=self._node.header(page.revision)).SerializeToString()
         changes, now = page.changes, monotonic()
         first, last = (changes[0].revision, changes[-1].revision) if changes else (0, 0)

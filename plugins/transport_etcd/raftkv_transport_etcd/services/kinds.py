@@ -1,4 +1,4 @@
-"""What a method is: one request with one answer, or a stream of both."""
+"""The two kinds of method: one request with one answer, or a stream of both."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What all services know about the node: the header of responses, the current revision, and its leader."""
+"""Facts about the node that all services need: the header of responses, the current revision, and the leader."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def id_of(node_id: str) -> int:
 
 
 class Node:
-    """It uses the store without any client's rights."""
+    """Reads these facts from the store, without checking a client's rights."""
 
     def __init__(self, store: Store, node_id: str, figures: Figures) -> None:
         self.store = store

@@ -14,7 +14,7 @@ from raftkv_transport_etcd.services.rows import Row, span_of
 __all__ = ["Pages"]
 
 FIRST_ROWS: Final = 128
-"""Most ranges fit, and the store reads so many without a thread."""
+"""Most ranges fit into this page, which the store reads without a thread."""
 ROWS_MAX: Final = 2_000
 PAGE_BYTES: Final = 4 << 20
 """The size that later pages aim at."""

@@ -29,7 +29,7 @@ _DENIED: Final = "rpc error: code = PermissionDenied desc = etcdserver: permissi
 
 
 class Watches:
-    """What the streams of one process share."""
+    """The state that the streams of one process share."""
 
     def __init__(self, node: Node, settings: EtcdSettings, figures: Figures) -> None:
         self.node = node
