@@ -228,7 +228,7 @@ def test_a_node_whose_volume_is_lost_begins_no_second_cluster(containers: Contai
     containers.wipe("node1")
     refused = containers.run("node1")
     assert refused.returncode == 3, refused.stderr
-    assert "no cluster is begun here" in refused.stderr
+    assert "cannot bootstrap" in refused.stderr
     assert set(containers.cluster_ids().values()) == ids
     containers.wait_ready("node2", "node3")
     assert containers.nodes["node2"].served("PUT", "/v1/kv/hello", b"again").status == 204

@@ -292,5 +292,5 @@ def _read_frame(segment: Segment, extent: Extent) -> list[Entry]:
             return decode_entries(header, payload)
     raise LogDamaged(
         f"{segment.path} at offset {offset}: the frame with the entries {first} to {last} "
-        "does not read back; replace this node"
+        "is damaged; replace this node"
     )

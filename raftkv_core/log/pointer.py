@@ -101,4 +101,4 @@ def _decode(data: bytes, path: Path) -> Pointer:
                     "start the release that wrote it"
                 )
             return Pointer(log_id, history_id[:length], first)
-    raise LogDamaged(f"{path} at offset 0: the pointer file does not read back; replace this node")
+    raise LogDamaged(f"{path} at offset 0: the pointer file is damaged; replace this node")

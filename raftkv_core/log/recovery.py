@@ -233,7 +233,7 @@ def _strays(reader: _Reader, beyond: list[Segment]) -> list[_Stray]:
                 # Only one frame is missing: the first one of the next segment.
                 path, offset = end.path.with_name(segment_name(end.number + 1)), 0
             raise LogDamaged(
-                f"{path} at offset {offset}: the frame that was synced here does not read back "
+                f"{path} at offset {offset}: the frame that was synced here is damaged "
                 f"(a later one is in {stray.segment.path.name} at offset {stray.offset}); replace this node"
             )
     return found

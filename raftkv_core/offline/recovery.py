@@ -92,7 +92,7 @@ def _check_trusted(data: DataDirectory) -> None:
     """Refuse data that differed from the other members'."""
     if data.faulty:
         raise DataDirectoryError(
-            f"{data.path} is not recovered: {data.faulty}. Recover another node of the cluster; if there is "
+            f"{data.path} cannot be recovered: {data.faulty}. Recover another node of the cluster; if there is "
             f"none, remove {data.faulty_file} first and check the recovered data"
         )
 

@@ -42,7 +42,9 @@ class ServingSettings(ListenerSettings, kw_only=True):
         from raftkv_core.serving.tokens import TokenFile  # noqa: PLC0415 - slow to import
 
         if self.access == "names" and not self.token_file:
-            raise ConfigError(f"transport {self.transport} knows no names; set transport.{self.transport}.token_file")
+            raise ConfigError(
+                f"transport {self.transport} does not support names; set transport.{self.transport}.token_file"
+            )
         return TokenFile(Path(self.token_file)) if self.token_file else None
 
 

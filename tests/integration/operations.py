@@ -334,7 +334,7 @@ def change(what: str, node_id: str, url: str) -> None:
         done = raftkv("members", what, node_id, "--url", url)
         if "members would be reached" in done.stderr:  # one that stood still is taken for away
             return False
-        is_made = ExitCode.OUTCOME_UNKNOWN in codes and "is no member" in done.stderr
+        is_made = ExitCode.OUTCOME_UNKNOWN in codes and "is not a member" in done.stderr
         assert done.returncode in (0, *AGAIN) or is_made, done
         codes.append(done.returncode)
         return done.returncode not in AGAIN

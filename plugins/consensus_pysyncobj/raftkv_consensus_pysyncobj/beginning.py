@@ -76,7 +76,7 @@ class Beginning:
         if not waiting:
             await clock.sleep(LISTEN_S)
             if peer := engine.wire.greeting.missed_by:
-                raise IdentityMismatch(f"no cluster is begun here: {peer} calls this node, and {replacement(me)}")
+                raise IdentityMismatch(f"cannot bootstrap: {peer} calls this node, and {replacement(me)}")
             return True
         log.info("told to begin a cluster: the others are asked whether they belong to one", peers=list(waiting))
         say_at = clock.monotonic() + SAY_EVERY_S
@@ -116,7 +116,7 @@ class Beginning:
         if not standing.begun:
             if standing.members and standing.members != self._wanted:
                 raise IdentityMismatch(
-                    f"{node_id} is told to begin a cluster of other members than this node: there "
+                    f"{node_id} is set to bootstrap with different members than this node: there "
                     f"{_shown(standing.members)}, here {_shown(self._wanted)}; give every node the same "
                     "cluster.members"
                 )
@@ -126,9 +126,9 @@ class Beginning:
         if me in standing.members and standing.directories.get(me, mine) == mine:
             return False
         if me in standing.members:
-            raise IdentityMismatch(f"no cluster is begun here: at {node_id}, {replacement(me)}")
+            raise IdentityMismatch(f"cannot bootstrap: at {node_id}, {replacement(me)}")
         raise IdentityMismatch(
-            f"no cluster is begun here: {node_id} belongs to one already, whose members are "
+            f"cannot bootstrap: {node_id} is already in a cluster, whose members are "
             f"{_shown(standing.members)}; to join it, set node.bootstrap = false, and node.join_addr (JOIN_ADDR) to "
             "the management address of a member"
         )

@@ -108,7 +108,7 @@ class Changes:
         with self._alone():
             if node_id not in now:
                 raise InvalidRequest(
-                    f"{node_id} is no member; the members are {', '.join(now)}", code="no_such_member"
+                    f"{node_id} is not a member; the members are {', '.join(now)}", code="no_such_member"
                 )
             if len(now) == 1:
                 raise InvalidRequest("the last member cannot be removed", code="last_member")
@@ -147,7 +147,7 @@ class Changes:
         raft.connected(node_id, link.connected)
         try:
             if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(REACH_S))):
-                raise Unavailable(f"{node_id} at {address} is not reached: {link.refusal or 'no answer'}; retry")
+                raise Unavailable(f"{node_id} at {address} is unreachable: {link.refusal or 'no answer'}; retry")
             with self._alone():
                 while True:
                     began = engine.context.clock.monotonic()
@@ -215,7 +215,7 @@ class Changes:
             lambda: not engine.leads_in(term) or engine.machine.applied.index >= position.index, deadline
         )
         if engine.machine.applied.index < position.index:
-            raise OutcomeUnknown("the change was not seen to be committed; list the members to see if it was made")
+            raise OutcomeUnknown("the change was not confirmed in time; list the members to see if it was made")
 
     async def hand_over(self, node_id: str | None, timeout_s: float) -> None:
         """Let another member lead: wait until it has the whole log, then ask it to stand for election."""
@@ -224,7 +224,7 @@ class Changes:
         if node_id == engine.me:
             return
         if node_id is not None and node_id not in others:
-            raise InvalidRequest(f"{node_id} is no member", code="no_such_member")
+            raise InvalidRequest(f"{node_id} is not a member", code="no_such_member")
         if not others:
             raise InvalidRequest("there is no other member to lead", code="last_member")
         if engine.handing_over:

@@ -170,7 +170,7 @@ class Greeting:
             return self.closed
         if self._is_strange(hello.history_id):
             return (
-                f"this is another history than {hello.history_id.hex()}: a cluster that was restored or recovered "
+                f"this cluster's history is not {hello.history_id.hex()}: a cluster that was restored or recovered "
                 "refuses nodes with older data; start the node with an empty data directory and a new node.id"
             )
         return replacement(hello.node_id) if self.is_other(hello.node_id, hello.directory_id) else ""

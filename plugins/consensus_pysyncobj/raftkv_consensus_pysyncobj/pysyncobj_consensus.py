@@ -434,7 +434,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             )
         if links and all(link.connected for link in links):
             return "the other members are reachable and are electing a leader"
-        return next((f"{link.node_id} is not reached: {link.refusal}" for link in links if link.refusal), "")
+        return next((f"{link.node_id} is unreachable: {link.refusal}" for link in links if link.refusal), "")
 
     def refuse_to_lead(self, reason: str) -> None:
         self.context.logger.warning("this node never leads again", reason=reason)

@@ -196,7 +196,7 @@ class Wire:
             self._server = await self.context.network.listen(self.context.bind, self._accept)
         except OSError as error:
             raise ConfigError(
-                f"members cannot be listened for at {self.context.bind}: {error}; choose another node.raft_bind"
+                f"cannot listen for members at {self.context.bind}: {error}; choose another node.raft_bind"
             ) from error
 
     def close(self) -> None:

@@ -165,7 +165,7 @@ class TestMembers(Nodes):
         await until(lambda: len(leader.engine.member_statuses()) == 4, lambda: "the newcomer is not in the list")
         assert leader.engine.member_statuses()[-1].role == "learner"
         assert len(leader.engine.members()) == 3
-        with pytest.raises(Unavailable, match=r"node9 at .* is not reached"):
+        with pytest.raises(Unavailable, match=r"node9 at .* is unreachable"):
             await asyncio.wait_for(adding, 2 * SOON_S)
         assert len(leader.engine.member_statuses()) == 3
 
@@ -176,7 +176,7 @@ class TestMembers(Nodes):
         follower = cluster.others(leader)[0]
         await soon(follower.engine.remove_member(leader.node_id, SOON_S))
         assert leader.node_id not in {each.node_id for each in follower.engine.members()}
-        await until(lambda: not leader.leads, lambda: "a node that is no member leads")
+        await until(lambda: not leader.leads, lambda: "a node that is not a member leads")
         await leader.stop()
         await (await cluster.leader()).write()
 

@@ -309,7 +309,9 @@ def refusal(error: CallFailed) -> RaftkvError:
         ending = error.ending
         if ending.status == BAD_CONFIGURATION:
             remedy = (
-                f"; it is of another release than this node. {REMEDY}" if "unknown field" in ending.reason else ""
+                f"; it is from a different release than this node. {REMEDY}"
+                if "unknown field" in ending.reason
+                else ""
             )
             return ConfigError(f"the sidecar refused its configuration: {ending.reason}{remedy}")
         if ending.status == BAD_ADDRESS:

@@ -391,7 +391,9 @@ def test_a_program_of_another_release_names_what_builds_it(place: OneNode) -> No
 
     async def scenario() -> None:
         place.make()
-        with pytest.raises(ConfigError, match=r'unknown field "new"; it is of another release .*: make sidecar'):
+        with pytest.raises(
+            ConfigError, match=r'unknown field "new"; it is from a different release .*: make sidecar'
+        ):
             await place.engine.bootstrap(place.nodes.members, Position(0, 0))
         await place.stop()
 

@@ -136,7 +136,7 @@ def test_the_stores_cluster_is_told(context: ConsensusContext) -> None:
 def test_a_missing_program_names_what_builds_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error has one line."""
     monkeypatch.setattr(program, "PACKED", tmp_path / "raftkv-sidecar")
-    with pytest.raises(ConfigError, match=r"is not there; the first start .*\. To build it: make sidecar"):
+    with pytest.raises(ConfigError, match=r"is missing; the first start .*\. To build it: make sidecar"):
         find_program("")
     (tmp_path / "raftkv-sidecar").write_text("#!/bin/sh\n")
     with pytest.raises(ConfigError, match="is not executable: chmod"):

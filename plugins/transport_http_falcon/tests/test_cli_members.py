@@ -251,7 +251,7 @@ def test_removing_what_is_needed_is_refused(served: Any, run: Run, cluster: list
     [
         (Unavailable("no leader"), ExitCode.NOT_APPLIED),
         (OutcomeUnknown("who knows"), ExitCode.OUTCOME_UNKNOWN),
-        (InvalidRequest("node9 is no member", code="no_such_member"), ExitCode.CONFIGURATION),
+        (InvalidRequest("node9 is not a member", code="no_such_member"), ExitCode.CONFIGURATION),
     ],
 )
 @pytest.mark.parametrize("words", [("add", "n", "a:1"), ("remove", "n", "--force"), ("transfer",)])

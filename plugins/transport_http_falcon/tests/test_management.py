@@ -83,7 +83,7 @@ def test_leaving(served: Any) -> None:
 
     async def remove(node_id: str, *, timeout_s: float) -> None:
         if node_id == "node9":
-            raise InvalidRequest("node9 is no member", code="no_such_member")
+            raise InvalidRequest("node9 is not a member", code="no_such_member")
         removed.append(node_id)
 
     served.store.remove_member = remove
@@ -92,7 +92,7 @@ def test_leaving(served: Any) -> None:
     form = {"Content-Type": "application/x-www-form-urlencoded"}
     assert served.management.request("POST", "/remove", b"peerID=node3", form).status == 200
     assert removed == ["node2", "node3"]
-    for query, said in (("", b"Missing peerID"), ("?peerID=node9", b"node9 is no member")):
+    for query, said in (("", b"Missing peerID"), ("?peerID=node9", b"node9 is not a member")):
         answer = served.management.get(f"/remove{query}")
         assert (answer.status, answer.body) == (400, said)
     served.management.get("/remove?peerID=node2", Sec_Fetch_Site="cross-site").assert_problem(403, "cross_origin")

@@ -119,7 +119,7 @@ func (e *Engine) listen(ctx context.Context) error {
 	case <-time.After(config.Milliseconds(e.config.HeartbeatTimeoutMS)):
 	}
 	if caller := e.port.MissedBy(); caller != "" {
-		return refused("no cluster is begun here: %s calls this node, and %v", caller, peers.Replacement(e.config.NodeID))
+		return refused("cannot bootstrap: %s calls this node, and %v", caller, peers.Replacement(e.config.NodeID))
 	}
 	return nil
 }
@@ -136,7 +136,7 @@ func (e *Engine) free(member *pb.Member, stand *peerpb.StandResponse, wanted []*
 	name, theirs := member.GetNodeId(), addresses(stand.GetMembership().GetMembers())
 	if !stand.GetBegun() {
 		if len(theirs) > 0 && !maps.Equal(theirs, addresses(wanted)) {
-			return false, refused("%s is told to begin a cluster of other members than this node: there %s, here %s; "+
+			return false, refused("%s is set to bootstrap with different members than this node: there %s, here %s; "+
 				"give every node the same cluster.members", name, shown(theirs), shown(addresses(wanted)))
 		}
 		e.beginning.mu.Lock()
@@ -152,9 +152,9 @@ func (e *Engine) free(member *pb.Member, stand *peerpb.StandResponse, wanted []*
 			e.logger.Info("this cluster was begun by another member, which is waited for", "peer", name)
 			return false, nil
 		}
-		return false, refused("no cluster is begun here: at %s, %v", name, peers.Replacement(e.config.NodeID))
+		return false, refused("cannot bootstrap: at %s, %v", name, peers.Replacement(e.config.NodeID))
 	}
-	return false, refused("no cluster is begun here: %s belongs to one already, whose members are %s; to join it, set "+
+	return false, refused("cannot bootstrap: %s is already in a cluster, whose members are %s; to join it, set "+
 		"node.bootstrap = false, and node.join_addr (JOIN_ADDR) to the management address of a member",
 		name, shown(theirs))
 }

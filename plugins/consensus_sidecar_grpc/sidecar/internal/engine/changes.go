@@ -177,7 +177,7 @@ func (e *Engine) remove(ctx context.Context, raftNode *raft.Raft, nodeID string)
 	server, ok := find(e.servers(), nodeID)
 	switch {
 	case !ok:
-		return notChanged(fmt.Errorf("%s is no member; they are %s", nodeID,
+		return notChanged(fmt.Errorf("%s is not a member; the members are %s", nodeID,
 			shown(addresses(peers.Membership(e.servers()).GetMembers()))), noSuchMember)
 	case server.Suffrage == raft.Voter && len(voters(raftNode)) == 1:
 		return notChanged(errors.New("the last member cannot be removed"), lastMember)
@@ -192,7 +192,7 @@ func (e *Engine) commit(ctx context.Context, future raft.IndexFuture) (uint64, *
 	go func() { committed <- future.Error() }()
 	select {
 	case <-ctx.Done():
-		return 0, maybeChanged("the change was not seen to be committed in time")
+		return 0, maybeChanged("the change was not confirmed in time")
 	case <-e.ctx.Done():
 		return 0, maybeChanged("the node is stopped")
 	case err := <-committed:
@@ -324,7 +324,7 @@ func (e *Engine) transfer(ctx context.Context, raftNode *raft.Raft, nodeID strin
 	case nodeID == e.config.NodeID:
 		return done(), nil
 	case len(asked) == 0 && nodeID != "":
-		return notChanged(fmt.Errorf("%s is no member that could lead", nodeID), noSuchMember), nil
+		return notChanged(fmt.Errorf("%s is not a member that could lead", nodeID), noSuchMember), nil
 	case len(asked) == 0:
 		return notChanged(errors.New("there is no other member to lead"), lastMember), nil
 	}

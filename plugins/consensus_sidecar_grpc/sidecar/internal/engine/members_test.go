@@ -622,7 +622,7 @@ func TestWrongBootstrap(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 	wanted := append(c.wanted(), &pb.Member{NodeId: "n9", Address: stranger.config.Advertise})
-	if _, err := stranger.engine.Ask(ctx, wanted); err == nil || !strings.Contains(err.Error(), "belongs to one already") {
+	if _, err := stranger.engine.Ask(ctx, wanted); err == nil || !strings.Contains(err.Error(), "is already in a cluster") {
 		t.Fatal(err)
 	}
 	short, cancel := context.WithTimeout(context.Background(), 500*time.Millisecond)

@@ -143,7 +143,7 @@ func (e *Engine) probeAll(ctx context.Context, wait time.Duration) {
 			wanted[leader.address] = true
 		}
 	}
-	if len(servers) > 0 && e.changing.TryLock() { // a change may need a connection to a node that is no member yet
+	if len(servers) > 0 && e.changing.TryLock() { // a change may need a connection to a node that is not a member yet
 		e.calls.Keep(wanted)
 		e.changing.Unlock()
 	}

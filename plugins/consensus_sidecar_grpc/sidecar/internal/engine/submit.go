@@ -116,7 +116,7 @@ func (e *Engine) reach(ctx context.Context, leader peers.Address) (peerpb.PeerCl
 	defer cancel()
 	peer, err := e.calls.Ready(ctx, leader)
 	if err != nil {
-		return nil, unavailable("%s, which leads, is not reached; retry", leader.NodeID)
+		return nil, unavailable("the leader %s is unreachable; retry", leader.NodeID)
 	}
 	return peer, nil
 }

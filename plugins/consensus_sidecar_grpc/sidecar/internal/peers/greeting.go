@@ -224,7 +224,7 @@ func (g *Greeter) whyNot(greeting *peerpb.Greeting, proved bool) string {
 		greeting.GetToDirectoryId() != g.config.DirectoryID: // reported on the node itself, where its operator reads it
 		return Replacement(g.config.NodeID).Error()
 	case g.isStrange(greeting.GetHistoryId()):
-		return fmt.Sprintf("this is another history than %s: a cluster that was restored or recovered takes no node with "+
+		return fmt.Sprintf("this cluster's history is not %s: a cluster that was restored or recovered takes no node with "+
 			"older data; start it with an empty data directory and a new node.id", hex.EncodeToString(greeting.GetHistoryId()))
 	case g.isOther(greeting.GetNodeId(), greeting.GetDirectoryId()):
 		return Replacement(greeting.GetNodeId()).Error()
