@@ -346,6 +346,12 @@ def cut_everything(run: Run) -> None:
 def fill_a_disk(run: Run) -> None:
     """Somebody else takes the last byte of one node's disk, for a while. Nobody takes growth until it is over, unless
     that node's database has room within."""
+    with run.workload.disk_is_full():
+        _fill_a_disk(run)
+        run.workload.wait_for(BETWEEN)  # by then the leader has stopped compacting
+
+
+def _fill_a_disk(run: Run) -> None:
     others = run.choice.choice(list(run.cluster.disks.values())).seen / "others"
     with others.open("wb") as file:
         size = 64 << 20

@@ -180,3 +180,11 @@ def test_events_must_be_complete_and_in_order(order: str, acknowledged: list[Cha
     found = "; ".join(flaws(events, acknowledged, 5))
     assert flaw in found if flaw else not found
     assert bool([*differences(events, EVENTS)]) == (events != EVENTS)
+
+
+def test_only_unchecked_revisions_may_be_missing() -> None:
+    """Events and acknowledged changes after them count again."""
+    events = [EVENTS[0], *EVENTS[3:]]
+    assert [*flaws(events, [Change(3, "b", 9)], 6, {3, 6})] == []
+    assert [*flaws([EVENTS[0], EVENTS[4]], [], 5, {3})] == ["revision 5 follows 2"]
+    assert len([*flaws([*events, EVENTS[4]], [Change(4, "b", 9)], 5, {3})]) == 2

@@ -3,6 +3,9 @@
 Each watcher writes its events to a file, one JSON array a line. The first watches all keys. Its events must have
 every revision once and in order, each must follow the last event of its key, and every acknowledged change must be
 among them. The others must have the same events for their prefix.
+
+While a disk is full, the leader compacts all history. A watcher that is behind is then told so, and goes on after the
+compacted revision. One that resumes exactly at it misses its deletes, as in etcd. Such revisions are not checked.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import json
 import random
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -64,6 +67,11 @@ class Watchers:
         self._files = {name: folder / f"watcher-{name}.jsonl" for name in PLANS}
         self._happened = happened
         self._reached = dict.fromkeys(PLANS, FIRST - 1)
+        self._skipped: dict[str, set[int]] = {name: set() for name in PLANS}
+        self._compactions: set[int] = set()
+        """Revisions at which a watch was told that history begins."""
+        self.while_full: set[int] = set()
+        """Revisions that were made while a disk was full."""
         self._last = 0
         self._deadline: float | None = None
         self._faults: list[str] = []
@@ -91,7 +99,10 @@ class Watchers:
                     for response in answer["responses"]:
                         file.writelines(json.dumps(event) + "\n" for event in response["events"])
                         self._note(name, response)
-                    if "ended" in answer:
+                    if compacted := answer.get("compacted"):
+                        self._skip(name, compacted)
+                        node = None
+                    elif "ended" in answer:
                         self._faults.append(f"watcher {name}: {node.node_id} ended the watch: {answer['ended']}")
                         return
 
@@ -104,42 +115,60 @@ class Watchers:
         self._reached[name] = max(reached, events[-1][0] if events else response["revision"])
         self._happened["event"] += len(events)
 
+    def _skip(self, name: str, compacted: int) -> None:
+        self._compactions.add(compacted)
+        self._skipped[name].update(range(self._reached[name] + 1, compacted + 1))
+        self._reached[name] = max(self._reached[name], compacted)
+        self._happened["watch ended by compaction"] += 1
+
     def faults(self, acknowledged: Iterable[Change]) -> list[str]:
         """Return what the watchers got wrong, one sentence each."""
         found = self._faults[:SHOWN]
+        if early := self._compactions - self.while_full:
+            found.append(f"watches ended by a compaction at revision {min(early)}, although no disk was full")
         for name, plan in PLANS.items():
+            unchecked = self.while_full | self._skipped["all"] | self._skipped[name]
             if self._reached[name] < self._last:
                 wrong = iter([f"stopped at revision {self._reached[name]} of {self._last}"])
             elif name == "all":
-                wrong = flaws(self._events(name), acknowledged, self._last)
+                wrong = flaws(self._events(name, unchecked), acknowledged, self._last, unchecked)
             else:
-                expected = (event for event in self._events("all") if event.key.startswith(plan.prefix))
-                wrong = differences(self._events(name), expected)
+                expected = (each for each in self._events("all", unchecked) if each.key.startswith(plan.prefix))
+                wrong = differences(self._events(name, unchecked), expected)
             found += [f"watcher {name}: {each}" for each in itertools.islice(wrong, SHOWN)]
         return found
 
-    def _events(self, name: str) -> Iterator[Event]:
+    def _events(self, name: str, unchecked: Container[int]) -> Iterator[Event]:
         """Up to the last revision that all had to reach: leases may still expire after it."""
         with self._files[name].open(encoding="utf-8") as file:
-            yield from (event for line in file if (event := Event(*json.loads(line))).revision <= self._last)
+            events = (Event(*json.loads(line)) for line in file)
+            yield from (each for each in events if each.revision <= self._last and each.revision not in unchecked)
 
 
-def flaws(events: Iterable[Event], acknowledged: Iterable[Change], last: int) -> Iterator[str]:
-    """Check the events of all keys, with `prev_kv`, from revision `FIRST` to `last`."""
-    missing = {change for change in acknowledged if change.revision >= FIRST}
+def flaws(
+    events: Iterable[Event], acknowledged: Iterable[Change], last: int, unchecked: Container[int] = ()
+) -> Iterator[str]:
+    """Check the events of all keys, with `prev_kv`, from revision `FIRST` to `last`, but for those of `unchecked`."""
+
+    def after(revision: int) -> int:
+        return next(each for each in itertools.count(revision + 1) if each not in unchecked)
+
+    missing = {change for change in acknowledged if change.revision >= FIRST and change.revision not in unchecked}
     newest: dict[str, int] = {}
-    revision = FIRST - 1
+    revision, complete_from = FIRST - 1, FIRST
     for event in events:
-        if event.revision not in (revision, revision + 1):
+        if event.revision not in (revision, after(revision)):
             yield f"revision {event.revision} follows {revision}"
+        if event.revision > revision + 1:
+            complete_from = event.revision
         before = newest.pop(event.key, 0)
-        if event.previous != before and max(event.previous, before) >= FIRST:
+        if event.previous != before and max(event.previous, before) >= complete_from:
             yield f"{event} does not follow the last event of its key, at revision {before}"
         if event.checksum is not None:
             newest[event.key] = event.revision
         missing.discard(Change(event.revision, event.key, event.checksum))
         revision = event.revision
-    if revision != last:
+    if after(revision) <= last:
         yield f"the events end at revision {revision} of {last}"
     for change in sorted(missing, key=lambda change: change.revision):
         yield f"no event for the acknowledged {change}"

@@ -16,8 +16,8 @@ import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from types import TracebackType
 from typing import TypeVar
@@ -93,6 +93,16 @@ class Workload:
         """Return when one more request was refused so, or after `patience_s`."""
         before, end = self.refused[status, code], time.monotonic() + patience_s
         wait_for(lambda: self.refused[status, code] > before or time.monotonic() > end, "a refusal", FINAL_S)
+
+    @contextmanager
+    def disk_is_full(self) -> Iterator[None]:
+        """Tell the watchers which revisions the leader may compact at once."""
+        first = self.history.changes[-1].revision
+        try:
+            yield
+        finally:
+            if self._watchers:
+                self._watchers.while_full.update(range(first, self.history.changes[-1].revision + 1))
 
     def finish(self, patience_s: float = FINAL_S) -> list[str]:
         """Stop, read everything once more, and say what is lost, one sentence each. The nodes must serve: each read

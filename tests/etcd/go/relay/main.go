@@ -259,7 +259,7 @@ func (r *relay) events(ctx context.Context) answer {
 				return answer{"responses": responses, "ended": "the client closed the watch"}
 			}
 			if err := response.Err(); err != nil {
-				return answer{"responses": responses, "ended": err.Error()}
+				return answer{"responses": responses, "ended": err.Error(), "compacted": response.CompactRevision}
 			}
 			events := [][]any{}
 			for _, event := range response.Events {
