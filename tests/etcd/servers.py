@@ -37,16 +37,14 @@ class Node(Deployment):
 
 
 @contextmanager
-def three_nodes(folder: Path) -> Iterator[list[Node]]:
+def three_nodes(folder: Path, engine: str = "pysyncobj") -> Iterator[list[Node]]:
     """Run a cluster. The block begins when each node knows the client URLs of all."""
     peers = {f"node{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
     members = "[cluster.members]\n" + "".join(f'{name} = "{peer}"\n' for name, peer in peers.items())
     with ExitStack() as stack:
         nodes = []
         for name, peer in peers.items():
-            node = Node(
-                folder / name, node_id=name, consensus="pysyncobj", raft=peer, bootstrap=not nodes, extra=members
-            )
+            node = Node(folder / name, node_id=name, consensus=engine, raft=peer, bootstrap=not nodes, extra=members)
             stack.callback(node.clean_up)
             node.start(wait=False)
             nodes.append(node)

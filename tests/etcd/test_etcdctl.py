@@ -1,4 +1,4 @@
-"""etcdctl 3.4 and a current one, against three nodes: every command that docs/etcd.md names."""
+"""etcdctl 3.4 and a current one, against three nodes of either engine: every command that docs/etcd.md names."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ pytestmark = [
     pytest.mark.etcd,
     pytest.mark.http,
     pytest.mark.lmdb,
-    pytest.mark.pysyncobj,
     pytest.mark.timeout(1_200),
 ]
 
@@ -60,13 +59,16 @@ class Etcdctl:
 @pytest.fixture(
     scope="module",
     params=[
-        pytest.param("3.4", marks=pytest.mark.needs("etcdctl")),
-        pytest.param("current", marks=pytest.mark.needs("go")),
+        pytest.param(("3.4", "pysyncobj"), marks=[pytest.mark.needs("etcdctl"), pytest.mark.pysyncobj]),
+        pytest.param(("current", "pysyncobj"), marks=[pytest.mark.needs("go"), pytest.mark.pysyncobj]),
+        pytest.param(("current", "sidecar"), marks=[pytest.mark.needs("go"), pytest.mark.sidecar]),
     ],
+    ids="-".join,
 )
 def etcdctl(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcdctl]:
-    program = "etcdctl" if request.param == "3.4" else build(ETCDCTL)
-    with three_nodes(tmp_path_factory.mktemp("cluster")) as nodes:
+    version, engine = request.param
+    program = "etcdctl" if version == "3.4" else build(ETCDCTL)
+    with three_nodes(tmp_path_factory.mktemp("cluster"), engine) as nodes:
         yield Etcdctl(program, nodes)
 
 

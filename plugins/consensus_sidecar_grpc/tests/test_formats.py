@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import re
+from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from raftkv_core.limits import FORMATS_REPORTED
+from tests.etcd.servers import Gateway, Node, text
 
 SOURCE = Path(__file__).parents[1] / "sidecar" / "internal" / "entries" / "entries.go"
 
@@ -13,3 +17,18 @@ SOURCE = Path(__file__).parents[1] / "sidecar" / "internal" / "entries" / "entri
 def test_the_program_accepts_the_newest_format() -> None:
     """Otherwise the newest commands work with every engine but this one."""
     assert re.findall(r"FormatMost += (\d+)", SOURCE.read_text("utf-8")) == [str(max(FORMATS_REPORTED))]
+
+
+@pytest.mark.etcd
+@pytest.mark.http
+@pytest.mark.lmdb
+def test_a_real_node_applies_commands_of_format_4(tmp_path: Path) -> None:
+    """A nested transaction and a new name pass through the real program."""
+    nested = {"request_txn": {"success": [{"request_put": {"key": text(b"a"), "value": text(b"nested")}}]}}
+    with Node(tmp_path, consensus="sidecar").started() as node, closing(Gateway(node.url)) as gateway:
+        status, answer = gateway.post("/v3/kv/txn", {"success": [nested]})
+        assert status == 200, answer
+        assert node.served("GET", "/v1/kv/a").body == b"nested"
+        added = node.request("POST", "/v1/names/deploy", port=node.management_port)
+        assert added.status < 300, added
+        assert added.json()["id"].encode() in node.request("GET", "/v1/names", port=node.management_port).body
