@@ -288,7 +288,7 @@ class Wire:
         except BROKEN:
             pass  # the peer connects again
         except asyncio.CancelledError:
-            pass  # by `close`; it ends here, as asyncio before Python 3.12 reports a cancelled handler as an error
+            pass  # cancelled by `close`; asyncio before Python 3.12 would report a cancelled handler as an error
         except (WireError, msgspec.MsgspecError, RecursionError) as error:
             self._say_ended(str(error))
         finally:
@@ -319,7 +319,7 @@ class Wire:
         try:
             await asyncio.wait((task, timer), return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
-                raise WireError(f"nothing was heard from the other end for {seconds:g} s")
+                raise WireError(f"the other end was silent for {seconds:g} s")
             return task.result()
         finally:
             task.cancel()

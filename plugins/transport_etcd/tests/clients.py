@@ -6,6 +6,7 @@ import json
 import socket
 import struct
 from collections import defaultdict, deque
+from contextlib import suppress
 from http.client import HTTPConnection, HTTPException
 from urllib.parse import unquote
 
@@ -37,6 +38,15 @@ def framed(message):
     return struct.pack(">BL", 0, len(serialized)) + serialized
 
 
+def read_all(connection):
+    """Return what arrives until the server closes the connection, or resets it because of unread input."""
+    received = bytearray()
+    with suppress(ConnectionError):
+        while part := connection.recv(1 << 20):
+            received += part
+    return bytes(received)
+
+
 class Failed(Exception):
     """A call ended with another status than OK."""
 
@@ -66,6 +76,7 @@ class Http2:
         self.token, self.reads = token, reads
         self.answers = defaultdict(Answer)
         self.farewell = None
+        self.ping_replies = []
         self._missing, self._head, self._is_owing = 0, b"", False
         self.h2 = H2Connection()
         self.h2.initiate_connection()
@@ -138,6 +149,8 @@ class Http2:
             answer.is_over = True
         elif isinstance(event, h2.events.StreamReset):
             answer.is_over, answer.reset = True, event.error_code
+        elif isinstance(event, h2.events.PingAckReceived):
+            self.ping_replies.append(event.ping_data)
         elif isinstance(event, h2.events.ConnectionTerminated):
             self.farewell = event
             self.h2.state_machine.state = h2.connection.ConnectionState.CLIENT_OPEN

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from typing import Final, Protocol
 
 from raftkv_core.errors import InvalidRequest, Overloaded, RequestError, node_stopping
-from raftkv_transport_etcd.connections.connection import Connection
+from raftkv_transport_etcd.connections.client_socket import ClientSocket
 from raftkv_transport_etcd.connections.heads import Fields, Head
 
 __all__ = ["BODY_BYTES_MAX", "Exchange", "Route"]
@@ -49,7 +49,7 @@ class Exchange(ABC):
 
     # The class holds what most exchanges never change, because setting it would cost each request a microsecond.
     body: bytes | bytearray = b""
-    """What has arrived and was not taken."""
+    """The received bytes that the route has not taken yet."""
     is_complete = False
     """The client has sent everything."""
     has_begun = False
@@ -63,7 +63,7 @@ class Exchange(ABC):
     _arrival: asyncio.Future[None] | None = None
     _drainage: asyncio.Event | None = None
 
-    def __init__(self, connection: Connection, head: Head, route: Route) -> None:
+    def __init__(self, connection: ClientSocket, head: Head, route: Route) -> None:
         self.connection = connection
         self.head = head
         self.worker = connection.worker
@@ -85,7 +85,7 @@ class Exchange(ABC):
 
     @abstractmethod
     def end(self, trailers: Fields | None = None) -> None:
-        """End the answer, after what was added."""
+        """End the answer once its data is sent."""
 
     @property
     @abstractmethod
@@ -186,7 +186,7 @@ class Exchange(ABC):
             self.fail(node_stopping())
 
     def relieve(self) -> None:
-        """Wake those who wait in `drained`."""
+        """Wake the tasks that wait in `drained`."""
         if self._drainage is not None and not self.is_congested:
             self._drainage.set()
             self._drainage = None

@@ -9,14 +9,14 @@ from typing import Final
 
 import httptools
 
-from raftkv_transport_etcd.connections.connection import Connection
+from raftkv_transport_etcd.connections.client_socket import ClientSocket
 from raftkv_transport_etcd.connections.exchange import BODY_BYTES_MAX, Exchange, Route
 from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Fields, Head, head_of
 
 __all__ = ["Http1"]
 
 AHEAD_BYTES_MAX: Final = 64 << 10
-"""What a client may send before the previous request is answered."""
+"""Limit on the bytes that a client sends before the previous request is answered."""
 UNUSED_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
 """How much of a refused body is read. A client that is still sending would lose the refusal if the socket closed."""
 STEP_BYTES: Final = 4 << 10
@@ -74,7 +74,7 @@ class Request(Exchange):
 class Http1:
     """Reads requests. The methods that begin with `on_` are the parser's callbacks."""
 
-    def __init__(self, route: Callable[[Head], Route], connection: Connection) -> None:
+    def __init__(self, route: Callable[[Head], Route], connection: ClientSocket) -> None:
         self.route = route
         self.connection = connection
         self._parser = httptools.HttpRequestParser(self)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv_core.errors import Unavailable
-from raftkv_transport_etcd.connections.connection import Connection
+from raftkv_transport_etcd.connections.client_socket import ClientSocket
 from raftkv_transport_etcd.connections.exchange import BODY_BYTES_MAX, Exchange, Route
 from raftkv_transport_etcd.connections.frames import (
     DATA,
@@ -36,9 +36,9 @@ _pack: Final = FRAME_HEAD.pack
 
 
 class Sender:
-    """What the streams of one connection share."""
+    """The window and the queue that the streams of one connection share."""
 
-    def __init__(self, connection: Connection, credit: int) -> None:
+    def __init__(self, connection: ClientSocket, credit: int) -> None:
         self.connection = connection
         self.window = self.first_window = FIRST_WINDOW
         self.credit = credit
@@ -156,7 +156,7 @@ class Stream(Exchange):
             self._taken_bytes = 0
 
     def flush(self) -> None:
-        """Send what there is room for. If only the connection lacks room, get in line for it."""
+        """Send as much as fits. If only the connection lacks room, get in line for it."""
         sender, connection, pending = self._sender, self.connection, self._pending
         while pending and self.window > 0:
             if connection.is_full or sender.window <= 0:

@@ -25,7 +25,19 @@ __all__ = ["Followers", "Watch"]
 class Watch:
     """One watch of a client."""
 
-    __slots__ = ("after", "call", "left", "name", "quiet_since", "sent", "skips", "span", "taste", "wants_progress")
+    __slots__ = (
+        "after",
+        "call",
+        "is_held",
+        "left",
+        "name",
+        "quiet_since",
+        "sent",
+        "skips",
+        "span",
+        "taste",
+        "wants_progress",
+    )
 
     def __init__(
         self, call: Call[WatchRequest], watch_id: int, request: WatchCreateRequest, span: Range, revision: int
@@ -42,6 +54,8 @@ class Watch:
         self.sent = 0
         """The revision of the last event."""
         self.quiet_since = monotonic()
+        self.is_held = False
+        """It leaves its group instead of taking the next page."""
         self.left: asyncio.Future[None]
         """Done when it has left its group."""
 
@@ -84,7 +98,7 @@ class Followers:
                 group.task.cancel()
 
     def deliver(self, page: ChangesPage, watches: Iterable[Watch]) -> None:
-        """Send each watch what it lacks of the page, which must not begin after the watch's revision."""
+        """Send each watch the changes that it lacks. The page must not begin after the watch's revision."""
         header = WatchResponse(header=self._node.header(page.revision)).SerializeToString()
         changes, now = page.changes, monotonic()
         first, last = (changes[0].revision, changes[-1].revision) if changes else (0, 0)
@@ -113,7 +127,9 @@ class Followers:
     async def _lead(self, store: Store, span: Range, group: _Group) -> None:
         start, end = span
         try:
-            pages = store.watch(group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s)
+            pages = store.watch(
+                group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s, is_early=True
+            )
             async for page in pages:
                 if not group.watches:  # before Python 3.12, a store that waits with a timeout may miss a cancellation
                     return
@@ -139,7 +155,7 @@ def _keeping_up(group: _Group) -> Iterator[Watch]:
     for watch in group.watches:
         if watch.left.done():
             continue
-        if watch.call.is_congested:
+        if watch.is_held or watch.call.is_congested:
             watch.left.set_result(None)
         else:
             yield watch
