@@ -33,8 +33,8 @@ def check_format(machine: StateMachine, members: Callable[[], Sequence[str]], fo
         )
     if silent:
         raise Unavailable(
-            f"{_named(silent)} not known to support this request: start the "
-            "members that are away, or remove them, and retry",
+            f"{_named(silent)} not known to support this request yet; retry, and if that does not help, start "
+            "or remove the members that are down",
             code="release_unknown",
         )
 
