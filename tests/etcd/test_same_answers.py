@@ -41,18 +41,6 @@ def comparable(answer: Any) -> Any:
     }
 
 
-def before_each_revision(events: list[Any]) -> list[Any]:
-    """Give each event the `prev_kv` that etcd sends. Nested transactions can put a key and then delete it. The delete
-    then has that put as `prev_kv` in RaftKV, and in etcd the key as it was before the transaction."""
-    first: dict[tuple[str, str], Any] = {}
-    for event in events:
-        earliest = first.setdefault((event["kv"]["key"], event["kv"]["mod_revision"]), event)
-        if event is not earliest and event.get("type") == "DELETE":
-            del event["prev_kv"]
-            event.update({"prev_kv": earliest["prev_kv"]} if "prev_kv" in earliest else {})
-    return events
-
-
 @contextmanager
 def served_by(folder: Path, engine: str) -> Iterator[Node]:
     """Run one node, or three and yield a follower, which must forward each write."""
@@ -104,8 +92,7 @@ def test_random_requests_get_the_same_answers(tmp_path: Path, engine: str, seed:
                 watched = max(watched, body["revision"] + 1)  # etcd has no previous values right after a compaction
             if step % WATCH_EVERY_STEPS == 0 and watched < requests.newest:
                 create = {"key": EDGE, "range_end": EDGE, "start_revision": watched + 1, "prev_kv": True}
-                events = before_each_revision(ours.events(create, requests.newest))
-                assert events == theirs.events(create, requests.newest)
+                assert ours.events(create, requests.newest) == theirs.events(create, requests.newest)
                 watched = requests.newest
                 seen["watches"] += 1
         assert seen["answered"] > steps / 2

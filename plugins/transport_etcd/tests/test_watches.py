@@ -52,6 +52,18 @@ def test_each_watch_gets_what_it_asked_for(server, stream):
     assert (found[2][0].type, found[2][0].kv.key) == (1, b"a")
 
 
+def test_a_key_put_and_deleted_in_one_revision_has_its_older_value_as_previous(server, stream):
+    """etcd reads `prev_kv` at the revision before."""
+    server.put(b"a", value=b"old")
+    create(stream, **ALL, prev_kv=True, filters=["NOPUT"])
+    puts = [commands.op_put(key, b"new") for key in (b"a", b"b")]
+    server.apply(commands.txn([], [*puts, commands.op_delete(b"a"), commands.op_delete(b"b")]))
+    assert [(event.HasField("prev_kv"), event.prev_kv.value) for event in gather(stream, 2)[0]] == [
+        (True, b"old"),
+        (False, b""),
+    ]
+
+
 def test_watches_that_begin_anywhere_miss_and_repeat_nothing(server, etcd, stream):
     """In the past, now or in the future, while others write."""
     chance, starts = random.Random(1), []

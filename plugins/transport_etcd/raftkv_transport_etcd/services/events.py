@@ -6,10 +6,10 @@ a run of events, and only the id differs between watches.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from raftkv_core.values import Change
+from raftkv_core.values import Change, Record
 from raftkv_transport_etcd.connections.heads import varint
 from raftkv_transport_etcd.generated.etcd_pb2 import Event, KeyValue, WatchCreateRequest, WatchResponse
 from raftkv_transport_etcd.services.node import FIRST_KEY
@@ -53,7 +53,7 @@ class Events:
         runs: list[bytes] = []
         run = bytearray()
         revision = 0
-        for change in changes:
+        for change in _with_etcds_previous(changes) if taste.wants_previous else changes:
             if not (taste.wants_deletes if change.record is None else taste.wants_puts) or change.key == FIRST_KEY:
                 continue
             event = self._event(change, wants_previous=taste.wants_previous)
@@ -80,3 +80,11 @@ class Events:
         encoded = self._kept[name] = _EVENT_TAG + varint(len(serialized)) + serialized
         self._kept_bytes += len(encoded) + KEPT_OVERHEAD_BYTES
         return encoded
+
+
+def _with_etcds_previous(changes: Sequence[Change]) -> Iterator[Change]:
+    """If nested transactions put a key and then delete it, etcd sends the key as it was before all of them."""
+    before: dict[tuple[int, bytes], Record | None] = {}
+    for change in changes:
+        first = before.setdefault((change.revision, change.key), change.previous)
+        yield change if change.previous is None or change.previous is first else change._replace(previous=first)
