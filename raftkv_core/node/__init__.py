@@ -23,7 +23,7 @@ A good order to read the modules:
     server, admission, batches, proposer   commands on their way to the engine
     machine, committer                     entries coming back from it: applied, answered, stored
     barrier, store                         reads
-    watched                                watched key ranges, and notifying their watchers
+    watched, early                         watched key ranges, and notifying their watchers
 
 The rest, by topic:
 

@@ -255,7 +255,7 @@ class Operations:
 
         old = left[0]
         old.start(wait=False)
-        old.says("this is another history")
+        old.says("this cluster's history is not")
         gone.put("new", b"3")
         assert set(gone.members()) == {gone.node_id}
         assert old.stop() == 0, old.output()

@@ -278,7 +278,7 @@ class TestMembers(Nodes):
         asking = asyncio.ensure_future(follower.engine.remove_member(other.node_id, 0.6))
         await until(lambda: len(leader.engine.members()) == 2, lambda: "the change is not proposed")
         cluster.network.cut(follower.node_id, leader.node_id)  # it receives nothing, but can send
-        with pytest.raises(OutcomeUnknown, match="not seen to be committed"):
+        with pytest.raises(OutcomeUnknown, match="not confirmed in time"):
             await soon(asking)
         cluster.network.heal()
 

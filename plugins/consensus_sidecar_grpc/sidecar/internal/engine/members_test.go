@@ -636,7 +636,7 @@ func TestWrongBootstrap(t *testing.T) {
 	other := newMember(t, "n7", func(f *config.Config) { f.Bind, f.Advertise = absent[1].GetAddress(), absent[1].GetAddress() })
 	other.open()
 	more := append(absent, &pb.Member{NodeId: "n6", Address: testnode.FreeAddress(t)})
-	if _, err := other.engine.Ask(ctx, more); err == nil || !strings.Contains(err.Error(), "other members") {
+	if _, err := other.engine.Ask(ctx, more); err == nil || !strings.Contains(err.Error(), "different members") {
 		t.Fatal(err)
 	}
 }
