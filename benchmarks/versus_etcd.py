@@ -225,7 +225,7 @@ def main() -> int:
         for connections in map(int, arguments.connections.split(",")):
             results: dict[Row, list[Measured]] = defaultdict(list)
             for round_number in range(arguments.rounds):
-                for row in rows:
+                for row in sorted(rows, key=lambda row: row.name):  # rows that are compared run close in time
                     print(f"round {round_number + 1}: {row.peer} {row.name}", flush=True)
                     measured = row.measure(
                         roots[row.peer.removesuffix(" gRPC")],
