@@ -92,14 +92,14 @@ def test_keys_are_shared_with_http(etcdctl: Etcdctl) -> None:
 
 
 def test_a_transaction_chooses_its_branch(etcdctl: Etcdctl) -> None:
-    """The same one succeeds first, and fails then."""
+    """The same transaction succeeds the first time and fails the second."""
     given = 'version("txn") = "0"\n\nput txn first\n\nget txn\n\n'
     assert etcdctl("txn", given=given).split() == ["SUCCESS", "OK"]
     assert etcdctl("txn", given=given).split() == ["FAILURE", "txn", "first"]
 
 
 def test_a_watch_starts_in_the_past_and_goes_on(etcdctl: Etcdctl) -> None:
-    """After a compaction it is refused, and so is a read."""
+    """After a compaction, both the watch and a read at that revision are refused."""
     revision = etcdctl.json("put", "watched/a", "1")["header"]["revision"]
     with etcdctl.running("watch", "--prefix", "watched/", f"--rev={revision}") as watch:
         assert lines(watch, 3) == ["PUT", "watched/a", "1"]
@@ -187,13 +187,13 @@ def test_a_mirror_copies_and_follows(etcdctl: Etcdctl, tmp_path: Path) -> None:
     ],
 )
 def test_what_is_not_served_names_the_remedy(etcdctl: Etcdctl, tmp_path: Path, command: str, remedy: str) -> None:
-    """And fails."""
+    """The command fails, and its error names the remedy."""
     one = etcdctl.at(etcdctl.nodes[0].url)
     assert remedy in one(*command.format(folder=tmp_path).split(), fails=True)
 
 
 def test_a_token_is_the_password(etcdctl: Etcdctl, tmp_path: Path) -> None:
-    """Without it, or with another one, nothing is written."""
+    """A write with no token or a wrong one is refused."""
     token = "a-token-of-sufficient-length-0123456789"
     (tmp_path / "token").write_text(token)
     (tmp_path / "token").chmod(0o600)

@@ -128,7 +128,9 @@ def check_replication(primary: Postgres, replica: Postgres) -> None:
 def test_the_replica_takes_over(
     pair: tuple[Postgres, Postgres], cluster: list[Node], with_raftkvs_leader: bool
 ) -> None:
-    """When the primary dies, alone or together with RaftKV's leader. It returns as a replica."""
+    """The replica takes over when the primary dies, alone or with RaftKV's leader. The old primary rejoins as a
+    replica.
+    """
     first, second = pair
     if with_raftkvs_leader:
         leader_of(cluster).kill_all()

@@ -53,12 +53,12 @@ class Pending(ReadTransaction):
 
 
 def dump(txn: ReadTransaction) -> dict[str, dict[bytes, bytes]]:
-    """All rows as they lie there."""
+    """Return all rows as stored."""
     return {table: dict(txn.scan(table)) for table in TABLES}
 
 
 def logical(txn: ReadTransaction) -> dict[str, Any]:
-    """All rows that mean something: without history that is forgotten but not trimmed yet, without positions."""
+    """Return the meaningful rows: without positions, and without compacted history that is not trimmed yet."""
     tables: dict[str, Any] = dump(txn)
     meta = read_meta(txn)
     first = (meta.state.compacted + 1).to_bytes(8, "big")
@@ -78,7 +78,7 @@ def row_hash(key: bytes, row: bytes) -> int:
 
 
 def digests_from_rows(txn: ReadTransaction) -> tuple[int, int]:
-    """Both digests, from nothing but the rows and the state's plain numbers."""
+    """Compute both digests from the rows and the state's plain numbers alone."""
     meta = read_meta(txn)
     kv = sum(row_hash(key[1:], row) for key, row in txn.scan("kv"))
     tail = (
@@ -92,7 +92,7 @@ def digests_from_rows(txn: ReadTransaction) -> tuple[int, int]:
 
 
 def same_outcome(actual: Outcome, expected: Outcome) -> None:
-    """Equal; what a refusal says to people is not the model's business."""
+    """Check that the outcomes are equal, except for the text of a refusal."""
     if expected.status != Status.OK:
         assert isinstance(actual.payload, str)
         assert actual.payload
@@ -101,7 +101,7 @@ def same_outcome(actual: Outcome, expected: Outcome) -> None:
 
 
 def check_numbers(txn: ReadTransaction, model: Model) -> None:
-    """Revision, compacted revision, counters, digests, settings, and that streams know their length."""
+    """Check revision, compacted revision, counters, digests, settings, and the length of a stream."""
     meta = read_meta(txn)
     state = meta.state
     assert (state.revision, state.compacted) == (model.revision, model.compacted)
@@ -143,7 +143,7 @@ def check_newest(txn: ReadTransaction, model: Model) -> None:
 
 
 def check_reads(txn: ReadTransaction, model: Model, keys: list[bytes], random: Random) -> None:
-    """Every key and range at every revision that is kept, and every way to page through the changes."""
+    """Check every key and range at every kept revision, and every way to page through the changes."""
     check_newest(txn, model)
     kept = range(model.compacted, model.revision + 1)
     for revision in kept:
@@ -192,7 +192,7 @@ def _check_range(
 
 
 def check_changes(txn: ReadTransaction, model: Model, keys: list[bytes], random: Random) -> None:
-    """The whole history above C in one page, and in pages of any size, over any key range."""
+    """Check the whole history above C in one page, and in pages of any size, over any key range."""
     page = reads.changes(txn, model.compacted, limit=1_000_000)
     assert page.changes == [event.change() for event in model.after(model.compacted)]
     assert page.revision == model.revision

@@ -43,7 +43,7 @@ class Storages:
         return self._open(directory)
 
     def scratch(self) -> Storage:
-        """One that nobody fills, always the same."""
+        """Return a shared storage that stays empty."""
         if self._scratch is None:
             self._scratch = self.new()
         return self._scratch
@@ -53,7 +53,7 @@ class Storages:
             self._scratch.close()
 
     def reopen(self, storage: Storage) -> Storage:
-        """As after the end of the process: what was committed is there. Memory's process never ends."""
+        """Reopen the storage as after a restart. A memory storage is returned as it is."""
         if self.kind == "memory":
             return storage
         directory = self._directories.pop(id(storage))
@@ -75,7 +75,7 @@ class Storages:
 
 @contextlib.contextmanager
 def small_bounds(*, keys: int = 6, size: int = 700, tick_removes: int = 2, trim_rows: int = 2) -> Iterator[None]:
-    """Bounds of the format made so small that random commands meet them."""
+    """Shrink the format's limits so that random commands reach them."""
     with (
         mock.patch.object(apply_module, "COMMAND_KEYS_MAX", keys),
         mock.patch.object(apply_module, "COMMAND_REPLACED_BYTES_MAX", size),
@@ -129,7 +129,7 @@ class Node:
         return Entry(self.next_index, term, EntryKind.COMMAND, data)
 
     def apply(self, entry: Entry) -> Applied:
-        """Apply what comes next and remember it in the log. A commit that has begun goes on in each pause."""
+        """Apply the next entry and record it in the log. A commit that has begun goes on in each pause."""
         machine = self.machine
         (applied,) = machine.apply(machine.applied.index, [entry], may_pause=True) or [None]
         while applied is None:
@@ -140,7 +140,7 @@ class Node:
         return applied
 
     def do(self, *batch: bytes, term: int = 1, history: bytes = HISTORY) -> list[Outcome]:
-        """Commands as one entry."""
+        """Apply the commands as one entry."""
         return self.apply(self.entry(batch, term=term, history=history)).outcomes
 
     def begin(self, changes: dict[str, int] | None = None) -> None:
@@ -165,14 +165,14 @@ class Node:
             self.layer = None
 
     def commit(self, *, sync: bool = False) -> None:
-        """Everything that was applied so far."""
+        """Commit everything applied so far."""
         for _ in range(2):
             self.begin_commit()
             self.write_commit(sync=sync)
             self.end_commit(synced=sync)
 
     def step(self, name: str) -> None:
-        """One of the above by its short name, or "nothing"."""
+        """Run one of the steps above by its short name, or "nothing"."""
         if name != "nothing":
             {"begin": self.begin_commit, "write": self.write_commit, "end": self.end_commit, "commit": self.commit}[
                 name
@@ -181,7 +181,7 @@ class Node:
     # ---------------------------------------------------------------- crashes and streams
 
     def restart(self, replay_from: int = 0) -> list[Applied]:
-        """Lose what was not committed, and be handed the log again from some earlier index."""
+        """Drop uncommitted writes, and replay the log from an earlier index."""
         self.layer = None
         self.machine.close()
         self.storage = self.storages.reopen(self.storage)

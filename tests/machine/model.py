@@ -1,7 +1,7 @@
 """The data model as plainly as it can be written: every version of every key is kept for ever.
 
-The state machine is compared with this after every step. Nothing here shares code with it but the numbers of
-operations and statuses: rows are packed again from the table in `records.py`, so a change of format shows.
+The state machine is compared with this after every step. The two share only the numbers of operations and statuses:
+rows are packed again from the table in `records.py`, so a change of format shows.
 """
 
 from __future__ import annotations
@@ -77,11 +77,11 @@ class Remembered(NamedTuple):
     revision: int
     payload: Any
     turn: int = 0
-    """Of the last command under this name; 0: there is only one."""
+    """The turn of the last command under this name; 0 if there is only one."""
 
 
 class Lease(NamedTuple):
-    """`own`: of one key alone. `expiry` 0: it is ending."""
+    """`own` marks a lease that belongs to a single key. An `expiry` of 0 means that it is ending."""
 
     ttl: int
     expiry: int
@@ -249,7 +249,7 @@ class Model:
         if op == Op.TICK:
             return self._tick(*arguments, term)
         if op == Op.CHECK:
-            return None  # for the nodes to compare
+            return None  # only the nodes compare these
         if op == Op.GENESIS:
             return self._genesis(*arguments)
         if op == Op.SEAL and arguments == [self.history_id]:
@@ -437,7 +437,7 @@ class Model:
         return sorted(key for key, version in self._live.items() if version.lease == lease)
 
     def _expiry(self, ttl: int, since: int) -> int:
-        """A whole interval may have passed since the last tick, and the clock run one in a hundred too fast."""
+        """A whole interval may have passed since the last tick, and the clock may run 1 % fast."""
         return since + ttl + math.ceil(ttl / 100) + self.settings["tick_ms"]
 
     def _grant(self, lease: int, ttl: int, *, own: bool) -> None:
@@ -467,7 +467,7 @@ class Model:
         return self._end(lease) if known.expiry <= self.clock_ms else 0
 
     def _end(self, lease: int) -> int:
-        """As many keys as one command may remove."""
+        """Remove as many of the lease's keys as one command may."""
         keys = self._keys_of(lease)
         gone = 0
         while keys[gone:] and gone < self.keys_max:
@@ -493,7 +493,7 @@ class Model:
         self.compacted = revision
 
     def _forget_history(self) -> None:
-        """One revision after the other, until both limits are kept."""
+        """Compact one revision after another, until both limits are met."""
         while (
             self.revision - self.compacted > self.settings["history_revisions"]
             or self.kept_bytes() > self.settings["history_bytes"]
@@ -544,11 +544,11 @@ class Model:
         self.dedupe[key] = Remembered(data, expiry, self.revision, payload, turn)
 
     def begin_new_history(self) -> None:
-        """What a restore does to the data before the next genesis."""
+        """Change the data as a restore does before the next genesis."""
         self.history_id = self.cluster_id = self.next_history_id = b""
         self.members = {}
         self.compacted = self.revision
 
     def continue_after_seal(self) -> None:
-        """What a change of engine does."""
+        """Change the data as a change of engine does."""
         self.history_id, self.next_history_id = self.next_history_id, b""

@@ -1,4 +1,4 @@
-"""Random commands: drawn in the abstract, made concrete against the model, with a liking for edges."""
+"""Random commands: drawn in the abstract, made concrete against the model, with a bias towards edge cases."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ Action = tuple[Any, ...]
 
 @st.composite
 def weighted(draw: Any, *choices: tuple[int, st.SearchStrategy[Any]]) -> Any:
-    """One of the strategies, each as often as its weight says (`one_of` drops what is there twice)."""
+    """Draw from one of the strategies, by weight. (`one_of` drops duplicates.)"""
     table = [strategy for times, strategy in choices for _ in range(times)]
     return draw(table[draw(st.integers(0, len(table) - 1))])
 
@@ -198,7 +198,7 @@ actions: st.SearchStrategy[Action] = weighted(
     (2, st.tuples(st.just(_RETRY), st.integers(0, 5))),
     (1, st.tuples(st.just(_EXACT), st.integers(0, 6), st.integers(-1, 1))),
 )
-"""Commands in the abstract: what depends on the state (revisions, terms) is filled in by `Sender.encode`."""
+"""Abstract commands. `Sender.encode` fills in the parts that depend on the state: revisions and terms."""
 
 
 def _operation(action: Action) -> Any:
@@ -256,7 +256,7 @@ def is_once(data: bytes) -> bool:
 
 
 class Sender:
-    """Makes commands of actions, given where the model stands, and remembers them for retries."""
+    """Turns actions into commands for the model's current state, and remembers them for retries."""
 
     def __init__(self, model: Model) -> None:
         self.model = model
@@ -329,5 +329,7 @@ class Sender:
 
 
 def long_lists(of: st.SearchStrategy[Any], most: int = 60) -> st.SearchStrategy[list[Any]]:
-    """Mostly long ones: alone, Hypothesis draws lists of about five. The short ones are what it shrinks to."""
+    """Draw mostly long lists; by itself, Hypothesis draws about five elements. Short lists are there for
+    shrinking.
+    """
     return st.one_of(st.lists(of, min_size=most // 2, max_size=most), st.lists(of, max_size=10))

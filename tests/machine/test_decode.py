@@ -1,4 +1,4 @@
-"""From bytes to commands: whatever arrives is a command or a refusal, and never an exception at apply."""
+"""Decoding turns any bytes into a command or a refusal, and never causes an exception at apply."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ flags = st.booleans()
 lease_ids = st.integers(1, U63)
 ttls = st.integers(1, limits.LEASE_TTL_MS_MAX)
 
-# Anything msgpack can say, with a liking for what commands are made of.
+# Any msgpack value, with a bias towards the parts of commands.
 scalars = st.one_of(
     st.none(),
     flags,
@@ -73,7 +73,7 @@ def pack(value: Any) -> bytes:
 @given(st.one_of(st.binary(max_size=60), anything.map(pack), shaped.map(pack)))
 @examples(400)
 def test_whatever_bytes_arrive_are_a_command_or_a_bad_one(data: bytes) -> None:
-    """Decoding raises BadCommand and nothing else; what it lets through can be weighed."""
+    """Decoding raises only BadCommand, and every decoded command can be weighed."""
     try:
         command = decode_command(data)
     except BadCommand:
@@ -173,7 +173,7 @@ def test_bad_commands_leave_no_trace(begun: Node, data: bytes) -> None:
 
 
 def test_a_claim_of_four_billion_elements_costs_nothing() -> None:
-    """Lengths that the bytes do not hold, and nesting without end, are refused at once."""
+    """Lengths beyond the data, and endless nesting, are refused at once."""
     for data in (b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"\x91" * 100_000):
         with pytest.raises(BadCommand):
             decode_command(data)
@@ -246,17 +246,17 @@ built = st.one_of(
 @given(built)
 @examples(400)
 def test_what_builders_make_decodes_to_itself(data: bytes) -> None:
-    """Encoding is canonical: what was decoded packs to the same bytes."""
+    """Encoding is canonical: a decoded command packs to the same bytes."""
     assert msgpack.packb(decode_command(data)) == data
 
 
 def decoded(command: bytes) -> list:
-    """With lists for tuples."""
+    """Decode a command, with lists instead of tuples."""
     return msgpack.unpackb(msgpack.packb(decode_command(command)))
 
 
 def test_a_time_to_live_needs_no_lease_from_the_caller() -> None:
-    """Each key gets one of its own, and a retry names the same again."""
+    """Each key gets its own lease, and a retry names the same one."""
     leases = [decoded(commands.put(b"k", b"", ttl_ms=9))[4] for _ in range(2)]
     assert 0 not in leases
     assert leases[0] != leases[1]
@@ -319,7 +319,7 @@ def test_builders_say_what_they_were_given() -> None:
 
 
 def test_a_failed_builder_spoils_no_later_command() -> None:
-    """The packer is shared: what one call could not pack must not turn up in the next."""
+    """The packer is shared, so the remains of a failed call must not appear in the next."""
     expected = commands.put(b"a", b"1")
     for wrong in ({"t": "\ud800"}, {"x" * 100: "y" * 5_000}):
         with pytest.raises(InvalidRequest):
@@ -335,7 +335,7 @@ def nested(depth: int) -> list[Any]:
 
 
 class Numeral(int):
-    """An integer, and then again not one."""
+    """A subclass of int."""
 
 
 odd = st.one_of(
@@ -354,7 +354,7 @@ odd = st.one_of(
 
 
 def sometimes(good: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
-    """Mostly something good, so that what is odd stands alone."""
+    """Draw mostly valid values, so that an odd one usually comes alone."""
     return st.one_of(good, good, good, odd)
 
 
@@ -450,8 +450,9 @@ odd_commands = st.one_of(
 @given(st.one_of(odd_commands, odd_commands, odd_operations, odd_compares))
 @examples(400)
 def test_whatever_a_builder_is_given_it_refuses_or_makes_a_command(storages: Storages, call: Any) -> None:
-    """Found by review: a lease of 70 bits failed in the packer, one below 0 or a flag of 1 only at apply. Every
-    argument is checked before the proposal, so InvalidRequest is all that a caller has to expect."""
+    """Every argument is checked before the proposal, so a caller need only expect InvalidRequest. Otherwise a lease
+    of 70 bits would fail in the packer, and a negative lease or a flag of 1 only at apply.
+    """
     build, positional, named = call
     try:
         made = build(*positional, **named)
@@ -482,8 +483,9 @@ def test_whatever_a_builder_is_given_it_refuses_or_makes_a_command(storages: Sto
     ids=["format", "target", "operator", "operation", "setting", "interval"],
 )
 def test_a_deep_nest_is_refused_in_a_few_words(begun: Node, around: bytes, depth: int) -> None:
-    """Found by review: the refusal printed what it was given, which for arrays a thousand deep exceeded the
-    recursion limit in the middle of apply, on every node and again at each replay."""
+    """The refusal must not print its input: arrays a thousand deep would exceed the recursion limit in the middle of
+    apply, on every node and at each replay.
+    """
     (outcome,) = begun.do(around % (b"\x91" * depth + b"\x01"))
     assert outcome.status == Status.INVALID
     assert len(outcome.payload) < 200
@@ -498,7 +500,7 @@ def test_a_refusal_does_not_repeat_what_it_was_given(begun: Node) -> None:
 
 @pytest.mark.parametrize("key", [1, 1.5, True, None, msgpack.Timestamp(1, 2), msgpack.ExtType(1, b"")])
 def test_maps_have_text_or_bytes_for_keys(begun: Node, key: Any) -> None:
-    """Nothing else hashes as well: keys that were chosen to collide would hold up every node, at every replay."""
+    """Other types hash less safely: keys chosen to collide would stall every node, at every replay."""
     (outcome,) = begun.do(msgpack.packb([9, None, {key: 1}]))
     assert (outcome.status, "well-formed" in outcome.payload) == (Status.INVALID, True)
 
@@ -507,7 +509,9 @@ def test_maps_have_text_or_bytes_for_keys(begun: Node, key: Any) -> None:
 
 
 def attributes_of(size: int) -> dict[str, str]:
-    """A map that packs to `size` bytes: one of map head, 2 of the key, 3 of the text's head, the text."""
+    """Return a map that packs to `size` bytes: 1 for the map's head, 2 for the key, 3 for the text's head, and the
+    text.
+    """
     made = {"t": "x" * (size - 6)}
     assert len(msgpack.packb(made)) == size
     return made
@@ -620,6 +624,6 @@ def test_one_more_is_refused_by_the_builder(name: str) -> None:
     ids=lambda command: msgpack.packb(command).hex()[:24],
 )
 def test_one_more_is_refused_at_apply_too(begun: Node, command: list[Any]) -> None:
-    """What a builder would not make is INVALID on every node, wherever it came from."""
+    """A command that a builder would refuse is INVALID on every node, wherever it came from."""
     (outcome,) = begun.do(msgpack.packb(command))
     assert outcome.status == Status.INVALID

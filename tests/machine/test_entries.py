@@ -1,4 +1,4 @@
-"""Entries: the same commands come out, and nothing damaged, foreign or out of order gets in."""
+"""Entries return the commands that went in, and damaged, foreign or out-of-order ones are refused."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SAMPLE = encode_entry(HISTORY, ProposalId("node", 7, 9), [commands.put(b"a", b"1
 
 
 def resealed(data: bytes) -> bytes:
-    """The entry with a checksum that is right for what it says now."""
+    """Return the entry with a valid checksum for its current content."""
     sealed = bytearray(data)
     at = entries._HEAD.size
     pack_into(">I", sealed, at, crc32(sealed[at + 4 :], crc32(sealed[:at])))
@@ -47,7 +47,7 @@ def resealed(data: bytes) -> bytes:
 @given(st.binary(min_size=16, max_size=16), proposals, st.lists(st.binary(max_size=50), min_size=1, max_size=300))
 @examples(100)
 def test_what_goes_in_comes_out(history: bytes, proposal: ProposalId, batch: list[bytes]) -> None:
-    """History, proposal id and commands survive, and the size is what the proposer reckons with."""
+    """History, proposal id and commands survive, and the size is the one that the proposer computes."""
     batch = batch[:ENTRY_COMMANDS_MAX]
     data = encode_entry(history, proposal, batch)
     check_entry(data)
@@ -76,7 +76,7 @@ def test_every_flipped_bit_is_found_before_the_entry_is_appended() -> None:
 
 
 def test_a_shortened_or_lengthened_entry_is_found() -> None:
-    """Cut anywhere, or with a byte too many, it is refused; with a right checksum too."""
+    """An entry that is cut anywhere, or one byte too long, is refused, even with a valid checksum."""
     for cut in range(len(SAMPLE)):
         with pytest.raises(MachineFault):
             decode_entry(SAMPLE[:cut])
@@ -100,7 +100,7 @@ def test_an_unknown_format_kind_or_flag_is_refused_by_name(at: int) -> None:
 @given(st.integers(0, len(SAMPLE) - 1), st.binary(min_size=1, max_size=4))
 @examples(300)
 def test_no_bytes_under_a_right_checksum_raise_anything_else(at: int, put: bytes) -> None:
-    """Whatever a proposer's bug signs is taken apart, or refused as a fault of the machine."""
+    """Any bytes with a valid checksum, as from a bug in a proposer, are decoded or refused with MachineFault."""
     data = resealed((SAMPLE[:at] + put + SAMPLE[at + len(put) :])[: len(SAMPLE)])
     with contextlib.suppress(MachineFault):
         assert decode_entry(data).commands
@@ -110,7 +110,7 @@ def test_no_bytes_under_a_right_checksum_raise_anything_else(at: int, put: bytes
 
 
 def unchanged_by(node: Node, *handed: Entry, prev_index: int | None = None) -> None:
-    """The machine raises for these entries and is as before."""
+    """Check that the machine raises for these entries and stays unchanged."""
     before, position = dump(Pending(node.machine)), node.machine.applied
     prev = node.machine.applied.index if prev_index is None else prev_index
     with pytest.raises(MachineFault):
@@ -120,14 +120,14 @@ def unchanged_by(node: Node, *handed: Entry, prev_index: int | None = None) -> N
 
 
 def test_a_gap_stops_the_node(begun: Node) -> None:
-    """An entry that does not follow what is applied is never applied."""
+    """An entry that does not follow the applied position is never applied."""
     entry = begun.entry([commands.put(b"a", b"1")])
     unchanged_by(begun, entry._replace(index=entry.index + 1))
     unchanged_by(begun, entry, prev_index=begun.machine.applied.index + 1)
 
 
 def test_a_gap_between_entries_keeps_those_before_it(begun: Node) -> None:
-    """What came in order stays applied; what lies beyond the gap is not."""
+    """Entries before the gap stay applied; those after it are not applied."""
     first = begun.entry([commands.put(b"a", b"1")])
     beyond = first._replace(index=first.index + 2)
     with pytest.raises(MachineFault, match="gap"):
@@ -137,7 +137,7 @@ def test_a_gap_between_entries_keeps_those_before_it(begun: Node) -> None:
 
 
 def test_a_damaged_entry_stops_the_node(begun: Node) -> None:
-    """A checksum that does not hold leaves everything as it was."""
+    """A wrong checksum leaves the state unchanged."""
     entry = begun.entry([commands.put(b"a", b"1")])
     damaged = bytearray(entry.data)
     damaged[-1] ^= 1
@@ -156,7 +156,7 @@ def test_a_kind_of_a_newer_release_stops_the_node(begun: Node) -> None:
 
 
 def test_an_entry_without_commands_stops_the_node(begun: Node) -> None:
-    """Found by review: a count of 0 under a right checksum was an IndexError, which is no fault with a name."""
+    """A count of 0 with a valid checksum is a MachineFault, not an IndexError."""
     data = bytearray(encode_entry(HISTORY, ProposalId("n", 1, 1), [b"x"]))
     count_at = entries._HEAD.size - 2
     data[count_at : count_at + 2] = b"\x00\x00"
@@ -166,13 +166,13 @@ def test_an_entry_without_commands_stops_the_node(begun: Node) -> None:
 
 @pytest.mark.parametrize("first", [b"", b"\x98", b"\x97\x01"])
 def test_before_genesis_nothing_else_is_taken(node: Node, first: bytes) -> None:
-    """Found by review: a first command of less than two bytes was an IndexError before genesis."""
+    """Any other command before the genesis is a MachineFault, even one shorter than two bytes."""
     unchanged_by(node, node.entry([first]))
     unchanged_by(node, node.entry([commands.put(b"a", b"1"), genesis()]))
 
 
 def test_entries_that_were_applied_are_skipped(begun: Node) -> None:
-    """Handed over again, whole or in part, they change nothing and have no outcome again."""
+    """Entries that are handed over again, all or some, change nothing and yield no outcome."""
     for number in range(5):
         begun.do(commands.put(b"a", b"%d" % number))
     before = dump(Pending(begun.machine))
@@ -185,7 +185,7 @@ def test_entries_that_were_applied_are_skipped(begun: Node) -> None:
 
 
 def test_what_became_of_an_entry_names_its_proposal(begun: Node) -> None:
-    """And has one outcome for each command; engine entries have neither."""
+    """The result also has one outcome per command. Engine entries have neither."""
     entry = begun.entry([commands.put(b"a", b"1"), b"garbage", commands.delete(b"a")], term=3)
     applied = begun.apply(entry)
     assert applied.proposal == ProposalId("node", 1, entry.index)
@@ -244,10 +244,10 @@ def test_no_command_replaces_more_than_its_weight(storages: Storages, plan: list
     ],
 )
 def test_weights_count_what_may_be_replaced(command: bytes, weight: int) -> None:
-    """A record at most for each key that is named; anything may lie in a range."""
+    """Each named key may replace one record, and a range any number."""
     assert command_weight(decode_command(command)) == weight
 
 
 def test_a_heavy_command_fits_an_entry() -> None:
-    """No command is heavier than what one entry may weigh, or it could never be proposed."""
+    """No command weighs more than an entry may, or it could never be proposed."""
     assert entries.ENTRY_WEIGHT_MAX >= 16

@@ -1,4 +1,4 @@
-"""Positions, commits, digests and the engine's state: what surrounds the data."""
+"""Positions, commits, digests and the engine's state."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def noop(node: Node, term: int = 1) -> None:
 
 
 class Risky(MemoryStorage):
-    """Memory that says about its commits what a disk engine would, and counts its syncs."""
+    """A memory storage that reports commits at risk as a disk engine would, and counts its syncs."""
 
     def __init__(self, at_risk: int | None) -> None:
         super().__init__(Path(), None)
@@ -43,13 +43,13 @@ class Risky(MemoryStorage):
 
 
 def on(storage: Risky, *, storage_durable: bool = True) -> Node:
-    """A node on that very storage."""
+    """Return a node on the given storage."""
     return Node(Storages("memory", Path()), storage, storage_durable=storage_durable)
 
 
 @pytest.mark.parametrize(("at_risk", "behind"), [(0, 0), (1, 1), (2, 2), (None, None)])
 def test_durable_follows_as_the_engine_says(at_risk: int | None, behind: int | None) -> None:
-    """After each commit without a sync, durable is as many commits behind as a power loss may take."""
+    """After each commit without a sync, durable is as many commits behind as a power loss may lose."""
     node = on(Risky(at_risk))
     node.begin()
     ends = [position(0, 0)]
@@ -72,7 +72,7 @@ def test_durable_follows_as_the_engine_says(at_risk: int | None, behind: int | N
 
 
 def test_durable_never_goes_back() -> None:
-    """A sync from elsewhere may be ahead of what the next commits make durable by themselves."""
+    """A separate sync may be ahead of the position that the next commits make durable."""
     node = on(Risky(2))
     node.begin()
     node.commit()
@@ -104,7 +104,7 @@ def test_a_storage_that_is_not_durable_is_durable_where_its_stream_file_is() -> 
 
 
 def test_a_start_syncs_what_a_killed_process_committed() -> None:
-    """What is visible at the start counts as durable, so it is synced first."""
+    """Data that is visible at the start counts as durable, so it is synced first."""
     storage = Risky(None)
     node = on(storage)
     node.begin()
@@ -120,7 +120,7 @@ def test_a_start_syncs_what_a_killed_process_committed() -> None:
 
 
 def test_outcomes_come_before_anything_is_visible(begun: Node) -> None:
-    """Applied moves at once; visible with the end of the commit; a reader sees it with the write."""
+    """`applied` moves at once, and `visible` at the end of the commit. A reader sees the data once it is written."""
     begun.commit()
     begun.do(commands.put(b"a", b"1"))
     assert (begun.machine.applied.index, begun.machine.visible.index) == (2, 1)
@@ -138,7 +138,7 @@ def test_outcomes_come_before_anything_is_visible(begun: Node) -> None:
 
 
 def test_there_is_one_commit_at_a_time(begun: Node) -> None:
-    """While one is under way there is no other, and with nothing to do there is none at all."""
+    """No commit begins while another is running, or when nothing is pending."""
     assert begun.machine.commit_pending
     layer = begun.machine.begin_commit()
     assert layer is not None
@@ -183,7 +183,7 @@ def test_the_writer_works_while_entries_are_applied(storages: Storages) -> None:
 
 
 def test_a_failed_commit_leaves_the_store_as_it_was(storages: Storages) -> None:
-    """Storage that is full raises in the writer; after a restart the log is replayed as if nothing had been."""
+    """A full storage raises in the writer. After a restart the log is replayed as if the commit had never begun."""
     with Node(storages) as node:
         node.begin()
         node.do(commands.put(b"a", b"1"))
@@ -207,7 +207,7 @@ def test_a_failed_commit_leaves_the_store_as_it_was(storages: Storages) -> None:
 
 
 def test_storage_full_is_a_storage_error() -> None:
-    """Who stops the node on a failed commit catches both."""
+    """The code that stops the node after a failed commit catches both."""
     assert issubclass(StorageFull, StorageError)
 
 
@@ -215,7 +215,9 @@ def test_storage_full_is_a_storage_error() -> None:
 
 
 def test_advance_moves_the_position_only_forward(begun: Node) -> None:
-    """Entries without effect that were never handed over are passed; the next one follows without a gap."""
+    """The position skips entries without effect that were never handed over, and the next entry follows without a
+    gap.
+    """
     begun.machine.advance(5, 2)
     assert begun.machine.applied == (5, 2)
     for index in (1, 5):
@@ -232,7 +234,7 @@ def test_advance_moves_the_position_only_forward(begun: Node) -> None:
 
 
 def test_the_engines_state_is_stored_with_its_entry(begun: Node) -> None:
-    """Seen by the engine at once; in storage with the entry that changes it, and not with the one before."""
+    """The engine sees the state at once. It is stored with the entry that changes it, not with an earlier one."""
     begun.commit()
     assert begun.machine.engine_state == b""
     at = begun.next_index + 1
@@ -252,7 +254,7 @@ def test_the_engines_state_is_stored_with_its_entry(begun: Node) -> None:
 
 
 def test_the_engines_state_follows_an_advance(begun: Node) -> None:
-    """Passing over its entry stores it too."""
+    """Advancing past its entry stores the state too."""
     begun.machine.set_engine_state(b"new", position(4))
     begun.machine.advance(6, 1)
     begun.commit()
@@ -261,8 +263,9 @@ def test_the_engines_state_follows_an_advance(begun: Node) -> None:
 
 
 def test_each_change_of_the_engines_state_is_stored_with_its_own_entry(begun: Node) -> None:
-    """Found by review: two changes announced before a run of entries; the first was never stored, so a crash
-    between them left a position without its membership."""
+    """Two changes are announced before a run of entries. Both must be stored, or a crash between them would leave a
+    position without its membership.
+    """
     first, second = begun.next_index, begun.next_index + 2
     begun.machine.set_engine_state(b"three", position(first))
     begun.machine.set_engine_state(b"four", position(second))
@@ -275,8 +278,9 @@ def test_each_change_of_the_engines_state_is_stored_with_its_own_entry(begun: No
 
 
 def test_replaying_an_old_change_of_the_engines_state_does_not_bring_it_back(begun: Node) -> None:
-    """Found by review: an engine that replays its log announces old changes again; they are in storage already,
-    and a newer one must not be replaced by them."""
+    """An engine that replays its log announces old changes again. They are already stored, and must not replace a
+    newer one.
+    """
     begun.machine.set_engine_state(b"old", position(begun.next_index))
     noop(begun)
     begun.machine.set_engine_state(b"new", position(begun.next_index))
@@ -300,7 +304,7 @@ def test_an_announced_change_that_is_replaced_in_the_log_is_forgotten(begun: Nod
 
 
 def test_the_engines_state_is_lost_with_its_entry(begun: Node) -> None:
-    """What was not committed is gone after a crash, state and entry together."""
+    """A crash loses an uncommitted state together with its entry."""
     begun.commit()
     begun.machine.set_engine_state(b"lost", position(begun.next_index))
     noop(begun)
@@ -323,7 +327,7 @@ def test_the_engines_state_travels_in_streams(begun: Node, storages: Storages) -
 
 
 def test_digests_of_the_last_64_multiples_are_kept(begun: Node) -> None:
-    """Those of the state right after the index, taken inside a run of entries too; a restart begins anew."""
+    """Each digest describes the state right after its index, even inside a run of entries. A restart clears them."""
     step = DIGEST_EVERY_INDEXES
     begun.machine.advance(step - 2, 1)
     run = []
@@ -379,7 +383,7 @@ def test_the_digest_is_of_the_data_and_the_local_one_of_the_rest(begun: Node) ->
 
 
 def test_what_members_say_of_their_digests_is_handed_on_once(begun: Node) -> None:
-    """It is for the node to compare; the store is as it was, and its revision too."""
+    """The node compares the reports. The store and its revision do not change."""
     begun.do(commands.put(b"a", b"1"))
     revision = begun.machine.revision
     begun.do(commands.check("n1", 1_024, (1, 2)), commands.check("n2", 1_024, (1, 3)))
@@ -401,7 +405,7 @@ def test_deleting_everything_leaves_the_digest_of_nothing(begun: Node) -> None:
 
 
 def test_settings_shrink_history_at_once(begun: Node) -> None:
-    """A smaller limit forgets in the command that sets it; a larger one brings nothing back."""
+    """The command that sets a smaller limit compacts at once. A larger limit brings nothing back."""
     for number in range(20):
         begun.do(commands.put(b"a", b"%02d" % number))
     assert begun.machine.compacted == 0
@@ -459,8 +463,9 @@ def test_trimming_is_bounded_and_catches_up(storages: Storages) -> None:
 
 
 def test_what_history_forgot_already_takes_no_room(storages: Storages) -> None:
-    """Values that were replaced and forgotten between two commits are never written: a full store may have no room
-    for them until they are trimmed. What is still kept is written whole, and the rest is trimmed as ever."""
+    """Values that were replaced and compacted between two commits are never written, because a full store may have no
+    room for them. Kept history is written whole, and the rest is trimmed as usual.
+    """
     with small_bounds(size=100_000, trim_rows=1), Node(storages) as node:
         node.begin()
         node.do(commands.put(b"a", bytes(10_000)))
@@ -527,7 +532,7 @@ def test_history_survives_a_restart_with_rows_left_to_trim(storages: Storages) -
 
 
 def test_members_say_what_they_can_read_and_whether_they_are_low(begun: Node) -> None:
-    """The newest report of each counts; one that is gone is forgotten; all survives a restart."""
+    """Each member's newest report counts, a member that is gone is forgotten, and the reports survive a restart."""
     begun.do(commands.report("n1", [1], low_space=False), commands.report("n2", [1, 2], low_space=True))
     begun.do(commands.report("n1", [1], low_space=True), commands.report("n3", [1], low_space=False, gone=True))
     expected = {"n1": ((1,), True, {}), "n2": ((1, 2), True, {})}
@@ -586,7 +591,7 @@ def test_the_number_of_entries_says_nothing_about_commands(begun: Node) -> None:
 
 
 def test_a_store_of_an_unreleased_build_is_refused_by_name(begun: Node) -> None:
-    """Its state row has fewer numbers; the node says so instead of failing at some unpacking."""
+    """Its state row has fewer numbers. The node reports that instead of failing to unpack the row."""
     begun.commit()
     with begun.storage.write() as txn:
         row = txn.get("meta", b"state")
@@ -603,8 +608,9 @@ def test_a_store_of_an_unreleased_build_is_refused_by_name(begun: Node) -> None:
 def test_half_an_entry_never_reaches_storage(
     begun: Node, monkeypatch: pytest.MonkeyPatch, error: Exception, raised: type[Exception]
 ) -> None:
-    """Found by review: a commit that was due after a fault in the middle of an entry wrote what its first commands
-    did, at a position before the entry, and the replay applied them twice."""
+    """Otherwise a commit would store the effects of the entry's first commands at a position before the entry, and
+    the replay would apply them twice.
+    """
     begun.do(commands.put(b"a", b"1"))
     begun.commit()
     get = begun.machine._buffer.get

@@ -1,4 +1,4 @@
-"""A new node asks to be let in, until it is."""
+"""A new node keeps asking to join until it is a member."""
 
 from __future__ import annotations
 
@@ -35,8 +35,9 @@ _SERVING = ("_accept_connection2", "_serve")
 
 
 class Member:
-    """A management listener that gives these answers, one a connection, the last one again and again. An empty one is
-    none, nor does the connection end: the machine is dead."""
+    """A management listener that gives these answers, one per connection, and then repeats the last. An empty answer
+    stands for a dead machine, which neither answers nor closes the connection.
+    """
 
     def __init__(self, *answers: bytes) -> None:
         self.answers = list(answers)
@@ -47,7 +48,7 @@ class Member:
         return f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(asyncio.IncompleteReadError):  # a node that stops ends what it asked
+        with suppress(asyncio.IncompleteReadError):  # a stopping node aborts its request
             self.requests.append((await reader.readuntil(b"\r\n\r\n")).decode())
             answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
             writer.write(answer)
@@ -56,8 +57,9 @@ class Member:
         writer.close()
 
     async def close(self) -> None:
-        """When whoever asked is gone. asyncio does not close a connection that it takes while its server closes, of
-        which some later test would be told."""
+        """Close once all clients are gone. asyncio leaks a connection that it accepts while its server closes, and a
+        later test would get the warning.
+        """
         while serving := [task for task in asyncio.all_tasks() if task.get_coro().__name__ in _SERVING]:
             await asyncio.wait(serving)
         self._server.close()
@@ -74,7 +76,9 @@ def joining(config: Config, address: str) -> Config:
 
 
 def test_it_is_asked_for_until_it_is_in(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
-    """Refusals, garbage and answers that break off are told once each; then the cluster's id is kept."""
+    """Refusals, garbage and truncated answers are each logged once. After joining, the node stores the
+    cluster's id.
+    """
 
     async def work() -> None:
         member = Member(REFUSED, REFUSED, b"220 mail.example ready\r\n\r\n", b"HTTP/1.1 200 OK\r\nContent-", JOINED)
@@ -105,8 +109,8 @@ def test_a_node_that_was_fed_and_does_not_count_asks_again(
     start_node: Any,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Restarted with its copy of the store it still gets in; once it was let in, it never asks again."""
-    monkeypatch.setattr(runtime, "PATIENCE_S", 0.0)  # nobody leads here, so nobody is worth waiting for
+    """A node that restarts with its copy of the store still joins. Once it has joined, it never asks again."""
+    monkeypatch.setattr(runtime, "PATIENCE_S", 0.0)  # there is no leader to wait for
     monkeypatch.setattr(runtime, "STEP_S", 0.1)
 
     @asynccontextmanager
@@ -146,7 +150,7 @@ def test_a_node_that_was_fed_and_does_not_count_asks_again(
 
 
 def test_a_node_that_somebody_else_let_in_asks_no_more(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
-    """Nor after a restart, when it may have been removed."""
+    """It does not ask after a restart either, when it may have been removed."""
 
     async def work() -> None:
         member = Member(REFUSED)
@@ -164,7 +168,7 @@ def test_a_node_that_somebody_else_let_in_asks_no_more(run: Run, config_of: Any,
 def test_a_member_that_dies_over_its_answer_is_not_waited_for(
     run: Run, config_of: Any, logger: Any, tmp_path: Path
 ) -> None:
-    """A node that it had let in would else not be ready for minutes, for what it was told before."""
+    """Otherwise an earlier refusal would keep a node unready for minutes after it was admitted."""
 
     async def work() -> None:
         member = Member(REFUSED, b"")
@@ -183,8 +187,9 @@ def test_a_member_that_dies_over_its_answer_is_not_waited_for(
 def test_a_proxy_that_hangs_up_is_asked_again(
     config_of: Any, logger: Any, tmp_path: Path, eventually: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It does so at once while the member behind it is away. On the loop that nodes run on, which takes it for a bug
-    to write to such a connection."""
+    """A proxy hangs up at once while the member behind it is down. The test uses the nodes' event loop, which treats
+    a write to such a connection as a bug.
+    """
     connect = asyncio.open_connection
     connected = []
 
@@ -230,8 +235,9 @@ def test_a_node_whose_admission_was_lost_asks_again(
     eventually: Any,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A leader may die when nobody but the newcomer has the entry that makes it a member; the next one knows nothing
-    of it. Only once the entry is applied, it is in."""
+    """A leader may die while only the newcomer has the entry that adds it, and the next leader knows nothing of that
+    entry. So the node has joined only once the entry is applied.
+    """
     from raftkv_consensus_pysyncobj.membership import encode_members
     from raftkv_consensus_pysyncobj.messages import Append
 
@@ -262,7 +268,7 @@ def test_a_node_whose_admission_was_lost_asks_again(
 
 
 def test_another_cluster_is_not_joined_by_mistake(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
-    """A node that knows its cluster says so; one that was let into another stops."""
+    """A node sends its cluster's id if it knows it, and stops if another cluster admits it."""
 
     async def work() -> None:
         member = Member(JOINED)
@@ -277,7 +283,7 @@ def test_another_cluster_is_not_joined_by_mistake(run: Run, config_of: Any, logg
 
 
 def test_nothing_listens_yet(run: Run, config_of: Any, logger: Any, tmp_path: Path, eventually: Any) -> None:
-    """A member that is still starting is waited for."""
+    """The node waits for a member that is still starting."""
 
     async def work() -> None:
         member = Member(JOINED)
@@ -294,7 +300,7 @@ def test_nothing_listens_yet(run: Run, config_of: Any, logger: Any, tmp_path: Pa
 
 
 def test_a_token_and_tls(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
-    """The token goes with each attempt, by TLS, to a member that asks for a certificate."""
+    """Each attempt sends the token over TLS, here to a member that requires a client certificate."""
 
     async def work() -> None:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -329,7 +335,7 @@ def test_the_option_that_is_wrong_is_named(
     answer: bytes,
     option: str,
 ) -> None:
-    """For a member that speaks TLS, and for an address that is another listener's."""
+    """This covers a member that speaks TLS, and the address of another listener."""
 
     async def work() -> None:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -347,7 +353,7 @@ def test_the_option_that_is_wrong_is_named(
 
 
 def test_files_that_cannot_be_used(config_of: Any, logger: Any, tmp_path: Path) -> None:
-    """Said at the start, by the key."""
+    """The error comes at start and names the option."""
     empty = tmp_path / "empty"
     empty.write_text("# nothing\n")
     for key in ("join_token_file", "join_ca_file", "join_cert_file"):
@@ -359,7 +365,7 @@ def test_files_that_cannot_be_used(config_of: Any, logger: Any, tmp_path: Path) 
 
 
 def test_a_missing_token_is_told_with_its_option(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
-    """In words, not as the member's JSON."""
+    """The message is a sentence, not the member's JSON."""
     body = b'{"status": 401, "detail": "this listener requires a token"}'
 
     async def work() -> None:

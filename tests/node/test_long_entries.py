@@ -47,7 +47,7 @@ def test_engines_see_it_applied_and_wait_for_room(run: Run, tmp_path: Path, tape
 
 
 def test_a_snapshot_includes_the_backlog(run: Run, tmp_path: Path, tape: Tape) -> None:
-    """Engines rely on a label at or above what they were told is applied."""
+    """Engines rely on a label at or above the applied position that they have seen."""
 
     async def work() -> None:
         bench = Bench(tmp_path)
@@ -97,7 +97,7 @@ def test_a_stream_may_arrive_in_a_pause(
 def test_a_fault_after_a_pause_stops_the_node(
     run: Run, tmp_path: Path, tape: Tape, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing of the entry is committed."""
+    """No part of the entry is committed."""
 
     def broken(*_row: bytes) -> None:
         raise StorageError("the disk is gone")

@@ -48,7 +48,9 @@ async def value(node: NodeRuntime, key: bytes, **options: Any) -> bytes | None:
 
 @pytest.mark.parametrize("crash", [False, True])
 def test_what_was_acknowledged_is_there_after_a_restart(run: Run, start_node: Any, crash: bool) -> None:
-    """After a clean stop from the stream file, after a kill from the log; revision and digest continue."""
+    """Data returns from the stream file after a clean stop, and from the log after a kill. Revision and digest
+    continue.
+    """
 
     async def work() -> None:
         keys = [b"key%d" % number for number in range(500)]
@@ -103,13 +105,13 @@ def test_genesis_happens_once(run: Run, start_node: Any) -> None:
 
 
 def test_the_status_says_everything(run: Run, start_node: Any, monkeypatch: Any, eventually: Any) -> None:
-    """Every name that `/v1/status` shows, with plausible values."""
+    """The status has every field that `/v1/status` shows, with plausible values."""
 
     async def work() -> None:
         monkeypatch.setattr(runtime_module, "HOUSEKEEPING_S", 0.01)
         async with start_node() as node:
             await put(node, b"a")
-            # what the node says of itself would be a lag until it is synced
+            # the node's own report would show as lag until it is synced
             await eventually(lambda: node.parts.machine.members and not node.parts.proposer.waiting_commands)
             status = await node.store.status()
             assert status["ready"] is True
@@ -160,7 +162,7 @@ def test_a_transport_that_does_not_stop_holds_up_nothing(
 
 
 def test_reads_have_the_level_they_say(run: Run, start_node: Any) -> None:
-    """A linearizable read sees what was acknowledged though storage had not committed it; a stale one may not."""
+    """A linearizable read sees an acknowledged write that storage has not committed yet; a stale read may not."""
 
     async def work() -> None:
         async with start_node(limits=LimitSettings(commit_delay_ms=10_000, request_timeout_s=30.0)) as node:
@@ -176,7 +178,7 @@ def test_reads_have_the_level_they_say(run: Run, start_node: Any) -> None:
 
 
 def test_a_read_waits_for_the_revision_it_names(run: Run, start_node: Any) -> None:
-    """`min_revision` makes even a stale read wait until this node shows it, and no longer than its time."""
+    """`min_revision` makes even a stale read wait until this node shows that revision, or until its timeout."""
 
     async def work() -> None:
         async with start_node() as node:
@@ -192,7 +194,7 @@ def test_a_read_waits_for_the_revision_it_names(run: Run, start_node: Any) -> No
 
 
 def test_older_revisions_can_be_read(run: Run, start_node: Any) -> None:
-    """One key or a range, as they were."""
+    """A key or a range reads as it was at that revision."""
 
     async def work() -> None:
         async with start_node() as node:
@@ -209,7 +211,7 @@ def test_older_revisions_can_be_read(run: Run, start_node: Any) -> None:
 
 
 def test_a_watch_is_told_every_change_in_order(run: Run, start_node: Any) -> None:
-    """From where it begins, without gaps, those of its range only."""
+    """A watch gets the changes of its range only, from its start revision on, without gaps."""
 
     async def work() -> None:
         async with start_node() as node:
@@ -232,7 +234,7 @@ def test_a_watch_is_told_every_change_in_order(run: Run, start_node: Any) -> Non
 
 
 def test_a_watch_of_a_quiet_range_says_how_far_it_got(run: Run, start_node: Any) -> None:
-    """Its resume point moves with the store, or history would be forgotten from under it."""
+    """Its resume point advances with the store; otherwise compaction would overtake it."""
 
     async def work() -> None:
         async with start_node() as node:
@@ -246,7 +248,7 @@ def test_a_watch_of_a_quiet_range_says_how_far_it_got(run: Run, start_node: Any)
 
 
 def test_ticks_expire_idempotency_keys(run: Run, start_node: Any, monkeypatch: Any, eventually: Any) -> None:
-    """The leader's node moves the clock while anything is remembered: ttl and one interval."""
+    """The leader moves the clock while any key is remembered, for the time to live plus one interval."""
 
     async def work() -> None:
         monkeypatch.setattr(runtime_module, "POLL_S", 0.005)
@@ -263,11 +265,11 @@ def test_ticks_expire_idempotency_keys(run: Run, start_node: Any, monkeypatch: A
 
 
 def test_overload_is_refused_at_once_and_passes(run: Run, start_node: Any, eventually: Any) -> None:
-    """More commands than may wait: the rest is told so, those that were taken are carried out."""
+    """Commands beyond the queue's limit are refused, and the accepted ones are applied."""
 
     async def work() -> None:
         async with start_node(limits=LimitSettings(queue_commands=10, request_timeout_s=30.0)) as node:
-            # what the node says of itself would take a place in the queue
+            # the node's own report would take a place in the queue
             await eventually(lambda: node.parts.machine.members and not node.parts.proposer.waiting_commands)
             results = await asyncio.gather(
                 *(node.store.propose(commands.put(b"k%d" % number, b"v")) for number in range(50)),
@@ -284,8 +286,9 @@ def test_overload_is_refused_at_once_and_passes(run: Run, start_node: Any, event
 def test_without_space_growth_is_refused_until_there_is_some(
     run: Run, start_node: Any, monkeypatch: Any, eventually: Any
 ) -> None:
-    """Puts are refused, which the status tells before anybody tries; deletes pass and history goes; with room again,
-    puts pass."""
+    """Puts are refused, and the status shows it before any is tried. Deletes pass and history is compacted. Once
+    there is room again, puts pass.
+    """
 
     async def work() -> None:
         monkeypatch.setattr(runtime_module, "HOUSEKEEPING_S", 0.01)
@@ -312,7 +315,7 @@ def test_without_space_growth_is_refused_until_there_is_some(
 def test_a_member_that_takes_its_store_slowly_takes_no_room_that_writes_need(
     run: Run, start_node: Any, monkeypatch: Any, eventually: Any
 ) -> None:
-    """Its stream ends instead: kept in a file, it would have all members refuse growth for as long as it lasts."""
+    """The stream ends instead. Spooled to a file, it would make all members refuse growth for as long as it lasts."""
 
     async def work() -> None:
         limits = LimitSettings(space_low_bytes=1 << 30, pin_max_s=0.001, request_timeout_s=30.0)
@@ -344,7 +347,9 @@ def test_a_fault_stops_the_node_with_its_reason(run: Run, start_node: Any) -> No
 
 
 def test_a_task_that_loses_a_cancellation_is_cancelled_again(run: Run, start_node: Any) -> None:
-    """As `asyncio.wait_for` may until Python 3.12: a node stopped amid a connection attempt never ended."""
+    """`asyncio.wait_for` may lose a cancellation before Python 3.12. A node stopped while connecting would
+    never end.
+    """
 
     async def work() -> None:
         lost = []
@@ -377,7 +382,7 @@ def test_an_empty_directory_needs_the_word_to_begin(run: Run, tmp_path: Path, co
 
 
 def test_solo_refuses_a_second_member(run: Run, start_node: Any) -> None:
-    """One node cannot keep what several promise."""
+    """A single node cannot give the guarantees of several."""
 
     async def work() -> None:
         with pytest.raises(ConfigError, match="node2"):
@@ -422,7 +427,7 @@ def test_a_start_that_is_given_up_leaves_nothing_open(
 def test_while_it_replays_a_node_says_so(
     run: Run, start_node: Any, tmp_path: Path, config_of: Any, logger: Any, monkeypatch: Any
 ) -> None:
-    """The socket answers from the beginning; the status names what is waited for, writes are refused."""
+    """The socket answers from the start. The status says why the node is not ready, and writes are refused."""
 
     async def work() -> None:
         async with start_node(crash=True) as node:
@@ -457,7 +462,7 @@ def test_while_it_replays_a_node_says_so(
 
 
 def test_a_lost_log_is_refused(run: Run, start_node: Any, tmp_path: Path) -> None:
-    """The store is there and the log is not: what was acknowledged last may be gone, so the node says so."""
+    """With a store but no log, the last acknowledged writes may be gone, and the error says so."""
 
     async def work() -> None:
         async with start_node() as node:
@@ -471,7 +476,7 @@ def test_a_lost_log_is_refused(run: Run, start_node: Any, tmp_path: Path) -> Non
 
 
 def test_a_log_of_another_node_is_refused(run: Run, start_node: Any, tmp_path: Path) -> None:
-    """Two nodes' folders mixed up."""
+    """This catches two nodes' folders that were mixed up."""
 
     async def work() -> None:
         async with start_node() as node:
@@ -489,7 +494,7 @@ def test_a_log_of_another_node_is_refused(run: Run, start_node: Any, tmp_path: P
 
 
 def test_the_log_is_trimmed_behind_the_stream_file(run: Run, start_node: Any, monkeypatch: Any) -> None:
-    """A storage that is not durable is written to a file every so many log bytes, and the log lets go."""
+    """A storage that is not durable is written to a file after a certain amount of log, which is then trimmed."""
 
     async def work() -> None:
         monkeypatch.setattr("raftkv_core.node.stream_file.EVERY_LOG_BYTES", 1 << 20)
@@ -511,8 +516,9 @@ def test_the_log_is_trimmed_behind_the_stream_file(run: Run, start_node: Any, mo
 
 
 def test_the_tail_for_slow_followers_is_bounded_in_bytes(run: Run, start_node: Any, monkeypatch: Any) -> None:
-    """Found by review: 10,000 entries may be 40 GB. Large entries leave the log as soon as what is left takes
-    `keep_bytes`, and small ones when there are more than `keep_entries`."""
+    """10,000 entries may take 40 GB. So large entries are trimmed once the rest takes `keep_bytes`, and small ones
+    when there are more than `keep_entries`.
+    """
 
     async def work() -> None:
         monkeypatch.setattr("raftkv_core.node.assembly.TRIM_EVERY_ENTRIES", 1)

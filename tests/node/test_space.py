@@ -1,4 +1,4 @@
-"""What happens when room runs out."""
+"""Tests what happens when space runs out."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Bench:
         return future
 
     async def apply(self) -> list[list[Any]]:
-        """Apply what was proposed; what it was."""
+        """Apply the proposed commands and return them."""
         proposed, self.proposed = self.proposed, []
         for command, future in proposed:
             result = self.machine.apply(self.tape.index, [self.tape.entry(command)])
@@ -77,7 +77,7 @@ class Bench:
 
 
 def test_a_member_reports_itself_once_and_then_when_it_changes(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """Formats at first; low space when the threshold is crossed, either way."""
+    """A member first reports its formats, and then each time it crosses the space threshold in either direction."""
 
     async def work() -> None:
         bench = Bench(tape, logger)
@@ -101,7 +101,7 @@ def test_a_member_reports_itself_once_and_then_when_it_changes(virtual: Virtual,
 
 
 def test_while_space_is_low_so_many_more_locks_are_taken(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """They fit into the reserves; what was held before does not count."""
+    """These locks fit into the reserves. Locks that were already held do not count."""
 
     async def work() -> None:
         bench = Bench(tape, logger)
@@ -120,7 +120,7 @@ def test_while_space_is_low_so_many_more_locks_are_taken(virtual: Virtual, tape:
 
 
 def test_a_fast_writer_is_noticed_between_two_polls(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """After an eighth of what is left when growth is refused was written; not after each entry, as it costs time."""
+    """Space is checked after an eighth of the threshold was written. A check after each entry would cost time."""
 
     async def work() -> None:
         bench = Bench(tape, logger)
@@ -137,7 +137,7 @@ def test_a_fast_writer_is_noticed_between_two_polls(virtual: Virtual, tape: Any,
 
 
 def test_without_a_threshold_nobody_looks_between_two_polls(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """`space_low_bytes = 0` refuses nothing, and no write pays for a look at the disk."""
+    """`space_low_bytes = 0` refuses nothing, and no write pays for a check of the disk."""
 
     async def work() -> None:
         bench = Bench(tape, logger, low_bytes=0)
@@ -153,7 +153,7 @@ def test_without_a_threshold_nobody_looks_between_two_polls(virtual: Virtual, ta
 
 
 def test_a_sealed_store_is_left_alone(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """Reports and compactions would be refused, and asked for again without end, the latter at once each time."""
+    """Reports and compactions would be refused and retried forever, compactions without any pause."""
 
     async def work() -> None:
         bench = Bench(tape, logger)
@@ -169,7 +169,7 @@ def test_a_sealed_store_is_left_alone(virtual: Virtual, tape: Any, logger: Any) 
 
 
 def test_a_report_that_failed_is_made_again(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """The others must learn of it, so it is proposed until the members table says so."""
+    """The other members need the report, so it is proposed until the members table shows it."""
 
     async def work() -> None:
         bench = Bench(tape, logger)
@@ -183,7 +183,7 @@ def test_a_report_that_failed_is_made_again(virtual: Virtual, tape: Any, logger:
 
 
 def test_the_logs_file_system_counts_too(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """Whichever is less decides."""
+    """The smaller amount of free space counts."""
 
     async def work() -> None:
         bench = Bench(tape, logger)
@@ -195,7 +195,7 @@ def test_the_logs_file_system_counts_too(virtual: Virtual, tape: Any, logger: An
 
 
 def test_growth_is_refused_while_any_member_is_low(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """At once where it is low, before the report is applied; and wherever the report says so."""
+    """The low member refuses at once, before its report is applied. The others refuse once they have the report."""
 
     async def work() -> None:
         bench = Bench(tape, logger)
@@ -218,7 +218,7 @@ def test_growth_is_refused_while_any_member_is_low(virtual: Virtual, tape: Any, 
 
 
 def test_a_low_member_that_stays_away_holds_up_growth_no_more(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """Nor does it close what only newer releases know: its formats stay as it said them."""
+    """Nor does it block requests of newer releases: the formats that it reported stay."""
 
     async def work() -> None:
         bench = Bench(tape, logger)
@@ -248,7 +248,7 @@ def test_a_low_member_that_stays_away_holds_up_growth_no_more(virtual: Virtual, 
 
 
 def test_a_low_member_that_returns_says_so_again(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """What the leader said of it meanwhile is no longer so."""
+    """The leader's report for it during its absence is out of date."""
 
     async def work() -> None:
         bench = Bench(tape, logger)
@@ -263,7 +263,7 @@ def test_a_low_member_that_returns_says_so_again(virtual: Virtual, tape: Any, lo
 
 
 def test_the_leader_compacts_while_growth_is_refused(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """A delete keeps what it removed in history, so history goes to the present after each."""
+    """Deleted values stay in history, so the leader compacts up to the newest revision after each delete."""
 
     async def work() -> None:
         bench = Bench(tape, logger)
@@ -286,7 +286,7 @@ def test_the_leader_compacts_while_growth_is_refused(virtual: Virtual, tape: Any
 
 
 def test_what_is_removed_while_it_compacts_is_compacted_next(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """Deletes come faster than once a second; history follows each of them at once, one compaction at a time."""
+    """Deletes come more than once a second. A compaction follows each at once, one compaction at a time."""
 
     async def work() -> None:
         bench = Bench(tape, logger)
@@ -346,7 +346,7 @@ def test_nothing_is_reported_before_genesis(virtual: Virtual, storage: MemorySto
 
 
 def test_free_bytes_are_the_file_systems(tmp_path: Path) -> None:
-    """What a user may still write, so more than nothing here."""
+    """It counts the bytes that a user may still write, which is more than 0 here."""
     assert free_bytes(tmp_path) > 0
 
 
@@ -354,7 +354,7 @@ def test_free_bytes_are_the_file_systems(tmp_path: Path) -> None:
 def test_no_bytes_are_free_where_no_file_can_be_made(
     monkeypatch: pytest.MonkeyPatch, files: int, free_files: int, free: int
 ) -> None:
-    """A disk without free inodes is a full one; some file systems have no limit, and name none."""
+    """A disk without free inodes is full. Some file systems have no limit, and report 0."""
     found = SimpleNamespace(f_bavail=1, f_frsize=4096, f_files=files, f_favail=free_files)
     monkeypatch.setattr(os, "statvfs", lambda _directory: found)
     assert free_bytes(Path()) == free
@@ -372,12 +372,14 @@ def test_no_bytes_are_free_where_no_file_can_be_made(
     ids=["defaults", "little room", "small buffer", "hardly any", "no threshold"],
 )
 def test_commits_fit_in_the_room_that_is_left(buffer_bytes: int, space_low_bytes: int, expected: int) -> None:
-    """What is admitted when little room is left takes more until its commits have ended; something always fits."""
+    """Writes admitted while space is short take extra room until they are committed. The buffer never
+    shrinks to 0.
+    """
     assert buffered(LimitSettings(buffer_bytes=buffer_bytes), space_low_bytes) == expected
 
 
 def test_what_waits_fits_in_the_room_that_is_left() -> None:
-    """All of it was admitted, so all of it will be stored; the largest command always gets in."""
+    """Every queued command was admitted, so it will be stored. The largest command always fits."""
     limits = LimitSettings()
     assert queued(limits, 256 << 20, 1) == limits.queue_bytes == queued(limits, 0, 3)
     assert queued(limits, 64 << 20, 1) == 2 * queued(limits, 64 << 20, 2) == 16 << 20
@@ -385,7 +387,7 @@ def test_what_waits_fits_in_the_room_that_is_left() -> None:
 
 
 def test_a_store_with_a_limit_of_its_own_is_there_to_be_used() -> None:
-    """Three quarters of it, however small it is against the threshold."""
+    """Three quarters of the store are usable, however small it is compared with the threshold."""
     storage = Store(Path(), None)
     for limit_mib, low_mib, expected_mib in (
         (0, 256, 256),

@@ -44,7 +44,7 @@ def filled(machine: StateMachine, tape: Any) -> StateMachine:
 def test_a_stream_file_brings_the_whole_state_back(
     filled: StateMachine, storage: MemoryStorage, tmp_path: Path
 ) -> None:
-    """Written once, loaded into an empty storage: the same position, digest and rows."""
+    """Loading the file into an empty storage gives the same position, digest and rows."""
     assert StreamFile(tmp_path, storage).write() == filled.visible
     other = MemoryStorage(Path(), None)
     assert StreamFile(tmp_path, other).load() == filled.visible
@@ -54,7 +54,7 @@ def test_a_stream_file_brings_the_whole_state_back(
 
 
 def test_without_a_file_a_start_begins_at_nothing(storage: MemoryStorage, tmp_path: Path) -> None:
-    """The log then replays everything; a file that was never finished counts for nothing."""
+    """The log then replays everything. An unfinished file is discarded."""
     unfinished = tmp_path / "state.stream.new"
     unfinished.write_bytes(b"half")
     assert StreamFile(tmp_path, storage).load() == Position(0, 0)
@@ -62,7 +62,7 @@ def test_without_a_file_a_start_begins_at_nothing(storage: MemoryStorage, tmp_pa
 
 
 def test_a_damaged_file_is_refused_by_name(filled: StateMachine, storage: MemoryStorage, tmp_path: Path) -> None:
-    """The log was trimmed on its strength, so a start without it would lose data silently."""
+    """The log was trimmed in reliance on the file, so a start without it would lose data silently."""
     StreamFile(tmp_path, storage).write()
     path = tmp_path / "state.stream"
     data = bytearray(path.read_bytes())
@@ -91,7 +91,9 @@ def test_a_file_is_due_after_so_many_log_bytes_or_as_many_as_the_state_has(
 def test_while_space_is_low_a_file_is_due_when_it_gives_something_back(
     filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The log since the last one, and what became smaller: not more often, for a little."""
+    """The gain is the log since the last file, plus the amount by which the state shrank. A small gain causes no
+    write.
+    """
     monkeypatch.setattr("raftkv_core.node.stream_file.GIVES_BACK_BYTES", 1 << 20)
     keeper = StreamFile(tmp_path, storage)
     keeper.pressed = True
@@ -106,7 +108,7 @@ def test_while_space_is_low_a_file_is_due_when_it_gives_something_back(
 def test_without_room_the_old_file_stays(
     filled: StateMachine, storage: MemoryStorage, tmp_path: Path, tape: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No half file takes the room that is left."""
+    """No partial file uses up the remaining room."""
     keeper = StreamFile(tmp_path, storage)
     kept = keeper.write()
     filled.apply(tape.index, [tape.put(b"later")])
@@ -129,7 +131,7 @@ async def collect(stream: OutgoingStream) -> bytes:
 def test_an_outgoing_stream_has_the_length_it_announced(
     run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path
 ) -> None:
-    """Label and length are known before the first byte, and hold."""
+    """Label and length are known before the first byte, and are correct."""
 
     async def work() -> None:
         stream = await OutgoingStream.begin(storage.read, tmp_path, 60.0)
@@ -145,7 +147,7 @@ def test_an_outgoing_stream_has_the_length_it_announced(
 def test_a_snapshot_does_not_see_later_commits(
     run: Run, filled: StateMachine, storage: MemoryStorage, tape: Any, tmp_path: Path
 ) -> None:
-    """It is one moment, however long reading it takes."""
+    """The stream shows a single moment, however long reading it takes."""
 
     async def work() -> None:
         stream = await OutgoingStream.begin(storage.read, tmp_path, 60.0)
@@ -176,7 +178,7 @@ class Pins:
 def test_a_slow_receiver_is_served_from_a_spool_file(
     run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, eventually: Any
 ) -> None:
-    """The pin ends when it has lived long enough, and nothing is lost by it."""
+    """The pin ends at its time limit, and the stream stays complete."""
 
     async def work() -> None:
         pins = Pins(storage)
@@ -218,7 +220,7 @@ def test_two_slow_receivers_do_not_share_one_room(
     monkeypatch: pytest.MonkeyPatch,
     eventually: Any,
 ) -> None:
-    """What the file of the first will take is not free for the second."""
+    """Space that the first stream's file will take does not count as free for the second."""
     taken, take = [], os.posix_fallocate
 
     def noted(descriptor: int, offset: int, length: int) -> None:
@@ -248,7 +250,7 @@ def test_two_slow_receivers_do_not_share_one_room(
 def test_closing_early_releases_the_pin(
     run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path
 ) -> None:
-    """A receiver who goes away leaves nothing behind."""
+    """A receiver that goes away leaves nothing behind."""
 
     async def work() -> None:
         pins = Pins(storage)
@@ -265,7 +267,7 @@ def test_closing_early_releases_the_pin(
 def test_a_receiver_that_is_gone_before_the_beginning_leaves_nothing(
     run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, eventually: Any
 ) -> None:
-    """No pin, no thread, and no file that the whole store was written to for nobody."""
+    """It leaves no pin and no thread, and does not spool the whole store needlessly."""
 
     async def work() -> None:
         pins = Pins(storage)
@@ -281,7 +283,7 @@ def test_a_receiver_that_is_gone_before_the_beginning_leaves_nothing(
 
 
 def test_a_store_that_cannot_be_read_is_an_error(run: Run, tmp_path: Path) -> None:
-    """At the beginning, not a stream that never ends."""
+    """The error comes at the start, instead of a stream that never ends."""
 
     def read() -> ReadTransaction:
         raise StorageError("closed")

@@ -65,7 +65,7 @@ class Bench:
         return len(self.proposed)
 
     async def applied(self) -> None:
-        """It may count what any expiry allowed for."""
+        """Apply the last tick, and allow the next one a full interval."""
         self.machine.tick_allowed_ms = self.machine.settings["tick_ms"]
         self.proposed[-1][1].set_result(Outcome(0, 1))
         await asyncio.sleep(0)

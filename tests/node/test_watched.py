@@ -135,7 +135,7 @@ def test_storage_commits_soon_only_what_is_watched(run: Run, start_node: Any) ->
             watch = node.store.watch(0, start=b"a", end=b"b", heartbeat_s=0.05)
             await anext(watch)
             committer._delay_s = 3_600.0
-            await node.store.get(b"a")  # what is pending is committed
+            await node.store.get(b"a")  # commits the pending entries
             before = committer.figures()["commits"]
             for number in range(20):
                 await node.store.propose(commands.put(b"elsewhere", b"%d" % number))

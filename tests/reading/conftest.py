@@ -1,4 +1,4 @@
-"""What tests of the node have."""
+"""Reuses the fixtures of the node's tests."""
 
 from tests.node.conftest import (  # noqa: F401 - fixtures
     config_of,

@@ -1,4 +1,4 @@
-"""Reads in a worker's process: barriers shared, one transaction for many, a newer store opened when told."""
+"""Reads in a worker's process: shared barriers, shared transactions, and reopening after the store was replaced."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ async def ticks() -> None:
 
 
 def test_readers_of_a_tick_share_a_barrier_and_a_transaction(run: Run, bench_of: Callable[[], Bench]) -> None:
-    """However many there are: one question to the node, one snapshot."""
+    """Any number of readers cost one request to the node and one snapshot."""
 
     async def work() -> None:
         bench = bench_of()
@@ -135,7 +135,7 @@ def test_two_rounds_at_most_are_under_way(run: Run, bench_of: Callable[[], Bench
 
 
 def test_a_stale_read_asks_nobody(run: Run, bench_of: Callable[[], Bench]) -> None:
-    """It says what it had."""
+    """It reports the level and the index that it saw."""
 
     async def work() -> None:
         bench = bench_of()
@@ -164,7 +164,7 @@ def test_a_reader_that_is_behind_opens_the_newer_store_once(run: Run, bench_of: 
 
 
 def test_a_store_that_stays_behind_is_unavailable(run: Run, bench_of: Callable[[], Bench]) -> None:
-    """Never an older value than was asked for."""
+    """A read never returns an older value than its level allows."""
 
     async def work() -> None:
         bench = bench_of()
@@ -180,7 +180,7 @@ def test_a_store_that_stays_behind_is_unavailable(run: Run, bench_of: Callable[[
 
 
 def test_a_slow_read_runs_elsewhere_and_is_as_fresh(run: Run, bench_of: Callable[[], Bench]) -> None:
-    """In a thread, with a transaction of its own, which is checked like the shared one."""
+    """It runs in a thread with its own transaction, which is checked like the shared one."""
 
     async def work() -> None:
         bench = bench_of()
@@ -211,7 +211,7 @@ def test_a_failed_barrier_fails_each_reader_with_its_own_error(run: Run, bench_o
 
 
 def test_one_bad_read_does_not_disturb_the_others(run: Run, bench_of: Callable[[], Bench]) -> None:
-    """Its error is its own, whatever it is."""
+    """Any error affects only the read that caused it."""
 
     async def work() -> None:
         bench = bench_of()
@@ -230,7 +230,7 @@ def test_one_bad_read_does_not_disturb_the_others(run: Run, bench_of: Callable[[
 
 
 def test_a_deadline_ends_the_wait_for_a_barrier(run: Run, bench_of: Callable[[], Bench]) -> None:
-    """The reader is told how else it might read."""
+    """The error suggests a stale read."""
 
     async def work() -> None:
         bench = bench_of()
@@ -242,7 +242,7 @@ def test_a_deadline_ends_the_wait_for_a_barrier(run: Run, bench_of: Callable[[],
 
 
 def test_closing_fails_who_waits(run: Run, bench_of: Callable[[], Bench]) -> None:
-    """And who comes afterwards."""
+    """Later readers fail too."""
 
     async def work() -> None:
         bench = bench_of()
@@ -275,7 +275,7 @@ class TestSharedReader:
     """The reader that a worker keeps open."""
 
     def test_it_is_opened_again_for_another_generation(self, storage: MemoryStorage) -> None:
-        """Once, however often it is read, until the node has another store."""
+        """The reader is opened once for any number of reads, until the node has another store."""
         opened: list[Opened] = []
 
         def open_reader() -> Opened:
@@ -294,7 +294,7 @@ class TestSharedReader:
         assert opened[1].closed
 
     def test_a_thread_that_reads_keeps_its_store_open(self, storage: MemoryStorage) -> None:
-        """The old store is closed when the last who reads from it is done."""
+        """The old store is closed when its last reader is done."""
         opened: list[Opened] = []
 
         def open_reader() -> Opened:
@@ -316,7 +316,7 @@ class TestSharedReader:
         assert opened[1].closed
 
     def test_a_store_that_is_not_there_yet_is_unavailable(self) -> None:
-        """The node makes it; until then a read may be retried."""
+        """The node creates the store; until then a read may be retried."""
 
         def open_reader() -> StorageReader:
             raise StorageError("there is no store yet")
@@ -328,8 +328,9 @@ class TestSharedReader:
 def test_a_worker_reads_shared_storage_itself(
     run: Run, start_node: Any, config_of: Any, tmp_path: Path, monkeypatch: Any
 ) -> None:
-    """Only the barrier goes over the socket; what was acknowledged is seen, and stale reads need no node. Storage is
-    opened once, and again when the node has another store."""
+    """Only the barrier goes over the socket. Reads see acknowledged writes, and stale reads need no node. Storage is
+    opened once, and again when the node has another store.
+    """
 
     async def work() -> None:
         async with start_node() as node:
@@ -367,7 +368,7 @@ def test_a_worker_reads_shared_storage_itself(
             assert (await store.get(b"a"))[1].revision == 21
             assert (
                 node.parts.barrier.figures()["barrier_rounds"] == rounds
-            )  # it is alone, and what was read before is there
+            )  # a lone node, and storage has the earlier data
             watch = store.watch(20)
             assert [change.revision for change in (await watch.__anext__()).changes] == [21]
             await watch.aclose()
@@ -381,7 +382,9 @@ def test_a_worker_reads_shared_storage_itself(
 
 
 def test_nothing_is_asked_of_a_node_that_decides_alone(run: Run, bench_of: Callable[[], Bench]) -> None:
-    """Its number says what a read has to see. While storage does not show that, the node is asked, and sees to it."""
+    """The node's acknowledged index says what a read must see. Only while storage lacks it is the node asked to
+    commit.
+    """
 
     async def work() -> None:
         bench = bench_of()
@@ -424,8 +427,9 @@ def test_a_snapshot_serves_no_read_that_came_after_a_newer_write(run: Run, bench
 def test_a_bounded_stale_read_asks_once_in_its_time(
     run: Run, bench_of: Callable[[], Bench], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One question serves every read until it is older than they allow, counted from before it was asked; what is
-    older than its answer is not served."""
+    """One barrier serves all reads until it is older than they allow, counted from before its request. Data older
+    than its answer is not served.
+    """
 
     async def work() -> None:
         bench = bench_of()
@@ -458,7 +462,9 @@ def test_a_bounded_stale_read_asks_once_in_its_time(
 
 
 def test_a_bounded_stale_read_does_not_rely_on_a_lease(run: Run, bench_of: Callable[[], Bench]) -> None:
-    """A leader whose clock runs slow may answer after another one was elected: who asks for a lease accepts that."""
+    """A leader with a slow clock may answer after another was elected. Only a client that asks for a lease read
+    accepts that.
+    """
 
     async def work() -> None:
         bench = bench_of()
@@ -477,7 +483,7 @@ def test_a_bounded_stale_read_does_not_rely_on_a_lease(run: Run, bench_of: Calla
 
 
 def test_a_bounded_stale_read_opens_a_newer_store(run: Run, bench_of: Callable[[], Bench]) -> None:
-    """A reader that still has an older store open than the one that was told does not serve from it."""
+    """A reader does not serve from a store that is older than the one that the node reported."""
 
     async def work() -> None:
         bench = bench_of()
@@ -516,7 +522,9 @@ class Endless:
 def test_a_long_read_ends_when_nobody_waits_for_it(
     run: Run, bench_of: Callable[[], Bench], eventually: Callable[..., Any]
 ) -> None:
-    """Its caller is gone, or was told at the deadline that it takes too long; what had no turn says so."""
+    """The read ends when its caller is gone, or at its deadline with an error. A read that never started reports
+    that.
+    """
 
     async def work() -> None:
         bench = bench_of()
@@ -557,7 +565,7 @@ def test_a_long_read_ends_when_nobody_waits_for_it(
 def test_the_node_stops_reading_for_a_worker_that_does_not_wait(
     run: Run, start_node: Any, config_of: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, eventually: Any
 ) -> None:
-    """Where the node reads for its workers, it hears that a caller is gone."""
+    """A node that reads for its workers learns when a caller is gone."""
 
     async def work() -> None:
         async with start_node() as node:

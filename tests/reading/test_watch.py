@@ -1,4 +1,4 @@
-"""The news of revisions."""
+"""Notifications of new revisions."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_a_wait_ends_when_its_revision_is_shown(virtual: Virtual) -> None:
 
 
 def test_listeners_hear_of_moves_only(virtual: Virtual) -> None:
-    """The same revision again is no news; after unsubscribing nothing is."""
+    """A repeated revision is not announced, and nothing is after unsubscribing."""
 
     async def work() -> None:
         news = RevisionNews(0)
@@ -52,7 +52,7 @@ def test_listeners_hear_of_moves_only(virtual: Virtual) -> None:
 
 
 def test_it_says_whether_anybody_listens(virtual: Virtual) -> None:
-    """The committer hurries only while somebody does, and goes on for a moment after the last."""
+    """The committer hurries only while there is a listener, and for a moment after the last one has left."""
 
     async def work() -> None:
         told: list[bool] = []
@@ -72,7 +72,7 @@ def test_it_says_whether_anybody_listens(virtual: Virtual) -> None:
 
 
 def test_a_watcher_who_takes_page_after_page_counts_as_one(virtual: Virtual) -> None:
-    """Between two waits it is not taken for gone."""
+    """A watcher does not count as gone between two waits."""
 
     async def work() -> None:
         told: list[bool] = []
@@ -89,7 +89,7 @@ def test_a_watcher_who_takes_page_after_page_counts_as_one(virtual: Virtual) -> 
 
 
 def test_closing_fails_the_waits(virtual: Virtual) -> None:
-    """Who waits for a revision that cannot come any more is told so."""
+    """A wait for a revision that can no longer come raises an error."""
 
     async def work() -> None:
         news = RevisionNews(0)

@@ -1,4 +1,4 @@
-"""Whether a recorded history is linearizable, as Porcupine says: porcupine/ holds the Go program that asks it.
+"""Checks with Porcupine whether a recorded history is linearizable. The Go program is in porcupine/.
 
 `tools.go_programs` builds it, once for each state of its sources.
 """
@@ -18,7 +18,7 @@ PORCUPINE = GoProgram("porcupine", Path(__file__).parent / "porcupine")
 
 @dataclass(frozen=True)
 class Verdict:
-    """`illegal` and `timed_out` name keys; `longest` is the number of operations of the key that had most."""
+    """`illegal` and `timed_out` name keys; `longest` is the highest number of operations on one key."""
 
     keys: int
     operations: int
@@ -35,13 +35,14 @@ class Verdict:
 
     @property
     def is_linearizable(self) -> bool:
-        """Of every key, and the checker came to an end."""
+        """Return whether there were operations, and every key was checked in time and found linearizable."""
         return self.operations > 0 and not self.illegal and not self.timed_out
 
 
 def check(history: Path, *, timeout_s: float = 120.0, drawing: Path | None = None) -> Verdict:
-    """Ask about a file of history.py. The first key that is not linearizable is drawn as a page in `drawing`.
+    """Check a file written by history.py. Draw the first key that is not linearizable as a page in `drawing`.
 
-    Raises RuntimeError when the program cannot be built or cannot read the file."""
+    Raises RuntimeError if the program cannot be built or cannot read the file.
+    """
     where: list[str | Path] = [] if drawing is None else ["-html", drawing]
     return Verdict(**json.loads(run_program(PORCUPINE, ["-timeout", f"{timeout_s}s", *where, history])))

@@ -1,8 +1,8 @@
-"""A client that knows what it does not know: every request was answered, certainly not sent, or is of unknown fate.
+"""An HTTP client that tracks the fate of each request: answered, certainly not sent, or unknown.
 
     reply = await session.call("PUT", "/v1/kv/a", b"1")        # NotSent, Lost
 
-A session keeps its connection as long as it lasts, and goes on to another node when one fails it.
+A session reuses its connection, and moves to another node after a failure.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ ADMIN_TOKEN = "of-the-rig"
 AS_ADMIN = {"Authorization": f"Bearer {ADMIN_TOKEN}"}
 CONNECT_S = 1.0
 REQUEST_S = 1.5
-"""What the node is asked to answer within."""
+"""The timeout that the client passes to the node."""
 ANSWER_S = 3.0
-"""When the client gives up on it."""
+"""The client's own timeout for an answer."""
 MOVE_EVERY = 25
-"""Requests to one node, about, so that every client asks every node."""
+"""Average number of requests before a client changes nodes, so that every client uses every node."""
 TRIES = 3
 EXPECTED = frozenset({200, 204, 404, 412, 429, 503, 504, 507})
-"""Anything else is a fault of the client or the node, whatever happens to the machines."""
+"""Any other status is a bug in the client or the node, whatever faults are injected."""
 
 
 class NotSent(Exception):
-    """The node got nothing."""
+    """The request never reached the node."""
 
 
 class Lost(Exception):
-    """The node may have got the request."""
+    """The request may have reached the node."""
 
 
 class Unanswered(Exception):
@@ -47,7 +47,7 @@ class Unanswered(Exception):
 
 
 class NotApplied(Exception):
-    """A write that certainly was not made."""
+    """A write that was certainly not applied."""
 
 
 class Reply(NamedTuple):
@@ -72,7 +72,9 @@ class Changed(NamedTuple):
 
 
 class Client(Protocol):
-    """What the workload needs, over HTTP (`Session`) or through etcd's client. Reads raise Unanswered."""
+    """The interface that the workload uses, over HTTP (`Session`) or through etcd's client. Reads raise
+    Unanswered.
+    """
 
     async def get(self, key: str, level: str) -> Row | None: ...
 
@@ -85,7 +87,7 @@ class Client(Protocol):
 
 
 class Session:
-    """One client of `nodes`, whichever they are at the moment. `refused` counts by status and code, and is shared."""
+    """A client of the current `nodes`. The shared counter `refused` counts refusals by status and code."""
 
     def __init__(
         self, nodes: Mapping[str, Deployment], choice: random.Random, refused: Counter[tuple[int, str]]
@@ -135,7 +137,7 @@ class Session:
         return Changed(True, reply.json()["revision"]) if reply.json()["succeeded"] else Changed(False, 0)
 
     async def read(self, path: str, timeout_s: float = REQUEST_S) -> Reply:
-        """200 or 404. Raises Unanswered."""
+        """Return a reply with status 200 or 404. Raises Unanswered."""
         try:
             reply = await self.call("GET", f"{path}{'&' if '?' in path else '?'}timeout_s={timeout_s}")
         except (NotSent, Lost) as error:
@@ -148,9 +150,9 @@ class Session:
         return reply
 
     async def write(self, method: str, path: str, body: bytes, headers: Mapping[str, str]) -> Reply | None:
-        """A reply of success or of a condition that does not hold; None if the outcome is not known.
+        """Return the reply to a successful write or a failed condition; None if the outcome is unknown.
 
-        Tries again with the same idempotency key, mostly at another node. Raises NotApplied.
+        Retries with the same idempotency key, usually at another node. Raises NotApplied.
         """
         once = {**headers, "Idempotency-Key": uuid.UUID(int=self._choice.getrandbits(128)).hex}
         unknown = False
@@ -181,7 +183,7 @@ class Session:
     async def call(
         self, method: str, path: str, body: bytes = b"", headers: Mapping[str, str] | None = None
     ) -> Reply:
-        """Whatever the node answers. Raises NotSent, Lost."""
+        """Send one request and return the reply, whatever its status. Raises NotSent or Lost."""
         if self._choice.randrange(MOVE_EVERY) == 0:
             self._move()
         try:
@@ -189,7 +191,7 @@ class Session:
                 self._streams = await asyncio.wait_for(self._connect(), CONNECT_S)
         except (OSError, asyncio.TimeoutError) as error:
             self._move()
-            await asyncio.sleep(self._choice.uniform(0.02, 0.1))  # whoever is refused waits a little
+            await asyncio.sleep(self._choice.uniform(0.02, 0.1))  # back off before the next attempt
             raise NotSent(str(error)) from error
         reader, writer = self._streams
         try:

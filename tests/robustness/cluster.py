@@ -1,4 +1,4 @@
-"""Real nodes with real gunicorn that are one cluster, whatever their consensus engine.
+"""A cluster of real nodes with real gunicorn, on any consensus engine.
 
     with Cluster(tmp_path, engine="pysyncobj").started() as cluster:
         leader = cluster.leader()
@@ -7,7 +7,7 @@
         assert cluster.differences() == []
 
 With `network`, each node is a host of its own; with `mounts`, it has a small disk of its own. `node1` to `node3` name
-machines, and are the ids of the first nodes on them; one that is gone for good makes room for another (`renew`).
+machines, and are the ids of the first nodes on them; `renew` replaces a node that is gone for good.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ CLUSTER_ID = "c1" * 16
 RAFT_PORT = 8088
 LAST_LINES = 30
 IMAGE_BYTES = 512 << 20
-"""Sparse: of it, only what was written takes room."""
+"""The image is sparse: only written blocks take space."""
 SMALL_DISK = """
 [limits]
 space_low_bytes = 16777216
@@ -47,7 +47,7 @@ segment_bytes = 16777216
 reserve_bytes = 4194304
 """
 PATIENCE_S = 600.0
-"""For a cluster to be whole again, on a machine ten times slower than ours."""
+"""Time for a cluster to recover, even on a machine ten times slower than ours."""
 CUT_OFF_S = 5.0
 """The shortest that a node accepts, so that most partitions outlast it."""
 ResultT = TypeVar("ResultT")
@@ -67,7 +67,7 @@ class Node(Deployment):
 
 
 def last_words(node: Deployment) -> str:
-    """The end of what it wrote."""
+    """Return the last lines of the node's output."""
     return "\n".join([f"the last lines of {node.node_id}:", *node.output().splitlines()[-LAST_LINES:]])
 
 
@@ -88,9 +88,10 @@ class Cluster:
         names: bool = False,
         etcd: bool = False,
     ) -> None:
-        """`extra` is TOML for all; a fault's own `environ` (planted/sitecustomize.py) goes to their processes, and
-        `enter` before their commands. With `names`, the listeners ask for a token. With `etcd`, the nodes also
-        serve etcd's clients."""
+        """`extra` is TOML for all nodes. `environ` is added to their environment (see planted/sitecustomize.py), and
+        `enter` is a prefix for their commands. With `names`, the listeners ask for a token. With `etcd`, the nodes
+        also serve etcd's clients.
+        """
         self.engine = engine
         self.network = network
         self._folder = folder
@@ -122,7 +123,7 @@ class Cluster:
         members = "\n".join(f'{name} = "{address}"' for name, address in addresses.items())
         named = f'id = "{CLUSTER_ID}"\n[cluster.members]\n{members}\n'
         self.nodes = {name: self._make(name, name, addresses[name], named) for name in NAMES}
-        """By machine."""
+        """The nodes, by machine."""
 
     def _make(self, machine: str, node_id: str, address: str, named: str) -> Node:
         made = Node(
@@ -144,14 +145,14 @@ class Cluster:
         return made
 
     def _addresses(self) -> dict[str, str]:
-        """Where peers reach a node on each machine; others each time."""
+        """Return a new peer address for each machine."""
         if self.network is None:
             ports = zip(NAMES, free_ports(len(NAMES)), strict=True)
             return {name: f"127.0.0.1:{port}" for name, port in ports}
         return {name: f"{host.address}:{RAFT_PORT + self._lives}" for name, host in self.network.hosts.items()}
 
     def renew(self, machine: str) -> Deployment:
-        """The node there is gone with its disk: another one, under an id of its own, that knows nobody yet."""
+        """Replace a machine's node and its data by a node with a new id that knows no members yet."""
         shutil.rmtree(self.nodes[machine].data)
         self._lives += 1
         made = self._make(machine, f"{machine}-{self._lives}", self._addresses()[machine], "")
@@ -159,12 +160,12 @@ class Cluster:
         return made
 
     def set_clocks(self, node: Deployment, ahead_s: int) -> None:
-        """From its next start on its machine has been up for so much longer than ours. Needs root."""
+        """Put the node's uptime clocks `ahead_s` ahead of ours, from its next start on. Needs root."""
         entered = itertools.takewhile(lambda word: word != "unshare", node.enter)
         node.enter = (*entered, "unshare", "--time", f"--monotonic={ahead_s}", f"--boottime={ahead_s}")
 
     def machine(self, node: Deployment) -> str:
-        """Where it runs."""
+        """Return the machine that runs the node."""
         return next(machine for machine, each in self.nodes.items() if each is node)
 
     def others(self, node: Deployment) -> list[str]:
@@ -186,37 +187,37 @@ class Cluster:
                 node.clean_up()
 
     def start(self) -> None:
-        """All that do not run, and wait until the cluster is whole."""
+        """Start all stopped nodes, and wait until every node serves."""
         for node in self.nodes.values():
             if node.process is None:
                 node.start(wait=False)
         self.wait_whole()
 
     def each(self, work: Callable[[Deployment], ResultT]) -> dict[str, ResultT]:
-        """At the same time, in threads."""
+        """Run `work` on all nodes at once, in threads."""
         with ThreadPoolExecutor(len(self.nodes)) as threads:
             return dict(zip(self.nodes, threads.map(work, self.nodes.values()), strict=True))
 
-    # ---------------------------------------------------------------- what they say
+    # ---------------------------------------------------------------- status
 
     def status(self, node: Deployment) -> dict[str, Any] | None:
-        """None if it does not answer at once."""
+        """Return the node's status; None if it does not answer promptly."""
         with suppress(OSError, json.JSONDecodeError):
             answer = node.request("GET", "/v1/status", timeout_s=2)
             return dict(answer.json()) if answer.status == 200 else None
         return None
 
     def capabilities(self) -> list[str]:
-        """What the nodes say that they deliver."""
+        """Return the capabilities that the nodes report."""
         stated = wait_for(lambda: self.status(self.nodes[NAMES[0]]), "a status", PATIENCE_S)
         return list(stated["capabilities"])
 
     def leader(self) -> Deployment:
-        """Who leads in the highest term; waits for one."""
+        """Wait for a leader, and return the one with the highest term."""
         return self.nodes[str(wait_for(self._leader, "a leader", PATIENCE_S))]
 
     def _leader(self) -> str | None:
-        """Its machine."""
+        """Return the leader's machine."""
         stated = {machine: self.status(node) for machine, node in self.nodes.items()}
         leading = [
             (int(status["term"]), machine)
@@ -235,7 +236,7 @@ class Cluster:
             node.wait_ready(PATIENCE_S)
 
     def until_a_write(self) -> float:
-        """Seconds from now to the first acknowledged write, at whichever node, that is begun from now on."""
+        """Write to all nodes, and return the seconds until the first acknowledgement."""
         began = time.monotonic()
         written = threading.Event()
 
@@ -252,14 +253,14 @@ class Cluster:
 
         return min(after for after in self.each(write).values() if after is not None)
 
-    # ---------------------------------------------------------------- whether they agree
+    # ---------------------------------------------------------------- agreement
 
     def rivals(self) -> list[str]:
-        """Terms with two leaders since the first start, also of nodes that are gone; one sentence each."""
+        """Describe each term that had two leaders since the first start, counting nodes that are gone."""
         return rivals(log.read_text(errors="replace") for log in self._folder.glob("*/output.log"))
 
     def differences(self, patience_s: float = PATIENCE_S) -> list[str]:
-        """Between the nodes once nobody writes, and of each with itself; one sentence each."""
+        """Describe each difference between the nodes, and each inconsistency within one. Writes must have stopped."""
 
         def agree() -> list[dict[str, Any]] | None:
             found = [self.status(node) for node in self.nodes.values()]

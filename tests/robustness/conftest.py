@@ -1,7 +1,7 @@
 """Options of long runs, and the reports of runs in the terminal's summary.
 
 pytest tests/robustness --minutes 60        # nothing but faults of all kinds on one cluster, for an hour
-pytest tests/robustness --kills 100         # nothing but kills: of who leads, and after every fifth of all nodes
+pytest tests/robustness --kills 100         # nothing but kills: the leader, and all nodes after every fifth
 """
 
 from __future__ import annotations
@@ -17,12 +17,11 @@ REPORT = "report of a run"
 MINUTES = "--minutes"
 KILLS = "--kills"
 ALONE = {MINUTES: "test_everything_together", KILLS: "test_kills"}
-"""What runs, and nothing else, when the option is given."""
+"""The only test that runs when the option is given."""
 RECOVERY_S = 1800
-"""What a long run may take beyond its time: the last fault and three nodes that are slow to serve, the last reads,
-the checker."""
+"""Extra time for a long run: the last fault, three slow node starts, the final reads and the checker."""
 KILL_S = 60
-"""What a kill may take on a slow machine, until all is well again."""
+"""Time for one kill and the recovery from it, on a slow machine."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -36,7 +35,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     wanted = {test for option, test in ALONE.items() if config.getoption(option) is not None}
     if not wanted:
         return
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that a long run tells what it has
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that a long run still reports
     chosen = [item for item in items if getattr(item, "originalname", None) in wanted]
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = chosen

@@ -58,7 +58,7 @@ async def relay(program: Path) -> AsyncIterator[Relay]:
 
 
 class EtcdSession:
-    """A `Client` of `nodes`, whichever they are at the moment. It counts what happens in `happened`."""
+    """A `Client` of the current `nodes`. It counts what happens in `happened`."""
 
     def __init__(
         self, nodes: Mapping[str, Node], choice: random.Random, through: Relay, happened: Counter[str]

@@ -1,4 +1,4 @@
-"""What a running node holds, whether it agrees with itself, and what nodes say of who led."""
+"""Examines a running node's data and its consistency, and finds the leaders in the nodes' logs."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from raftkv_core.testing.verify import contradictions
 __all__ = ["raftkv", "rivals", "rows", "unsound"]
 
 LED = re.compile(r" role node=(\S+) role=leader term=(\d+) ")
-"""In a node's log."""
+"""Matches the log line of a node that became leader."""
 
 
 def raftkv(node: Deployment, *words: str | Path) -> subprocess.CompletedProcess[str]:
-    """The command line, where the node's file systems are seen."""
+    """Run the `raftkv` command where it sees the node's file systems."""
     command = [*node.enter, sys.executable, "-m", "raftkv_core.cli", *map(str, words)]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
 def rows(node: Deployment) -> dict[bytes, bytes]:
-    """Every key and value, asked over HTTP."""
+    """Fetch every key and value over HTTP."""
     found: dict[bytes, bytes] = {}
     path = "/v1/kv?limit=1000"
     while path:
@@ -43,7 +43,7 @@ def rows(node: Deployment) -> dict[bytes, bytes]:
 
 
 def _page(node: Deployment, path: str) -> Any:
-    """Asked again while the worker that gets the request has not found the node again."""
+    """Fetch a page. Retry while the worker has not reconnected to the node."""
     answers: list[Answer] = []
 
     def answered() -> bool:
@@ -58,13 +58,13 @@ def _page(node: Deployment, path: str) -> Any:
 
 
 def unsound(node: Deployment) -> list[str]:
-    """What does not add up in the store of a node that is ready: the digest, counters, indexes."""
+    """Return the inconsistencies in a ready node's store: digest, counters and indexes."""
     with _transaction(node) as txn:
         return contradictions(txn)
 
 
 def rivals(logs: Iterable[str]) -> list[str]:
-    """Terms that had more than one leader, by what the nodes logged; one sentence each."""
+    """Describe each term that had more than one leader, according to the logs."""
     led: dict[int, set[str]] = defaultdict(set)
     for log in logs:
         for node_id, term in LED.findall(log):
@@ -87,7 +87,7 @@ def _transaction(node: Deployment) -> Iterator[ReadTransaction]:
         finally:
             reader.close()
         return
-    # What a process keeps in its memory is seen by nobody else, but a backup is made of it row by row.
+    # Other processes cannot read an in-memory store, but a backup copies it row by row.
     backup = node.folder / "examined"
     made = raftkv(node, "backup", backup, "--config", node.config, "--force")
     assert made.returncode == 0, made.stderr

@@ -1,10 +1,10 @@
-"""What happens to the machines, one thing after the other, and how long writes were away.
+"""Injects faults one after another, and measures how long writes were unavailable.
 
     run = Run(cluster, workload, seed=1)
     run.do("kill the leader")
     print(run.report())
 
-Each fault ends with a whole cluster in which writes go on: that they do is a part of what is tested.
+After each fault, every node must serve again and writes must continue.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from tests.robustness.workload import Workload
 __all__ = ["DISK", "ENGINES", "MEMBERS", "NETWORK", "PROCESSES", "Run"]
 
 NOTICED_S: Final = 10.0
-"""A node looks at its disk every second."""
+"""A node checks its disk every second."""
 BETWEEN: Final = 20
-"""Writes that are acknowledged before the next fault."""
+"""Number of acknowledged writes between two faults."""
 QUEUE: Final = ("burst", "1600", "latency", "400ms")
-"""Of a slow line: one packet at once, and how long others wait at most before they are dropped."""
+"""The queue of a slow link: a burst of one packet, and the longest wait before a packet is dropped."""
 CLOCKS_APART_S: Final = 30 * 86400
 
 
@@ -45,21 +45,21 @@ class Run:
     workload: Workload
     seed: int = 1
     stretch_s: float = 3.0
-    """How long a state lasts at most."""
+    """Longest duration of a fault."""
     overlap: float = 0.0
-    """How probable it is that a node process is killed while a state lasts."""
+    """Probability that a node process is killed during a fault."""
     faults: Counter[str] = field(default_factory=Counter)
     pauses_s: dict[str, list[float]] = field(default_factory=dict)
-    """Writes that nobody acknowledged, by what had happened."""
+    """Periods without an acknowledged write, by cause."""
     recoveries_s: list[float] = field(default_factory=list)
-    """After each fault and restart, until every node served again."""
+    """Time until every node served again, after each fault and restart."""
     notes: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.choice = random.Random(self.seed)
 
     def do(self, name: str) -> None:
-        """One fault and the recovery from it."""
+        """Inject one fault and wait for the recovery."""
         self.happen(name)
         self.recover()
 
@@ -73,7 +73,7 @@ class Run:
         self.workload.wait_for(BETWEEN)
 
     def happen(self, name: str) -> None:
-        """One fault, whatever comes after it."""
+        """Inject one fault, without waiting for the recovery."""
         self.workload.wait_for(BETWEEN)
         self.faults[name] += 1
         FAULTS[name](self)
@@ -82,7 +82,7 @@ class Run:
         return self.choice.choice(list(self.cluster.nodes.values()))
 
     def a_while(self, least_s: float = 0.1) -> None:
-        """For how long a state lasts; often short, sometimes long."""
+        """Let a fault last for a random time: often short, sometimes long."""
         left = least_s + (self.stretch_s - least_s) * self.choice.random() ** 2
         if self.choice.random() < self.overlap:
             time.sleep(left / 2)
@@ -96,7 +96,7 @@ class Run:
 
     @contextmanager
     def failover(self, name: str) -> Iterator[None]:
-        """Measures until the first acknowledged write that is begun after what is done inside."""
+        """Measure the time from the end of the block until a new write is acknowledged."""
         yield
         self.pauses_s.setdefault(name, []).append(self.cluster.until_a_write())
 
@@ -110,7 +110,7 @@ class Run:
 
 
 def kill_a_follower(run: Run) -> None:
-    """The node process; its supervisor starts it again."""
+    """Kill a follower's node process. Its supervisor restarts it."""
     with run.failover("a follower is killed"):
         run.choice.choice(run.cluster.followers()).kill("node")
 
@@ -122,7 +122,7 @@ def kill_the_leader(run: Run) -> None:
 
 
 def crash_a_machine(run: Run) -> None:
-    """Every process of a node, and it is away for a while."""
+    """Kill every process of one node, and leave it down for a while."""
     node = run.one()
     with run.failover("a machine crashes"):
         node.kill_all()
@@ -131,7 +131,7 @@ def crash_a_machine(run: Run) -> None:
 
 
 def kill_all(run: Run) -> None:
-    """Every process of every node, at once."""
+    """Kill every process of every node at once."""
     run.cluster.each(Deployment.kill_all)
     with run.failover("all start again"):
         for node in run.cluster.nodes.values():
@@ -139,12 +139,12 @@ def kill_all(run: Run) -> None:
 
 
 def pause_the_leader(run: Run) -> None:
-    """Its process stands still, and does not know it afterwards."""
+    """Pause the leader's node process, which cannot tell afterwards that it was paused."""
     _pause(run, run.cluster.leader(), "node")
 
 
 def pause_a_machine(run: Run) -> None:
-    """Every process of a node stands still."""
+    """Pause every process of one node."""
     _pause(run, run.one(), None)
 
 
@@ -161,11 +161,11 @@ def _pause(run: Run, node: Deployment, who: Who | None) -> None:
 
 
 def restart_one_by_one(run: Run) -> None:
-    """A rolling restart: SIGTERM, so that who leads hands over, and the next only when the cluster is whole."""
+    """Do a rolling restart. SIGTERM makes a leader hand over; the cluster recovers before the next node stops."""
     for node in run.cluster.nodes.values():
         began = time.monotonic_ns()
         led = node is run.cluster.leader()
-        if node.stop():  # a disk that does not answer; nothing may be lost by it
+        if node.stop():  # a stalled disk, which must not lose data
             run.faults["a stop that had to be cut short"] += 1
             run.notes.append(last_words(node))
         node.start(wait=False)
@@ -178,20 +178,20 @@ def restart_one_by_one(run: Run) -> None:
 
 
 def kill_a_worker(run: Run) -> None:
-    """One of the processes that answer clients."""
+    """Kill one of the processes that answer clients."""
     _kill_front_end(run, "worker")
 
 
 def kill_a_master(run: Run) -> None:
-    """A front end's first process; its workers go with it, and the supervisor starts others."""
+    """Kill a front end's master. Its workers end with it, and the supervisor starts new ones."""
     _kill_front_end(run, "master")
 
 
 def _kill_front_end(run: Run, who: Who) -> None:
-    """There may be none at the moment: a worker whose master was killed still says that the node is ready."""
+    """Wait for such a process and kill it. There may be none yet, as an orphaned worker still reports ready."""
     node = run.one()
     pid = run.choice.choice(wait_for(lambda: node.pids(who), f"a {who}", PATIENCE_S))
-    with suppress(ProcessLookupError):  # it was such a worker
+    with suppress(ProcessLookupError):  # an orphaned worker has exited
         os.kill(pid, signal.SIGKILL)
 
 
@@ -199,19 +199,19 @@ def _kill_front_end(run: Run, who: Who) -> None:
 
 
 def kill_an_engine(run: Run) -> None:
-    """The leader's, alone; its node starts another one."""
+    """Kill only the leader's engine. Its node starts a new one."""
     leader = run.cluster.leader()
     with run.failover("the leader's engine is killed"):
         leader.kill("engine")
 
 
 def pause_an_engine(run: Run) -> None:
-    """The leader's stands still, and does not know it afterwards."""
+    """Pause the leader's engine, which cannot tell afterwards that it was paused."""
     _pause(run, run.cluster.leader(), "engine")
 
 
 def kill_node_and_engine(run: Run) -> None:
-    """Both at once; the supervisor starts them again."""
+    """Kill the leader's node and engine at once. The supervisor restarts them."""
     leader = run.cluster.leader()
     with run.failover("the leader and its engine are killed"):
         os.kill(leader.pids("engine")[0], signal.SIGKILL)
@@ -222,7 +222,7 @@ def kill_node_and_engine(run: Run) -> None:
 
 
 def transfer_leadership(run: Run) -> None:
-    """To one that does not lead."""
+    """Transfer leadership to a follower."""
     target = run.choice.choice(run.cluster.followers())
     with run.failover("leadership is handed over"):
         wait_for(lambda: _manage(run.one(), "POST", f"/v1/leader?node_id={target.node_id}") == 204, "another leader")
@@ -235,7 +235,7 @@ def replace_a_member(run: Run) -> None:
     with run.failover("a machine is lost for good"):
         node.kill_all()
     left = run.choice.choice([each for each in run.cluster.nodes.values() if each is not node])
-    # Asked again, it is no member any more.
+    # A repeated request gets 400, because the node is no longer a member.
     path = f"/v1/members?node_id={node.node_id}&force=true"  # others may be away for the moment
     wait_for(lambda: _manage(left, "DELETE", path) in (204, 400), "its removal")
     newcomer = run.cluster.renew(machine)
@@ -245,7 +245,7 @@ def replace_a_member(run: Run) -> None:
 
 
 def _manage(node: Deployment, method: str, path: str) -> int:
-    """The status of the answer; 0 if there is none."""
+    """Send a management request and return its status; 0 if there is no answer."""
     with suppress(OSError):
         return node.request(method, path, port=node.management_port).status
     return 0
@@ -255,7 +255,7 @@ def _manage(node: Deployment, method: str, path: str) -> int:
 
 
 def cut_the_leader_off(run: Run) -> None:
-    """Nobody hears it and it hears nobody; its clients do not know."""
+    """Cut the leader off from its peers in both directions. Its clients still reach it."""
     leader = run.cluster.leader()
     with run.failover("the leader is cut off"):
         for other in run.cluster.others(leader):
@@ -273,7 +273,7 @@ def cut_a_follower_off(run: Run) -> None:
 
 
 def deafen_the_leader(run: Run) -> None:
-    """It is heard, and hears nobody."""
+    """Drop all packets from the peers to the leader."""
     leader = run.cluster.leader()
     for other in run.cluster.others(leader):
         run.network.cut(other, run.cluster.machine(leader))
@@ -282,7 +282,7 @@ def deafen_the_leader(run: Run) -> None:
 
 
 def mute_one(run: Run) -> None:
-    """It hears, and nobody hears it."""
+    """Drop all packets from one node to its peers."""
     node = run.one()
     for other in run.cluster.others(node):
         run.network.cut(run.cluster.machine(node), other)
@@ -306,7 +306,7 @@ def lose_packets(run: Run) -> None:
 
 
 def delay_packets(run: Run) -> None:
-    """Each waits for those before it: lines that carry little at a time, because a kernel may have no netem."""
+    """Delay packets by limiting the bandwidth, because the kernel may lack netem."""
     hosts = run.network.hosts.values()
     for host in hosts:
         _shape(host, "add", "tbf", "rate", run.choice.choice(["200kbit", "1mbit"]), *QUEUE)
@@ -316,14 +316,16 @@ def delay_packets(run: Run) -> None:
 
 
 def _shape(host: Host, *what: str) -> None:
-    """What it sends."""
+    """Change the traffic shaping of the host's outgoing packets."""
     command = [*host.enter, "tc", "qdisc", what[0], "dev", "eth0", "root", *what[1:]]
     subprocess.run(command, check=True)
 
 
 def change_a_clock(run: Run) -> None:
-    """A machine crashes, and when it is back its clocks count from elsewhere. (These are the clocks that nodes go by.
-    The time of day is the whole machine's, and stands in their log lines only.)"""
+    """Crash a machine and restart it with its uptime clocks shifted.
+
+    Nodes rely only on these clocks. The time of day is shared with the host, and appears only in log lines.
+    """
     node = run.one()
     node.kill_all()
     run.cluster.set_clocks(node, run.choice.randrange(CLOCKS_APART_S))
@@ -331,7 +333,7 @@ def change_a_clock(run: Run) -> None:
 
 
 def cut_everything(run: Run) -> None:
-    """Nobody hears anybody."""
+    """Cut every link between the nodes."""
     first, second, third = run.cluster.nodes
     for one, other in ((first, second), (first, third), (second, third)):
         run.network.part(one, other)
@@ -344,8 +346,9 @@ def cut_everything(run: Run) -> None:
 
 
 def fill_a_disk(run: Run) -> None:
-    """Somebody else takes the last byte of one node's disk, for a while. Nobody takes growth until it is over, unless
-    that node's database has room within."""
+    """Fill one node's disk for a while. All nodes refuse growth meanwhile, unless that node's database has free space
+    inside.
+    """
     with run.workload.disk_is_full():
         _fill_a_disk(run)
         run.workload.wait_for(BETWEEN)  # by then the leader has stopped compacting
@@ -360,7 +363,7 @@ def _fill_a_disk(run: Run) -> None:
             try:
                 os.posix_fallocate(file.fileno(), end, size)
                 end += size
-            except OSError:  # no room for so much
+            except OSError:  # no room for that size
                 size //= 2
     run.workload.watch_for_refusal(507, "no_space", NOTICED_S)
     run.a_while()
@@ -370,7 +373,7 @@ def _fill_a_disk(run: Run) -> None:
 
 
 def cut_power(run: Run) -> None:
-    """Of all machines at once: what was not synced is gone from every disk. They stay off."""
+    """Cut the power of all machines at once, which loses unsynced data. They stay off."""
     for disk in run.cluster.disks.values():
         disk.lose_power()
     run.cluster.each(Deployment.kill_all)
@@ -402,7 +405,7 @@ ENGINES: Final[dict[str, Callable[[Run], None]]] = {
     "pause an engine": pause_an_engine,
     "kill node and engine": kill_node_and_engine,
 }
-"""Of engines that have a process of their own."""
+"""Faults for engines that run in their own process."""
 MEMBERS: Final[dict[str, Callable[[Run], None]]] = {
     "transfer leadership": transfer_leadership,
     "replace a member": replace_a_member,

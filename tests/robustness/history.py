@@ -1,10 +1,10 @@
-"""What clients asked, when, and what they were told: one operation a line, as the checker reads it.
+"""Records the clients' requests, times and answers for the checker, one operation per line.
 
     {"client": 3, "model": "register", "key": "k", "op": "write", "value": "17", "ok": true, "call": 12, "return": 90}
 
 Times are nanoseconds of one clock. An operation without `return` has no known outcome: it stays open for ever, and
-may happen at any time. What certainly did not happen is no operation at all. A stale read is one that was called
-before everything else: it may tell of any moment until its end, and of none that comes later.
+may happen at any time. An operation that certainly did not happen is left out. A stale read counts as called before
+everything else, so it may show any state up to its return, but no later one.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ __all__ = ["Change", "History", "called"]
 
 
 def called(level: str) -> int:
-    """When a read of that level counts as called, if it is called now."""
+    """Return the call time to record for a read at this level that starts now."""
     return 0 if level == "stale" else time.monotonic_ns()
 
 
@@ -35,18 +35,18 @@ class Change(NamedTuple):
 
 
 class History:
-    """Writes the file while operations end."""
+    """Writes each operation to the file as it ends."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._file = path.open("w", encoding="utf-8")
         self.operations: Counter[str] = Counter()
-        """By what was done."""
+        """Number of operations, by kind."""
         self.unknown = 0
         self.acknowledged: list[int] = []
-        """When each write that was acknowledged ended."""
+        """The end time of each acknowledged write."""
         self.changes: list[Change] = []
-        """What these writes changed; watchers must see all of it."""
+        """The changes that these writes made; watchers must see them all."""
 
     def __enter__(self) -> History:
         return self
@@ -57,11 +57,11 @@ class History:
         self._file.close()
 
     def flush(self) -> None:
-        """So that the checker sees everything."""
+        """Flush the file, so that the checker sees everything."""
         self._file.flush()
 
     def add(self, client: int, model: str, key: str, op: str, *, call: int, ok: bool | None, **values: Any) -> None:
-        """One that ends now. `ok` says whether it took place; None stands for an unknown outcome."""
+        """Record an operation that ends now. `ok` says whether it took effect; None means unknown."""
         line = {"client": client, "model": model, "key": key, "op": op, "call": call, "ok": bool(ok), **values}
         self.operations[op if call else f"stale {op}"] += 1
         if ok is None:
@@ -77,6 +77,6 @@ class History:
             self.changes.append(Change(revision, key, None if value is None else zlib.crc32(value.encode())))
 
     def longest_pause_s(self, begin: int, end: int) -> float:
-        """Between two acknowledged writes in that time."""
+        """Return the longest gap between two acknowledged writes in this period."""
         times = [begin, *(ended for ended in self.acknowledged if begin < ended < end), end]
         return max(later - earlier for earlier, later in itertools.pairwise(times)) / 1e9

@@ -1,11 +1,11 @@
-"""Clients with processes of their own that hold a lock as the manual says, and count; they are stopped and killed.
+"""Client processes that hold a lock as the manual says and add to a counter, while being paused and killed.
 
     with Holders(cluster.nodes, folder, seed=1) as holders:
         ... faults ...
         broken = holders.finish()               # promises that were not kept, one sentence each
 
-Each writes down what it does, in a file that they share; beside it lies what the lock protects: the highest token
-that came with a write. Somebody else follows the changes of the locks and of the counter, from node to node.
+Each client logs its actions to a shared file. Next to it is the resource that the lock protects: the highest token
+that came with a write. A watcher follows the changes of the locks and the counter, moving between nodes.
 """
 
 from __future__ import annotations
@@ -40,30 +40,30 @@ CLIENTS = 3
 TTL_S = 2.0
 WAIT_S = 1.0
 WORK_S = 0.2
-"""Between a look at the clock and the write, at the most: who is stopped there is stopped by the fence."""
+"""Longest time between checking the clock and writing. The fence stops a holder that is paused in between."""
 PACE_S = 0.3
-"""Between two looks at the clients, each of which may stop or kill some."""
+"""Time between two rounds of pausing and killing clients."""
 LOCK, COUNTER, BOTH = "/v1/locks/job", "lock-count", "lock"
 ADDITIONS_MOST = 1_000_000
-"""By one process: each adds numbers that no other does."""
+"""Additions per process, so that each process adds its own range of numbers."""
 
 
 def _now() -> float:
-    """Of one clock for all processes, which goes on while the machine sleeps."""
+    """Read a clock that all processes share, and that keeps running while the machine sleeps."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-# -------------------------------------------------------------------- what they owe one another
+# -------------------------------------------------------------------- the guarantees
 
 
 def broken(lines: Iterable[Mapping[str, Any]], changes: Iterable[Mapping[str, Any]]) -> list[str]:
-    """What must not be, by what the clients wrote down and by the changes that somebody was told of.
+    """Return the broken guarantees, given the clients' log and the changes that the watcher saw.
 
-    One with `skipped` is no change but what the counter was at that revision: those before it were no longer kept.
+    A change with `skipped` is only the counter's value at that revision: the changes before it were compacted.
     """
     found = []
     held: dict[int, tuple[float, float]] = {}
-    """By token: from when until when its holder took the lock for its own."""
+    """The period in which each token's holder believed that it had the lock."""
     additions: dict[int, bool | None] = {}
     for line in lines:
         if "add" in line:
@@ -79,7 +79,7 @@ def broken(lines: Iterable[Mapping[str, Any]], changes: Iterable[Mapping[str, An
             found.append(f"the lock had two holders for {end_s - begin_s:.3f} s, by the tokens {token} and {later}")
     total, counted, created, revisions = 0, Counter[int](), set(), []
     untold: list[int] = []
-    """What was added in each gap."""
+    """The amount added in each gap."""
     for change in changes:
         if "skipped" in change:
             untold.append(int(change["value"]) - total)
@@ -110,7 +110,7 @@ def broken(lines: Iterable[Mapping[str, Any]], changes: Iterable[Mapping[str, An
 
 
 class Shared:
-    """What the clients write down, and what the lock protects."""
+    """The clients' log, and the resource that the lock protects."""
 
     def __init__(self, folder: Path) -> None:
         self.nodes = folder / "nodes.json"
@@ -130,12 +130,12 @@ class Shared:
         return [json.loads(line) for line in self._lines.read_bytes().splitlines()]
 
     def add(self, **line: Any) -> None:
-        """In one write, so that a kill leaves no half of it."""
+        """Append a line in one write, so that a kill cannot leave half of it."""
         with self._lines.open("ab", buffering=0) as file:
             file.write(json.dumps(line).encode() + b"\n")
 
     def write(self, token: int, looked_s: float, until_s: float) -> None:
-        """To what the lock protects, which refuses a lower token than it has seen."""
+        """Write to the protected resource, which refuses a lower token than it has seen."""
         with self._fence.open("r+b", buffering=0) as fence:
             fcntl.flock(fence, fcntl.LOCK_EX)
             taken = token >= int(fence.read())
@@ -148,7 +148,7 @@ class Shared:
 
 
 class Place(NamedTuple):
-    """As much of a `Deployment` as a session needs."""
+    """The part of a `Deployment` that a session needs."""
 
     port: int
     netns: str | None
@@ -159,7 +159,7 @@ class Place(NamedTuple):
 
 
 class Client:
-    """One process."""
+    """One client process."""
 
     def __init__(self, shared: Shared, number: int) -> None:
         self._shared = shared
@@ -170,13 +170,13 @@ class Client:
         self._session = Session(self._nodes, self._choice, Counter())
 
     def _look_where(self) -> None:
-        """A member that is gone for good was replaced by another, elsewhere."""
+        """Reload the nodes' addresses, because a member may have been replaced."""
         self._nodes.update(
             {name: Place(*place) for name, place in json.loads(self._shared.nodes.read_text()).items()}
         )
 
     async def run(self) -> None:
-        """Until it is killed, or nobody is there who would."""
+        """Run until this process is killed or its parent ends."""
         parent = os.getppid()
         while os.getppid() == parent:
             self._look_where()
@@ -201,7 +201,7 @@ class Client:
                 return
             await asyncio.sleep(self._choice.uniform(0, WORK_S))
             self._shared.write(token, looked_s, until_s)
-        self._shared.write(token, looked_s, min(until_s, _now()))  # it is given up from here on, if it was not lost
+        self._shared.write(token, looked_s, min(until_s, _now()))  # the holder gives the lock up from here on
         await self._ask("DELETE", f"{LOCK}?lease={lease}")
 
     async def _count(self) -> None:
@@ -215,17 +215,17 @@ class Client:
             self._shared.add(add=number, known=None if done is None else True)
 
     async def _ask(self, method: str, path: str) -> Any:
-        """What is answered; None if that is a refusal."""
+        """Return the answer's body; None for a refusal."""
         reply = await self._session.call(method, path)
         assert reply.status in EXPECTED | {409}, reply
         return json.loads(reply.body or b"{}") if reply.status < 300 else None
 
 
-# -------------------------------------------------------------------- all of them
+# -------------------------------------------------------------------- all clients
 
 
 class Holders:
-    """See the module."""
+    """Runs the client processes, pauses and kills them, and watches their changes."""
 
     def __init__(self, nodes: Mapping[str, Deployment], folder: Path, *, seed: int) -> None:
         self._nodes = nodes
@@ -257,7 +257,7 @@ class Holders:
         self._kill()
 
     def finish(self, patience_s: float) -> list[str]:
-        """End them, and say what was not kept. The nodes must serve."""
+        """End the clients and return the broken guarantees. The nodes must be serving."""
         self._ends_s = time.monotonic() + patience_s
         self._thread.join()
         if self._failure is not None:
@@ -293,7 +293,7 @@ class Holders:
             session.close()
 
     async def _without_leases(self, session: Session) -> int | None:
-        """The revision once there are none any more: nobody keeps them alive."""
+        """Return the revision if all leases have expired, else None."""
         reply = await self._get(session, "/v1/leases")
         if reply is None or reply.status != 200 or reply.json()["leases"]:
             return None
@@ -316,7 +316,7 @@ class Holders:
                 self.happened["gap in the changes"] += 1
 
     async def _get(self, session: Session, path: str) -> Reply | None:
-        """What is answered, if anything."""
+        """Return the reply; None if there is none."""
         try:
             reply = await session.call("GET", path)
         except (NotSent, Lost):
@@ -332,7 +332,7 @@ class Holders:
             return subprocess.Popen(command, cwd=ROOT, stdout=log, stderr=log)
 
     def _disturb(self) -> None:
-        """One stands still, another goes on, or is killed and replaced."""
+        """Pause, resume, or kill and replace clients at random."""
         self._say_where()
         for place, client in enumerate(self._clients):
             assert client.poll() is None, (self._folder / "output.log").read_text()
@@ -357,7 +357,7 @@ class Holders:
             client.wait()
 
     def _say_where(self) -> None:
-        """Whole, whenever it is read."""
+        """Write the nodes' addresses to their file atomically."""
         places = {name: (node.port, node.netns and str(node.netns)) for name, node in self._nodes.items()}
         written = self._shared.nodes.with_suffix(".new")
         written.write_text(json.dumps(places))

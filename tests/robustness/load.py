@@ -1,12 +1,12 @@
-"""Clients that write all the time and keep a ledger, and what is true of a node by it.
+"""Clients that write continuously and keep a ledger, against which a node is checked.
 
     with Load(node) as load:
         load.wait_for(100)               # answers
         ... a fault, and a restart ...
     assert load.ledger.faults(rows(node)) == []
 
-An acknowledged write is there; one that was refused is not; one of unknown outcome may be. A key whose outcome
-is unknown is never written again, because such a write may come late.
+An acknowledged write must be present, a refused one must be absent, and one with an unknown outcome may be either. A
+key whose outcome is unknown is never written again, because such a write may be applied late.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from raftkv_core.testing.deployment import DEADLINE_S, Deployment, wait_for
 Value = bytes | None
 
 KEYS = 10
-"""That each client writes to."""
+"""Number of keys per client."""
 
 
 class Ledger:
-    """What each key may hold. None stands for no key."""
+    """The values that each key may hold. None stands for an absent key."""
 
     def __init__(self) -> None:
         self.may_be: dict[bytes, set[Value]] = {}
@@ -36,10 +36,10 @@ class Ledger:
         self.refused: dict[tuple[int, str], int] = {}
         """How often each status and code was given."""
         self.revision = 0
-        """The highest that was acknowledged."""
+        """The highest acknowledged revision."""
 
     def faults(self, rows: Mapping[bytes, bytes]) -> list[str]:
-        """In what the store differs from what it may hold, one sentence each."""
+        """Describe each difference between the store and the ledger."""
         found = [f"{key!r} was never written" for key in rows.keys() - self.may_be.keys()]
         for key, may_be in self.may_be.items():
             value = rows.get(key)
@@ -48,12 +48,12 @@ class Ledger:
         return found
 
     def removed_all(self, revision: int) -> None:
-        """Every key was removed, and that was acknowledged."""
+        """Record an acknowledged delete of all keys."""
         self.may_be = {key: {None} for key in self.may_be}
         self.revision = revision
 
     def add(self, other: Ledger) -> None:
-        """Take in the ledger of other keys."""
+        """Merge in a ledger of other keys."""
         self.may_be.update(other.may_be)
         self.acknowledged += other.acknowledged
         self.unknown += other.unknown
@@ -67,13 +67,13 @@ def _short(value: Value) -> str:
 
 
 class Client(threading.Thread):
-    """Writes to keys of its own, one request at a time, on one connection for as long as it lasts."""
+    """Writes to keys of its own, one request at a time, and reuses its connection."""
 
     def __init__(self, node: Deployment, name: str, value_bytes: int, deadline_s: float) -> None:
         super().__init__(name=name)
         self.ledger = Ledger()
         self.slowest_s = 0.0
-        """From a request to its answer, or to the end of its connection."""
+        """Longest time from a request to its answer, or to the end of its connection."""
         self.stopping = threading.Event()
         self.hung = 0
         """Requests that neither were answered nor lost their connection within the deadline."""
@@ -82,7 +82,7 @@ class Client(threading.Thread):
         self._deadline_s = deadline_s
         self._connection: http.client.HTTPConnection | None = None
         self._lives = [0] * KEYS
-        """Counts, for each place, the keys that were left behind with an unknown outcome."""
+        """For each slot, the number of keys abandoned after an unknown outcome."""
 
     def run(self) -> None:
         count = 0
@@ -110,7 +110,7 @@ class Client(threading.Thread):
             self._lives[place] += 1
 
     def _send(self, key: bytes, value: Value) -> str:
-        """`applied`, `not_applied` or `unknown`."""
+        """Send a write, and return `applied`, `not_applied` or `unknown`."""
         try:
             connection = self._connect()
         except OSError:
@@ -130,7 +130,7 @@ class Client(threading.Thread):
         problem = json.loads(body)
         refusal = answer.status, problem["code"]
         self.ledger.refused[refusal] = self.ledger.refused.get(refusal, 0) + 1
-        self.stopping.wait(0.005)  # whoever is refused waits a little before the next try
+        self.stopping.wait(0.005)  # back off before the next attempt
         return str(problem["outcome"])
 
     def _connect(self) -> http.client.HTTPConnection:
@@ -147,7 +147,9 @@ class Client(threading.Thread):
 
 
 class Load:
-    """Clients that write for the length of a `with` block. `name` tells their keys from others'."""
+    """Clients that write for the length of a `with` block. `name` keeps their keys apart from those of
+    other loads.
+    """
 
     def __init__(
         self, node: Deployment, name: str = "w", *, clients: int = 6, value_bytes: int = 200, deadline_s: float = 20.0
@@ -172,7 +174,7 @@ class Load:
         return sum(client.ledger.acknowledged for client in self._clients)
 
     def wait_for(self, writes: int, deadline_s: float = DEADLINE_S) -> None:
-        """Return when so many more were acknowledged."""
+        """Wait until `writes` more writes are acknowledged."""
         wanted = self.acknowledged + writes
         wait_for(lambda: self.acknowledged >= wanted, f"{writes} acknowledged writes", deadline_s)
 
@@ -186,7 +188,7 @@ class Load:
 
     @property
     def ledger(self) -> Ledger:
-        """Of all clients; after the block."""
+        """The merged ledger of all clients. Read it after the block."""
         whole = Ledger()
         for client in self._clients:
             whole.add(client.ledger)

@@ -1,7 +1,7 @@
-"""What clients work on: a register, a list, a set and a bank, each with what one step of a client does to it.
+"""The objects that clients work on: a register, a list, a set and a bank.
 
-An object is one key of the history. What is written is never written twice, so that an answer tells which write it
-saw. Each step is an operation or two, recorded with what the client was told.
+An object is one key of the history. No value is written twice, so an answer identifies the write that it saw. Each
+step of a client is one or two operations, recorded with their answers.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _numbers = itertools.count(1)
 
 
 class Thing(ABC):
-    """One object. `steps` and `opened` say how worn it is: histories of one key are kept short."""
+    """One object. `steps` and `opened` decide when it is replaced, which keeps each key's history short."""
 
     model: ClassVar[str]
     steps_max: ClassVar[int] = 150
@@ -37,18 +37,18 @@ class Thing(ABC):
         """Operations whose outcome is unknown."""
         self._history = history
         self.acknowledged: set[str] = set()
-        """What was added and must be there for ever."""
+        """Added values, which must never disappear."""
 
     @abstractmethod
     async def step(self, session: Client, client: int, choice: random.Random, level: str) -> None:
-        """Raises Unanswered."""
+        """Make one random step. Raises Unanswered."""
 
     @abstractmethod
     async def read(self, session: Client, client: int, level: str) -> None:
-        """Record what is there. Raises Unanswered."""
+        """Read the object and record the result. Raises Unanswered."""
 
     def lost(self) -> set[str]:
-        """What was acknowledged and is not in what was read last."""
+        """Return the acknowledged values that the last read did not show."""
         return set()
 
     def _add(self, client: int, op: str, call: int, ok: bool | None, **values: Any) -> None:
@@ -63,7 +63,7 @@ class Thing(ABC):
         unchanged: Mapping[str, int],
         **values: Any,
     ) -> Changed | None:
-        """The answer, if the write took place."""
+        """Write, and return the answer if the write took effect."""
         call = time.monotonic_ns()
         try:
             changed = await session.change(writes, unchanged)
@@ -86,7 +86,7 @@ class Register(Thing):
     def __init__(self, key: str, history: History) -> None:
         super().__init__(key, history)
         self.last: dict[int, Row] = {}
-        """What each client saw last."""
+        """The last row that each client saw."""
 
     async def step(self, session: Client, client: int, choice: random.Random, level: str) -> None:
         what = choice.random()

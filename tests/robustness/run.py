@@ -1,4 +1,4 @@
-"""One run: a cluster, clients, faults, and at the end what is true of it.
+"""One run: a cluster, clients, faults, and the checks at the end.
 
 outcome = run(folder, engine="pysyncobj", schedule=lambda run: run.do("kill the leader"))
 print(outcome)
@@ -30,17 +30,17 @@ from tests.robustness.writers import Writers
 __all__ = ["Outcome", "run", "slow_restarts"]
 
 LEVELS = {"linearizable_reads": "linearizable", "lease_reads": "lease"}
-"""By the capability that promises it."""
+"""Read levels, by the capability that promises them."""
 GIVEN_UP_S = 10.0
-"""What is left of any patience once a run has ended early: what is known by then is told soon."""
+"""Limit for every wait after a run has ended early, so that its report comes soon."""
 RESTART_S = 5.0
-"""Writes are to be away for half a second at most when one node is restarted: ten times that is no slow machine."""
+"""Restarting one node should pause writes for half a second at most. A slow machine cannot explain ten times that."""
 ResultT = TypeVar("ResultT")
 
 
 @dataclass
 class Outcome:
-    """Of a run; its text is the report."""
+    """The result of a run. `str()` gives the report."""
 
     seconds: float
     operations: Counter[str]
@@ -49,35 +49,35 @@ class Outcome:
     happened: Counter[str]
     pauses_s: Mapping[str, list[float]]
     recoveries_s: list[float]
-    """After each fault and restart, until every node served again."""
+    """Time until every node served again, after each fault and restart."""
     lost: list[str] | None
-    """None: it could not be found out. So with the next two."""
+    """None if the check could not run. The same goes for the next two."""
     unkept: list[str] | None
-    """Promises to who held a lock or a lease, or counted."""
+    """Broken guarantees of locks, leases and counters."""
     returned: list[str] | None
     """Older values that undid newer ones of the same client."""
     breaches: list[str] | None
     """Reads and writes beyond a name's rights."""
     etcd_faults: list[str] | None
-    """Of watches through etcd's client, and work that it never did."""
+    """Faults of watches through etcd's client, and kinds of work that it never did."""
     differences: list[str] | None
     rivals: list[str]
     verdict: Verdict
     held: Counter[str]
-    """What came of locks."""
+    """Counts of the lock holders' outcomes."""
     written: Counter[str]
     tried: Counter[str]
-    """What came of requests with names."""
+    """Counts of the outcomes of requests with names."""
     through_etcd: Counter[str]
     history: Path
     notes: list[str] = field(default_factory=list)
     broken_off: list[str] = field(default_factory=list)
-    """What ended it early, and what could not be found out then."""
+    """The reason why the run ended early, and the checks that could not run then."""
     interrupted: bool = False
 
     @property
     def faults(self) -> list[str]:
-        """What must not be, one sentence each."""
+        """All violations, one sentence each."""
         verdict = [] if self.verdict.is_linearizable else [f"{self.verdict}; see {self.history.parent}"]
         return [
             *self.broken_off,
@@ -126,10 +126,11 @@ def run(
     etcd: bool = True,
     **options: Any,
 ) -> Outcome:
-    """`schedule` does the faults; `options` are the cluster's; `patience_s` is for the nodes to agree at the end.
-    With `etcd`, some clients and watchers use etcd's client.
+    """Run a cluster under the faults that `schedule` injects. `options` go to the cluster, and `patience_s` is the
+    time for the nodes to agree at the end. With `etcd`, some clients and watchers use etcd's client.
 
-    Whatever ends `schedule`, an interrupt too, what happened until then is judged, and the outcome names the end."""
+    However `schedule` ends, even by an interrupt, the run so far is checked and the outcome gives the reason.
+    """
     began = time.monotonic()
     broken_off: list[str] = []
     interrupted = False
@@ -199,7 +200,7 @@ def run(
 
 
 def slow_restarts(pauses_s: Mapping[str, list[float]]) -> list[str]:
-    """Of a rolling restart, what kept writes away for too long most of the time."""
+    """Describe the rolling restarts whose median pause in writes was too long."""
     restarts = {name: times for name, times in pauses_s.items() if name.endswith("is restarted")}
     return [_times(name, times) for name, times in restarts.items() if statistics.median(times) > RESTART_S]
 

@@ -58,7 +58,7 @@ class Grant:
 
 
 class Tenants:
-    """See the module."""
+    """Runs the admin and the clients in a thread, and collects breaches."""
 
     def __init__(self, nodes, *, seed):
         self.happened = Counter()
@@ -170,7 +170,7 @@ class Tenants:
         if reply.status in (401, 403):
             self._refused.add(value)
             self.happened[f"refused ({reply.status})"] += 1
-        elif reply.status < 429:  # also that a key is missing is an answer
+        elif reply.status < 429:  # "not found" reveals something too
             self.happened["write" if kind in WRITES else "read"] += 1
             self._revision = int(reply.headers.get("raftkv-revision", self._revision))
             if breach := grant.breach(kind, area, sent_s):

@@ -1,4 +1,4 @@
-"""The checker itself, on histories whose answer is known: it is what the verdict of every run rests on."""
+"""Tests the checker on histories with a known answer, since the verdict of every run depends on it."""
 
 from __future__ import annotations
 
@@ -104,13 +104,13 @@ def test_good_histories_are_linearizable(tmp_path: Path, name: str) -> None:
 
 @pytest.mark.parametrize("name", BAD)
 def test_bad_histories_are_not(tmp_path: Path, name: str) -> None:
-    """None has, and the key is named; what is right with another key does not hide it."""
+    """No order explains them. The verdict names the key, and a correct key does not hide it."""
     found = verdict(tmp_path, *BAD[name], write("a", 1, 2, key="other"), read("a", 3, 4, key="other"))
     assert (found.illegal, found.keys, found.is_linearizable) == (["k"], 2, False)
 
 
 def test_out_of_time_is_no_verdict(tmp_path: Path) -> None:
-    """A history that cannot be judged in time is neither linearizable nor the contrary, and is told apart."""
+    """A history that cannot be checked in time is reported as undecided."""
     choice = random.Random(1)
     writes = [write(str(number), 1, None) for number in range(300)]
     reads = [read(str(choice.randrange(300)), number, number + 1) for number in range(2, 600, 2)]
@@ -120,7 +120,7 @@ def test_out_of_time_is_no_verdict(tmp_path: Path) -> None:
 
 
 def test_slow_restarts_are_told() -> None:
-    """One slow moment is none, and what follows a crash is no restart."""
+    """A single slow restart is not reported, and neither is the start after a crash."""
     pauses = {
         "the leader is restarted": [0.1, 6, 7],
         "a follower is restarted": [0.1, 0.2, 60],
@@ -130,20 +130,20 @@ def test_slow_restarts_are_told() -> None:
 
 
 def test_an_empty_history_is_no_success(tmp_path: Path) -> None:
-    """A run in which nobody did anything has shown nothing."""
+    """A run without operations proves nothing."""
     assert not verdict(tmp_path).is_linearizable
 
 
 @pytest.mark.parametrize("line", ['{"model": "register"', '{"model": "regster", "key": "k"}\n'])
 def test_what_cannot_be_read_is_an_error(tmp_path: Path, line: str) -> None:
-    """Not an empty history."""
+    """An unreadable file does not pass for an empty history."""
     (tmp_path / "history").write_text(line)
     with pytest.raises(RuntimeError, match="line 1"):
         check(tmp_path / "history")
 
 
 def test_two_leaders_of_a_term_are_noticed() -> None:
-    """Both are named, whichever log says it; and logs that name no leader at all have shown nothing."""
+    """Both leaders are named, from any of the logs. Logs that name no leader prove nothing."""
 
     def log(node_id: str, *changes: str) -> str:
         return "".join(f"2026-01-01 [info   ] role node={node_id} {each} logger=x\n" for each in changes)

@@ -1,5 +1,6 @@
 """Three real nodes under faults while clients write: nothing acknowledged is lost, the history is linearizable, the
-nodes agree. Each group of faults once; test_long.py mixes them for as long as is asked."""
+nodes agree. Each group of faults runs once; test_long.py mixes them for a given time.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ from tests.robustness.run import Outcome, run
 
 IN_THE_NODE = [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj)]
 APART = [pytest.param("sidecar", marks=pytest.mark.sidecar)]
-"""With a process of its own."""
+"""Engines that run in their own process."""
 ALL = [*IN_THE_NODE, *APART]
 pytestmark = [pytest.mark.lmdb, pytest.mark.http, pytest.mark.etcd, pytest.mark.timeout(600)]
 each_engine = pytest.mark.parametrize("engine", ALL)
@@ -34,8 +35,9 @@ def each_of(names: dict[str, Callable[[Run], None]]) -> Callable[[Run], None]:
 
 @pytest.mark.parametrize("engine", IN_THE_NODE)
 def test_the_leader_is_killed_and_then_all(tmp_path: Path, engine: str, report: Report) -> None:
-    """The shortest of these runs: the one that every change goes through. It leaves out etcd's client, which takes
-    a minute to build."""
+    """The shortest of these runs, which every change must pass. It leaves out etcd's client, which takes a minute to
+    build.
+    """
     names = ("kill the leader", "kill all")
     outcome = run(tmp_path, each_of({name: PROCESSES[name] for name in names}), engine=engine, etcd=False)
     report(outcome)
@@ -77,7 +79,7 @@ def test_members_that_come_and_go(tmp_path: Path, engine: str, report: Report) -
 @pytest.mark.needs("root", "namespaces", "packet_filters")
 @pytest.mark.long
 def test_networks_that_part(tmp_path: Path, engine: str, report: Report) -> None:
-    """Partitions one way and both, a bridge, lost packets, nobody who sees anybody."""
+    """One-way and two-way partitions, a bridge, packet loss, and all links cut."""
     with Network(NAMES) as network:
         outcome = run(tmp_path, each_of(NETWORK), engine=engine, network=network)
     report(outcome)
@@ -89,7 +91,7 @@ def test_networks_that_part(tmp_path: Path, engine: str, report: Report) -> None
 @pytest.mark.needs("root", "namespaces", "packet_filters")
 @pytest.mark.long
 def test_a_cut_cable_ends_the_connections(tmp_path: Path, engine: str) -> None:
-    """TCP alone would take the machine behind it for reachable for a quarter of an hour."""
+    """TCP alone would consider the peer reachable for another quarter of an hour."""
     with Network(NAMES) as network, Cluster(tmp_path, engine=engine, network=network).started() as cluster:
         one, other = cluster.followers()
         alone = cluster.machine(other)
@@ -110,7 +112,7 @@ def test_a_cut_cable_ends_the_connections(tmp_path: Path, engine: str) -> None:
 @pytest.mark.needs("root", "loop_devices", "mount")
 @pytest.mark.long
 def test_disks_that_are_full_and_lose_power(tmp_path: Path, engine: str, report: Report) -> None:
-    """One node's disk has no byte left: growth is refused until it is over. All lose power at once."""
+    """Growth is refused while one node's disk is full. All nodes also lose power at once."""
     with Mounts() as mounts:
         outcome = run(tmp_path, each_of(DISK), engine=engine, mounts=mounts)
     report(outcome)

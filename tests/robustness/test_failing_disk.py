@@ -1,4 +1,4 @@
-"""A log's disk that fails or hangs under a real node: nothing is acknowledged without it, nobody waits for ever."""
+"""The log's disk fails or hangs under a real node: no write is acknowledged without it, and no request hangs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http]
 
 @contextmanager
 def injected(pid: int, *rules: str, output: Path) -> Iterator[None]:
-    """System calls of a process go wrong as strace's `--inject` says, while this lasts."""
+    """Make a process's system calls fail during the block, by the rules of strace's `--inject`."""
     command = ["strace", "-f", "-qq", "-o", str(output), "-p", str(pid), "-e", "trace=fdatasync"]
     with subprocess.Popen([*command, *(f"--inject={rule}" for rule in rules)], stderr=subprocess.DEVNULL) as tracer:
         try:
@@ -29,13 +29,14 @@ def injected(pid: int, *rules: str, output: Path) -> Iterator[None]:
             wait_for(lambda: f"TracerPid:\t{tracer.pid}\n" in status.read_text(), "strace's hold on the node")
             yield
         finally:
-            tracer.kill()  # which lets go of the node at once, in the middle of a delay too
+            tracer.kill()  # releases the node at once, even during a delay
 
 
 @pytest.mark.needs("strace")
 def test_a_failed_sync_stops_the_node(tmp_path: Path) -> None:
-    """With an I/O error of fdatasync it ends and says why, having acknowledged nothing after it; the next one, on a
-    disk that works, has every acknowledged write."""
+    """After an I/O error from fdatasync, the node acknowledges nothing more, logs why and exits. Restarted on a
+    working disk, it has every acknowledged write.
+    """
     with Deployment(tmp_path, storage="memory").started() as node:  # which syncs nothing but the log
         [first] = node.pids("node")
         with Load(node) as load:
@@ -53,8 +54,9 @@ def test_a_failed_sync_stops_the_node(tmp_path: Path) -> None:
 
 @pytest.mark.needs("strace")
 def test_a_disk_that_hangs_costs_a_deadline(tmp_path: Path) -> None:
-    """Requests end in time with an outcome that is true: unknown, or certainly not applied. Reads go on. A disk
-    that is silent for `stall_s` stops the node, and the next one has every acknowledged write."""
+    """Requests end in time with a truthful outcome: unknown or not applied. Reads continue. A disk that stalls for
+    `stall_s` stops the node, which has every acknowledged write after its restart.
+    """
     extra = "[limits]\nrequest_timeout_s = 0.5\n[log]\nstall_s = 5.0\n"
     with Deployment(tmp_path, storage="lmdb", extra=extra).started() as node:
         [first] = node.pids("node")
@@ -68,7 +70,7 @@ def test_a_disk_that_hangs_costs_a_deadline(tmp_path: Path) -> None:
                 assert answer.json()["outcome"] == "unknown"
                 assert node.request("GET", "/v1/kv/nothing").status == 404
                 wait_for(lambda: "has not answered for" in node.output(), "a stall that is noticed")
-                os.kill(first, signal.SIGKILL)  # a thread that the kernel holds ends when its call does
+                os.kill(first, signal.SIGKILL)  # a blocked thread ends only when its call returns
             node.wait_ready()
             load.wait_for(50)
         assert load.hung == 0
@@ -99,14 +101,15 @@ def test_a_node_that_stands_still_costs_a_deadline(tmp_path: Path) -> None:
         assert load.hung == 0
         assert node.pids("node") == [pid]
         found = rows(node)
-        assert found.pop(b"slow", b"1") == b"1"  # it was on its way, and may have come
+        assert found.pop(b"slow", b"1") == b"1"  # it was in flight, and may have been applied
         assert load.ledger.faults(found) == []
 
 
 @pytest.mark.needs("root", "loop_devices", "mount")
 def test_a_file_system_that_stands_still_ends_the_node(tmp_path: Path) -> None:
-    """Though the kernel holds its every thread, as it touches mapped files too: the log says so. The next one has
-    every acknowledged write."""
+    """The node ends and logs why, although the kernel blocks all its threads, which touch mapped files too. After the
+    restart it has every acknowledged write.
+    """
     with Mounts() as mounts:
         image = mounts.image(tmp_path / "disk", 1 << 30)
         extra = "[limits]\nrequest_timeout_s = 0.5\n[log]\nstall_s = 2.0\n"

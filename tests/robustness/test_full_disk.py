@@ -35,7 +35,7 @@ full_disk = pytest.mark.needs("root", "loop_devices", "mount")
 
 
 class Full:
-    """A node on a small disk, and what it acknowledged."""
+    """A node on a small disk, and its acknowledged rows."""
 
     def __init__(self, node: Deployment, disk: Path) -> None:
         self.node = node
@@ -44,12 +44,12 @@ class Full:
         self._others = disk / "others"
 
     def fill_up(self) -> None:
-        """Put until that is refused."""
+        """Put values until one is refused."""
         while self.put(self._next):
             self._next += 1
 
     def put(self, number: int) -> bool:
-        """False when it is refused, as it must be."""
+        """Put a value. If it is refused, check the error and return False."""
         key, value = f"k{number:04d}", b"%d " % number + VALUE
         answer = self.outcome("PUT", key, value)
         if answer.status == 204:
@@ -61,8 +61,9 @@ class Full:
         return False
 
     def outcome(self, method: str, key: str, body: bytes | None = None) -> Answer:
-        """Asked again while it is not known: the small disk lies in a file of a large one, which may stand still for
-        longer than a request waits when others write to it. Both are the same when they are done twice."""
+        """Retry until the outcome is known; both puts and deletes are idempotent. The small disk is a file on a large
+        one, which other writers can stall for longer than a request's timeout.
+        """
 
         def known() -> Answer | None:
             answer = self.node.request(method, f"/v1/kv/{key}", body)
@@ -78,7 +79,7 @@ class Full:
             del self.rows[key.encode()]
 
     def growth_returns(self) -> None:
-        """Puts are taken again, by the process that refused them."""
+        """Check that the process that refused puts accepts them again."""
         pid = self.node.pids("node")
         wait_for(lambda: self.put(self._next), "growth after deletes")
         assert self.node.pids("node") == pid
@@ -86,7 +87,7 @@ class Full:
         assert unsound(self.node) == []
 
     def reads_and_deletes(self, numbers: range) -> None:
-        """What must go on, however full it is."""
+        """Check that reads, deletes and locks work, however full the disk is."""
         assert rows(self.node) == self.rows
         self.delete(numbers)
         for _ in range(3):
@@ -96,7 +97,7 @@ class Full:
         assert rows(self.node) == self.rows
 
     def take_the_rest(self) -> None:
-        """Somebody else writes until no byte is left."""
+        """Fill the disk to the last byte, as another program might."""
         with self._others.open("ab", buffering=0) as file, suppress(OSError):
             for size in (1 << 20, 4096, 512):
                 with suppress(OSError):
@@ -128,8 +129,9 @@ def full(tmp_path: Path, mounts: Mounts, request: pytest.FixtureRequest) -> Iter
 
 @full_disk
 def test_a_full_disk_takes_deletes_and_then_growth_again(full: Full) -> None:
-    """Growth is 507, certainly not applied. Reads, deletes and locks go on, over kill -9 and a restart, also when
-    somebody else takes the last byte. Once enough was deleted the same process takes growth again."""
+    """Growth gets 507 and is not applied. Reads, deletes and locks keep working across kill -9 and a restart, even
+    when another program takes the last byte. After enough deletes, the same process accepts growth again.
+    """
     full.reads_and_deletes(range(0, 2))
     full.node.kill_all()
     full.node.start()
@@ -145,8 +147,9 @@ def test_a_full_disk_takes_deletes_and_then_growth_again(full: Full) -> None:
 
 @pytest.mark.parametrize("commit_delay_ms", [100, 10_000])
 def test_a_full_map_takes_deletes_and_then_growth_again(tmp_path: Path, commit_delay_ms: int) -> None:
-    """The same below [storage.lmdb] size_max, whatever room the disk has; also if deletes could wait long to be
-    stored together, which takes room until it is done."""
+    """The same holds for [storage.lmdb] size_max, however much room the disk has. It also holds with a long commit
+    delay, during which deletes take space.
+    """
     limits = f"[limits]\nspace_low_bytes = 8388608\ncommit_delay_ms = {commit_delay_ms}\n"
     extra = limits + SMALL_RESERVE + "size_max = 50331648\n"
     with Deployment(tmp_path, storage="lmdb", extra=extra).started() as node:
@@ -190,8 +193,9 @@ def test_large_values_fit_where_small_ones_were_deleted(tmp_path: Path) -> None:
 def test_many_large_values_at_once_fill_a_small_map(
     tmp_path: Path, space_low_bytes: int, size_max: int, used: int
 ) -> None:
-    """Whatever the threshold: half of it, or a quarter of a very small one, is there to be used, and what is taken is
-    stored."""
+    """With any threshold, half of the map is usable (a quarter of a very small one), and accepted writes
+    are stored.
+    """
     extra = f"[limits]\nspace_low_bytes = {space_low_bytes}\n{SMALL_RESERVE}size_max = {size_max}\n"
     with Deployment(tmp_path, storage="lmdb", extra=extra).started() as node:
         pid = node.pids("node")
@@ -219,8 +223,9 @@ def test_many_large_values_at_once_fill_a_small_map(
 
 @full_disk
 def test_without_any_room_to_replay_a_node_serves_stale_reads(tmp_path: Path, mounts: Mounts) -> None:
-    """With reserves and disk used up, what was acknowledged last cannot be brought into storage: the node says so,
-    serves what it has, refuses the rest, and has everything once there is room, without a hand."""
+    """With reserves and disk used up, the last acknowledged writes cannot be replayed into storage. The node says so,
+    serves the data it has and refuses the rest. It recovers everything by itself once there is room.
+    """
     image = mounts.image(tmp_path / "disk", DISK_BYTES)
     extra = SETTINGS.replace("[limits]", "[limits]\ncommit_delay_ms = 10000") + SMALL_RESERVE
     node = Deployment(tmp_path, storage="lmdb", extra=extra, data=image.path / "data", mounts=mounts)
@@ -250,7 +255,7 @@ def test_without_any_room_to_replay_a_node_serves_stale_reads(tmp_path: Path, mo
 
 
 def answered(node: Deployment, path: str) -> Answer | None:
-    """The answer, once there is a good one."""
+    """Return the answer if its status is 200, else None."""
     with suppress(OSError):
         answer = node.request("GET", path)
         return answer if answer.status == 200 else None
@@ -260,8 +265,9 @@ def answered(node: Deployment, path: str) -> Answer | None:
 @full_disk
 @pytest.mark.parametrize("storage", ["lmdb", "memory"])
 def test_a_disk_that_takes_no_more_files_is_a_full_one(tmp_path: Path, mounts: Mounts, storage: str) -> None:
-    """Growth is 507 though bytes are free, reads and deletes go on, over kill -9 too; it is taken again once others
-    have removed their files."""
+    """Growth is 507 though bytes are free, reads and deletes go on, over kill -9 too; growth is accepted again once
+    others have removed their files.
+    """
     image = mounts.image(tmp_path / "disk", DISK_BYTES)
     extra = SETTINGS + (SMALL_RESERVE if storage == "lmdb" else "")
     node = Deployment(tmp_path, storage=storage, extra=extra, data=image.path / "data", mounts=mounts)

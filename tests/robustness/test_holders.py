@@ -1,4 +1,4 @@
-"""What holders of locks are checked by, on records whose faults are known."""
+"""Tests the checks of lock holders on records with known faults."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ def skipped(revision: int, total: int) -> Line:
 
 
 def test_promises_that_were_kept_are_not_complained_of() -> None:
-    """A write that the fence stopped is none, and an addition of unknown outcome may count or not."""
+    """A write that the fence stopped is no fault, and an addition with an unknown outcome may count or not."""
     assert broken(LINES, CHANGES) == []
     assert broken(LINES, CHANGES[:3]) == []
 
 
 @pytest.mark.parametrize(("total", "wrong"), [(5, 4), (11, 12)])
 def test_changes_that_are_no_longer_kept_are_judged_by_their_sum(total: int, wrong: int) -> None:
-    """A store that lacks space compacts its history, and says so to who wants it."""
+    """A store that lacks space compacts its history, and tells watchers that ask for it."""
     assert broken(LINES, [skipped(9, total)]) == []
     assert broken(LINES, [*CHANGES[:2], skipped(9, total)]) == []
     (found,) = broken(LINES, [skipped(9, wrong)])
@@ -70,7 +70,7 @@ def test_changes_that_are_no_longer_kept_are_judged_by_their_sum(total: int, wro
     ],
 )
 def test_a_broken_promise_is_named(lines: list[Line], changes: list[Line], named: str) -> None:
-    """Each by itself."""
+    """Each fault is detected on its own."""
     found = broken([*LINES, *lines], [*CHANGES, *changes])
     with pytest.raises(AssertionError, match=named):
         raise AssertionError("\n".join(found))

@@ -1,4 +1,4 @@
-"""kill -9 of each process in turn while clients write: who replaces it, who ends with it, what clients see."""
+"""kill -9 of each process in turn while clients write: which processes restart or end, and what clients see."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ on_lmdb = pytest.mark.parametrize("running", ["lmdb"], indirect=True)
 
 @pytest.fixture
 def node(running: Deployment) -> Deployment:
-    """Goes from test to test; whole and empty before each."""
+    """The node that all tests share, complete and empty before each test."""
     if running.process is None or running.process.poll() is not None:
         running.process = None
         running.start()
     whole(running)
-    # The worker that gets it may not have found the node of the last test yet.
+    # The worker may not have reconnected to the node since the last test.
     wait_for(lambda: running.request("DELETE", "/v1/kv?all=true").status == 200, "an empty store")
     return running
 
@@ -46,7 +46,7 @@ def family(node: Deployment) -> dict[str, list[int]]:
 
 
 def whole(node: Deployment) -> dict[str, list[int]]:
-    """The family once it is complete: one of each, and all workers."""
+    """Wait until one process of each kind and all workers run, and return their ids."""
 
     def complete() -> dict[str, list[int]] | None:
         found = family(node)
@@ -56,7 +56,7 @@ def whole(node: Deployment) -> dict[str, list[int]]:
 
 
 def check(node: Deployment, load: Load) -> None:
-    """After the load has ended: nothing is lost, nothing else is there, no request was left hanging."""
+    """Check after the load that nothing is lost, nothing extra is stored, and no request hung."""
     assert load.ledger.faults(rows(node)) == []
     assert unsound(node) == []
     assert load.ledger.acknowledged
@@ -83,14 +83,15 @@ def test_a_dead_worker_is_replaced(node: Deployment) -> None:
 
 
 def test_a_dead_node_is_replaced_while_workers_answer(node: Deployment) -> None:
-    """While it is away writes are 503 and certainly not applied, stale reads of shared storage go on; the next
-    one has everything."""
+    """While the node is down, writes get 503 and are not applied, and stale reads of shared storage continue. The
+    restarted node has all data.
+    """
     before = whole(node)
     said_before = node.output().count("starting it again")
     assert node.process is not None
     with Load(node) as load:
         load.wait_for(100)
-        node.process.send_signal(signal.SIGSTOP)  # so that it stays away for as long as the test looks
+        node.process.send_signal(signal.SIGSTOP)  # keeps the node down while the test looks
         try:
             node.kill("node")
             refused = wait_for(
@@ -121,7 +122,7 @@ def test_a_dead_node_is_replaced_while_workers_answer(node: Deployment) -> None:
 @on_lmdb
 @pytest.mark.timeout(600)
 def test_the_node_is_killed_again_and_again(node: Deployment) -> None:
-    """In the middle of writes, each time: nothing that was acknowledged is lost in any of its lives."""
+    """Each kill comes in the middle of writes, and no acknowledged write is lost."""
     with Load(node) as load:
         for _ in range(KILLS):
             load.wait_for(40)

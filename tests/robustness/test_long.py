@@ -1,8 +1,8 @@
-"""All faults that this machine allows, at random and some at the same time, for as long as is asked:
+"""Injects every fault that this machine allows, at random and partly overlapping, for a given time:
 
     make soak ARGS="--minutes 60"
 
-And kills alone, as many as are asked for:
+Or only a given number of kills:
 
     make soak ARGS="--kills 100"
 
@@ -34,11 +34,11 @@ SHORT_MINUTES = 0.2
 SHORT_KILLS = 3
 OVERLAP = 0.3
 ALL_AFTER = 5
-"""So many kills of one node come before each of all."""
+"""Number of single-node kills before each kill of all nodes."""
 
 
 def runs_alone(engine: str) -> bool:
-    """Whether it has a process of its own."""
+    """Return whether the engine runs in its own process."""
     return any(engine in each.values for each in APART)
 
 
@@ -90,7 +90,7 @@ def test_everything_together(
 
 @pytest.mark.parametrize("engine", ALL)
 def test_kills(tmp_path: Path, engine: str, report: Callable[[Outcome], None], pytestconfig: pytest.Config) -> None:
-    """Under load: who leads, in turn with its engine and both where that is a process of its own, and all nodes."""
+    """Kill the leader under load, and all nodes. A separate engine process is killed too, alone and with its node."""
     kills = pytestconfig.getoption(KILLS) or SHORT_KILLS
     names = ["kill the leader"]
     if runs_alone(engine):

@@ -1,4 +1,4 @@
-"""What the rig is worth: bugs that are planted in the processes of real nodes are caught by it."""
+"""Shows that the rig catches bugs planted in the processes of real nodes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LARGE_VALUE = bytes(1 << 20)
 SEGMENTS_BYTES = 48 << 20
 """Three segments of a log on a small disk (cluster.py)."""
 UNLIKE_S = 5.0
-"""For nodes to agree that cannot."""
+"""Time to wait for nodes that can never agree."""
 
 
 def planted(bug: str) -> dict[str, str]:
@@ -42,8 +42,9 @@ def planted(bug: str) -> dict[str, str]:
 
 
 def test_local_reads_are_caught(tmp_path: Path, engine: str, report: Callable[[Outcome], None]) -> None:
-    """Without any fault, the answers of nodes that serve reads from what they have fit no order. (The rig's own
-    comparison of the nodes is worth nothing here: it reads as the clients do.)"""
+    """Reads served from local data are not linearizable, even without faults. The rig's comparison of the nodes
+    proves nothing here, because it reads as the clients do.
+    """
 
     def schedule(run: Run) -> None:
         run.workload.wait_for(ENOUGH_WRITES)
@@ -81,8 +82,7 @@ def test_rights_that_outlive_their_removal_are_caught(tmp_path: Path, engine: st
 def test_acknowledgement_before_sync_is_caught(
     tmp_path: Path, engine: str, report: Callable[[Outcome], None]
 ) -> None:
-    """After a power loss of all machines, what they had acknowledged is not there. (test_cluster.py shows that with
-    syncs it is.)"""
+    """A power loss of all machines loses acknowledged writes. test_cluster.py shows that they survive with syncs."""
 
     def schedule(run: Run) -> None:
         run.workload.wait_for(ENOUGH_WRITES)
@@ -103,7 +103,7 @@ def test_acknowledgement_before_sync_is_caught(
 
 
 def test_a_vote_of_a_wiped_member_is_caught(tmp_path: Path, engine: str, report: Callable[[Outcome], None]) -> None:
-    """Of two who have all writes one is away, the other lost its disk, and with its vote the third leads."""
+    """Two nodes have all writes. One goes down, and the other loses its disk and then votes for the third."""
 
     def schedule(run: Run) -> None:
         leader = run.cluster.leader()
@@ -140,8 +140,9 @@ def test_half_an_entry_is_caught(tmp_path: Path, engine: str, report: Callable[[
 
 @pytest.mark.needs("root", "loop_devices", "mount")
 def test_a_log_trimmed_too_far_is_caught(tmp_path: Path, engine: str, report: Callable[[Outcome], None]) -> None:
-    """After a power loss, storage ends before the log begins: no node starts. That ends the run early, and its report
-    has what they said beside all that was recorded until then."""
+    """After a power loss, storage ends before the log begins: no node starts. That ends the run early, and the report
+    has the nodes' output and everything recorded until then.
+    """
 
     def schedule(run: Run) -> None:
         for number in range(SEGMENTS_BYTES // len(LARGE_VALUE)):

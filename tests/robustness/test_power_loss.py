@@ -1,4 +1,4 @@
-"""Power loss under a real node: what was acknowledged is there, and the store agrees with itself.
+"""Power loss under a real node: acknowledged writes survive, and the store is consistent.
 
 The data directory lies on a file system whose shutdown call drops whatever was not synced. Each round strikes
 while clients write, kills every process, mounts what is left and starts the node on it. FAULT_ROUNDS says how
@@ -31,9 +31,9 @@ pytestmark = [
 
 ROUNDS = int(os.environ.get("FAULT_ROUNDS", "1"))
 STEPS_MOST = 200
-"""Of one `migrate`: a bound for the test, which ends when nothing was left to be cut short."""
+"""Upper bound on the steps of one `migrate`. The test ends earlier, once a run completes uninterrupted."""
 IMAGE_BYTES = 256 << 20
-"""Sparse: of it, only what was written takes room."""
+"""The image is sparse: only written blocks take space."""
 
 SMALL = """
 [cluster.settings]
@@ -48,7 +48,7 @@ sync = {sync}
 
 
 class Machine:
-    """A node whose power can be cut, and what its clients were told in all its lives."""
+    """A node whose power can be cut, with its clients' ledger across all restarts."""
 
     def __init__(self, folder: Path, mounts: Mounts, storage: str, *, sync: bool, commit_delay_ms: int) -> None:
         self.image: Image = mounts.image(folder / "disk", IMAGE_BYTES)
@@ -63,8 +63,9 @@ class Machine:
         self.lives = 0
 
     def live(self, strike: Callable[[Load], object], *, clients: int = 6, value_bytes: int = 200) -> list[str]:
-        """Start on what is there, and say what is wrong with it; then write until `strike` returns, and lose
-        the power."""
+        """Start on the existing data and return its faults. In between, write until `strike` returns and cut the
+        power.
+        """
         self.lives += 1
         self.node.start()
         found = self._faults()
@@ -81,13 +82,13 @@ class Machine:
         return found
 
     def _remove_all(self) -> None:
-        """So that many lives fit into a small image; it is one more acknowledged write."""
+        """Delete all keys, so that many rounds fit into a small image. This is one more acknowledged write."""
         answer = self.node.request("DELETE", "/v1/kv?all=true")
         assert answer.status == 200, answer
         self.ledger.removed_all(answer.json()["revision"])
 
     def end(self) -> list[str]:
-        """Start on what is there, say what is wrong with it, and stop."""
+        """Start on the existing data, stop again, and return the data's faults."""
         with self.node.started():
             return self._faults()
 
@@ -118,7 +119,7 @@ def machine(tmp_path: Path, mounts: Mounts) -> Iterator[Callable[..., Machine]]:
 
 
 def trimmed(machine: Machine, load: Load) -> None:
-    """Return in the moment in which the log's pointer is replaced, so that its first segments may go."""
+    """Return just as the log's pointer is replaced, which allows its first segments to be deleted."""
     pointer = machine.node.data / "log" / "pointer"
     load.wait_for(1)
     before = pointer.stat().st_ino
@@ -130,7 +131,7 @@ def trimmed(machine: Machine, load: Load) -> None:
 
 @pytest.mark.parametrize("storage", ["lmdb", "memory"])
 def test_power_loss_in_the_middle_of_writes(machine: Callable[..., Machine], storage: str) -> None:
-    """Every acknowledged write is there, unknown ones are or are not, nothing else; the digest adds up."""
+    """Every acknowledged write survives, unknown ones may, and nothing else appears. The digest is correct."""
     struck = machine(storage)
     for round_ in range(ROUNDS):
         writes = random.Random(round_).randrange(1, 500)
@@ -140,7 +141,7 @@ def test_power_loss_in_the_middle_of_writes(machine: Callable[..., Machine], sto
 
 @pytest.mark.parametrize("storage", ["lmdb", "memory"])
 def test_power_loss_right_after_a_log_trim(machine: Callable[..., Machine], storage: str) -> None:
-    """The same when segments of the log were just let go: what they held is safe in storage."""
+    """The same holds right after log segments were deleted: their entries are safe in storage."""
     struck = machine(storage, commit_delay_ms=5_000)  # so that each commit holds more than a segment does
     for _round in range(ROUNDS):
         assert struck.live(lambda load: trimmed(struck, load), clients=3, value_bytes=300_000) == []
@@ -157,8 +158,9 @@ def test_without_sync_the_checker_sees_what_a_power_loss_takes(machine: Callable
 
 @pytest.mark.pysyncobj
 def test_power_loss_amid_a_change_of_engine(tmp_path: Path, mounts: Mounts) -> None:
-    """`migrate` loses the power at one step after the other, and right after its end: what was begun is finished by
-    the next, what has ended is there, and the node goes on with all that was sealed."""
+    """`migrate` loses power at each step in turn, and right after its end. The next run finishes an interrupted one,
+    a finished one is durable, and the node continues with all sealed data.
+    """
     image = mounts.image(tmp_path / "disk", IMAGE_BYTES)
     extra = SMALL.format(sync="true", commit_delay_ms=20)
     node = Deployment(tmp_path, storage="lmdb", extra=extra, data=image.path / "data", mounts=mounts)

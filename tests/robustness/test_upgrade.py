@@ -42,7 +42,7 @@ Report = Callable[[Outcome], None]
 
 RELEASED = Path(__file__).parent.parent / "released"
 THEN = "then"
-"""What the released code says that its version is, here: that of today's may be the same."""
+"""The version that the released code reports here, because its real version may equal today's."""
 
 New = Sequence[tuple[str, str, bytes]]
 NEW: Mapping[str, New] = {
@@ -53,12 +53,13 @@ NEW: Mapping[str, New] = {
     ),
     "code-3": (),
 }
-"""Method, path and body of what later releases carry out, and that one does not."""
+"""Method, path and body of requests that only later releases support."""
 
 
 def ask_for_what_is_new(run: Run, new: New) -> None:
-    """While members run the released code, the others refuse it, naming those; then it works. Once it was used, no
-    node can go back."""
+    """Send the new requests. Upgraded nodes refuse them and name the members that still run the released code; once
+    there are none, they work. After that, no node can be downgraded.
+    """
     behind = [node.node_id for node in run.cluster.nodes.values() if node.enter]
     for node in run.cluster.nodes.values():
         for request in () if node.enter else new:
@@ -74,7 +75,7 @@ def _as_it_should(node: Deployment, request: tuple[str, str, bytes], behind: Seq
 
 
 def released(code: str, folder: Path, engine: str) -> tuple[str, ...]:
-    """What goes before a node's command so that it runs the released code."""
+    """Return the command prefix that makes a node run the released code."""
     unpack(RELEASED / f"{code}.tar.xz", folder)
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
     (folder / "raftkv_core/__init__.py").write_text(f"__version__ = {THEN!r}\n")
@@ -96,7 +97,7 @@ def released(code: str, folder: Path, engine: str) -> tuple[str, ...]:
 
 
 def restart(run: Run, node: Deployment, enter: tuple[str, ...], new: New) -> None:
-    """A node goes on with the released code, or with today's, and then leads."""
+    """Restart a node with the released code or today's, and make it the leader."""
     assert (node.status()["version"] == THEN) == bool(node.enter)
     run.workload.wait_for(20)
     node.stop()
@@ -112,7 +113,7 @@ def restart(run: Run, node: Deployment, enter: tuple[str, ...], new: New) -> Non
 
 
 class Watcher(threading.Thread):
-    """Watches all keys from the beginning, at one node after the other, and goes on where it was."""
+    """Watches all keys from the beginning, at one node after the other, and resumes where it stopped."""
 
     def __init__(self, nodes: Sequence[Deployment]) -> None:
         super().__init__(name="watcher", daemon=True)
@@ -130,7 +131,7 @@ class Watcher(threading.Thread):
         self.join()
 
     def run(self) -> None:
-        while not self._stopping.wait(0.01):  # whoever is refused waits a little
+        while not self._stopping.wait(0.01):  # back off before the next attempt
             with suppress(OSError, http.client.HTTPException):
                 self._watch(http.client.HTTPConnection("127.0.0.1", next(self._nodes).port, timeout=2))
 
@@ -158,7 +159,7 @@ class Watcher(threading.Thread):
 
 
 def changes(node: Deployment, until: int) -> list[Any]:
-    """All there were, up to a revision."""
+    """Return all changes up to a revision."""
     found: list[Any] = []
     revision = 0
     while revision < until:

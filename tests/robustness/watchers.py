@@ -4,8 +4,8 @@ Each watcher writes its events to a file, one JSON array a line. The first watch
 every revision once and in order, each must follow the last event of its key, and every acknowledged change must be
 among them. The others must have the same events for their prefix.
 
-While a disk is full, the leader compacts all history. A watcher that is behind is then told so, and goes on after the
-compacted revision. One that resumes exactly at it misses its deletes, as in etcd. Such revisions are not checked.
+While a disk is full, the leader compacts all history. A watcher that is behind then gets an error, and resumes after
+the compacted revision. One that resumes exactly at it misses its deletes, as in etcd. Such revisions are not checked.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Event(NamedTuple):
     revision: int
     key: str
     checksum: int | None
-    """Of the value; None for a delete."""
+    """Checksum of the value; None for a delete."""
     previous: int
     """The revision of `prev_kv`; 0 without one."""
 
@@ -69,7 +69,7 @@ class Watchers:
         self._reached = dict.fromkeys(PLANS, FIRST - 1)
         self._skipped: dict[str, set[int]] = {name: set() for name in PLANS}
         self._compactions: set[int] = set()
-        """Revisions at which a watch was told that history begins."""
+        """The compaction revisions that watches received."""
         self.while_full: set[int] = set()
         """Revisions that were made while a disk was full."""
         self._last = 0

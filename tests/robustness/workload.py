@@ -1,4 +1,4 @@
-"""Clients that read and write all the time, and record what they were told.
+"""Clients that read and write continuously, and record the answers.
 
     with Workload(cluster.nodes, history, seed=1, levels=["linearizable"]) as workload:
         workload.wait_for(100)              # acknowledged writes
@@ -36,17 +36,17 @@ __all__ = ["Workload"]
 HTTP_CLIENTS = 4 * len(KINDS)
 ETCD_CLIENTS = 2 * len(KINDS)
 THINK_S = 0.02
-"""Between two steps of a client, on average: the nodes are to be busy, and the machine not full."""
+"""Average pause between a client's steps: it keeps the nodes busy without saturating the machine."""
 OPEN_MAX = 8
 """Operations of unknown outcome that a key may have: each doubles the checker's work, at worst."""
 FINAL_S = 60.0
 SHARES = {"linearizable": 6, "lease": 2, "stale": 1}
-"""Of reads, by level, where the engine has it."""
+"""Weights of the read levels, for those that the engine offers."""
 ResultT = TypeVar("ResultT")
 
 
 class Workload:
-    """See the module."""
+    """Runs the clients and watchers in a thread, and records their history."""
 
     def __init__(
         self,
@@ -85,12 +85,12 @@ class Workload:
         self._thread.join(FINAL_S if error is None else 10)
 
     def wait_for(self, writes: int, deadline_s: float = FINAL_S) -> None:
-        """Return when so many more were acknowledged. Raises what went wrong with a client."""
+        """Wait until `writes` more writes are acknowledged. Raises the error of a client that failed."""
         wanted = len(self.history.acknowledged) + writes
         wait_for(lambda: self._go_on() and len(self.history.acknowledged) >= wanted, "writes go on", deadline_s)
 
     def watch_for_refusal(self, status: int, code: str, patience_s: float) -> None:
-        """Return when one more request was refused so, or after `patience_s`."""
+        """Wait for one more refusal with this status and code, for at most `patience_s`."""
         before, end = self.refused[status, code], time.monotonic() + patience_s
         wait_for(lambda: self.refused[status, code] > before or time.monotonic() > end, "a refusal", FINAL_S)
 
@@ -105,8 +105,9 @@ class Workload:
                 self._watchers.while_full.update(range(first, self.history.changes[-1].revision + 1))
 
     def finish(self, patience_s: float = FINAL_S) -> list[str]:
-        """Stop, read everything once more, and say what is lost, one sentence each. The nodes must serve: each read
-        is tried for `patience_s`."""
+        """Stop, read everything once more, and return the losses, one sentence each. The nodes must serve: each read
+        is tried for `patience_s`.
+        """
         self._patience_s = patience_s
         self._stopping = True
         self._thread.join()
@@ -168,14 +169,14 @@ class Workload:
             await asyncio.sleep(choice.uniform(0, 2 * THINK_S))
 
     def _current(self, kind: type[Thing]) -> Thing:
-        """The object that all clients of a kind work on; a new one when it is worn."""
+        """Return the object of this kind that all clients work on. Start a new one when its history is too long."""
         made = self._things[kind]
         if not made or made[-1].steps >= kind.steps_max or made[-1].opened >= OPEN_MAX:
             made.append(kind(f"{kind.model}{len(made) + 1}", self.history))
         return made[-1]
 
     async def _last_reads(self, session: Session, number: int) -> list[str]:
-        """Of everything, at whatever node."""
+        """Read every object at any node, and describe the lost values."""
         found = []
         for thing in (thing for made in self._things.values() for thing in made):
             await self._patiently(partial(thing.read, session, number, "linearizable"))

@@ -1,4 +1,4 @@
-"""Programs with the Python client that give writes up, write on, and check that no older value comes back.
+"""Programs with the Python client that abandon writes, keep writing, and check that no older value comes back.
 
     with Writers(cluster.nodes, seed=1) as writers:
         ... faults ...
@@ -34,7 +34,7 @@ THINK_S = 0.03
 
 
 class Program:
-    """It writes greater and greater numbers."""
+    """Writes increasing numbers to one key."""
 
     def __init__(self, nodes: Mapping[str, Deployment], number: int, seed: int, happened: Counter[str]) -> None:
         self._nodes = nodes
@@ -50,7 +50,7 @@ class Program:
     def step(self) -> None:
         known = self.db._operations.nodes
         there = {node.url for node in known.all}
-        for url in {_url(node) for node in self._nodes.values()} - there:  # it replaced one that is gone for good
+        for url in {_url(node) for node in self._nodes.values()} - there:  # a replacement member
             known.all.append(known._node(url))
             known._read_token()  # which also gives the node its Host header
         if self._choice.random() < 0.3:
@@ -69,7 +69,7 @@ class Program:
             self._newest = self._sent
 
     def look(self, timeout: float) -> None:
-        """Raises ClientError."""
+        """Read the key, and record it if an older value has returned. Raises ClientError."""
         entry = self.db.get(self._key, timeout=timeout)
         seen = int(entry.text) if entry else 0
         if seen < self._newest:
@@ -82,7 +82,7 @@ def _url(node: Deployment) -> str:
 
 
 class Writers:
-    """See the module."""
+    """Runs each program in a thread."""
 
     def __init__(self, nodes: Mapping[str, Deployment], *, seed: int) -> None:
         self.happened: Counter[str] = Counter()
@@ -108,7 +108,7 @@ class Writers:
         self._reaching.stop()
 
     def finish(self, patience_s: float) -> list[str]:
-        """Stop, and look once more. The nodes must serve."""
+        """Stop, read once more, and describe the older values that returned. The nodes must be serving."""
         self._stop()
         for program in self._programs:
             program.look(patience_s)
@@ -130,7 +130,7 @@ class Writers:
             self._failures.append(error)
 
     def _connect(self, node: Node, timeout: float) -> sockets.Connection:
-        """A node may have a network of its own. Raises NotSent."""
+        """Connect to a node, in its network namespace if it has one. Raises NotSent."""
         reached = [each for each in self._nodes.values() if each.port == node.port]
         if not reached:
             raise NotSent("it is gone")

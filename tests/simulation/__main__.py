@@ -52,7 +52,7 @@ def main(arguments: list[str] | None = None) -> int:
     print(_summary(done, seconds))
     failed = next((result for result in done if result.complaint), None)
     if failed is None:
-        return 1 if any(result.undecided for result in done) else 0  # else nobody would know of those registers
+        return 1 if any(result.undecided for result in done) else 0  # or those registers would go unnoticed
     again = f"python -m tests.simulation --seeds 1 --start {failed.seed} --steps {chosen.steps}"
     again += " --holders" if chosen.holders else " --writers" if chosen.writers else ""
     again += f" --mutate {chosen.mutate}" if chosen.mutate else ""

@@ -1,10 +1,10 @@
-"""Planted bugs: each is one repair taken out, or one line got wrong, and the simulation must notice.
+"""Planted bugs: each removes one fix or breaks one line, and the simulation must notice.
 
     with mutated("local-reads") as bug:
         run_seed(1, conditions=bug.conditions)
 
-`seeds` is within how many it is noticed, from seed 0 on: a figure that was measured and holds, as a seed always does
-the same. What is rare in the world at large gets `conditions` under which it is not.
+`seeds` is how many seeds, from 0 on, it takes to notice the bug. The figure was measured and is stable, because a
+seed always gives the same run. `conditions` make a rare bug likely.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ Patches = list[tuple[Any, str, Any]]
 
 @dataclass(frozen=True)
 class Mutation:
-    """`plant` says what to replace: owner, attribute, by what."""
+    """A planted bug. `plant` returns its patches: owner, attribute and replacement."""
 
     what: str
     plant: Callable[[], Patches]
@@ -66,7 +66,7 @@ MUTATIONS: dict[str, Mutation] = {}
 
 
 def bug(name: str, what: str, *, seeds: int, **conditions: Any) -> Callable[[Callable[[], Patches]], None]:
-    """Notes a mutation under its name."""
+    """Register a mutation under its name."""
 
     def note(plant: Callable[[], Patches]) -> None:
         MUTATIONS[name] = Mutation(what, plant, seeds, conditions)
@@ -76,7 +76,7 @@ def bug(name: str, what: str, *, seeds: int, **conditions: Any) -> Callable[[Cal
 
 @contextmanager
 def mutated(name: str | None) -> Iterator[Mutation | None]:
-    """With the bug in all nodes; None: without any."""
+    """Plant the named bug in all nodes during the block. None plants nothing."""
     if name is None:
         yield None
         return
@@ -169,8 +169,9 @@ def _() -> Patches:
     faults=("short_reigns",),
 )
 def _() -> Patches:
-    """A leader's first entry goes with those before it in one message, and is acknowledged with them: only where not
-    all of it fits can a majority have an entry of an earlier term and nothing of the leader's own."""
+    """A leader's first entry is sent and acknowledged together with the entries before it. Only if they exceed one
+    message can a majority have an entry of an earlier term and none of the leader's own.
+    """
     tick = Raft.tick
 
     def counting(raft: Any) -> None:
@@ -192,8 +193,9 @@ def _() -> Patches:
     faults=("second_term",),
 )
 def _() -> Patches:
-    """Of three members, a leader and one who acknowledged are a majority, so what was acknowledged stays there and
-    to count it later is no harm. Of five they are not: it is cut off, and counted all the same."""
+    """With three members, the leader and one follower are a majority, so acknowledged entries stay and counting them
+    late is harmless. With five they are not: the entries are truncated, yet still counted.
+    """
     on_ack = Guard._on_ack
 
     def counting(guard: Any, peer: str, ack: Any) -> None:
@@ -289,7 +291,7 @@ def _() -> Patches:
         guard.installing = installing
 
     class Before:
-        """As if nothing were applied yet."""
+        """A view of the machine in which nothing is applied yet."""
 
         def __init__(self, machine: Any) -> None:
             self._machine = machine
@@ -348,8 +350,9 @@ def _() -> Patches:
     faults=("restart_backer",),
 )
 def _() -> Patches:
-    """Who has not heard of the leader for as long as it takes to stand for election lacks what was written since, and
-    is not voted for because of that. So it takes a second in which nothing is written, not even a tick."""
+    """A node that has missed the leader for an election timeout usually lacks the latest entries, and so gets no
+    votes. The bug therefore needs a second without any write, not even a tick.
+    """
     init = Guard.__init__
 
     def forgetful(guard: Any, *context: Any, **wired: Any) -> None:
@@ -411,7 +414,7 @@ def _() -> Patches:
 LOST_WRITES: Mapping[str, Any] = MappingProxyType(
     {"think_s": 0.2, "keep_entries": 1, "segment_bytes": 16 << 10, "faults": ("lost_writes",)}
 )
-"""With writes that nobody answers, and streams."""
+"""Conditions with unanswered writes and snapshot streams."""
 
 
 @bug("early-verdict", "an entry is taken for lost as soon as another term began", seeds=5, **LOST_WRITES)

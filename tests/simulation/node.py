@@ -364,7 +364,7 @@ class Watched:
 
     @property
     def applied(self) -> Position:
-        """The most frequent attribute, without the detour."""
+        """Bypass `__getattr__` for the most frequently read attribute."""
         applied: Position = self._machine.applied
         return applied
 

@@ -1,13 +1,13 @@
-"""What must hold after every step, whatever happens to the nodes. It sees what they do as they do it.
+"""Checks the invariants after every step, whatever happens to the nodes, by observing them as they run.
 
-- a term has one leader, whom a majority voted for, who has everything that was committed before his term, and begins
-  when no lease is held; nobody votes while a lease counts on him;
-- logs match: equal index and term means equal entries, and equal entries before them;
-- what one node applied at an index, every node applies there, in every life, with the same digests after it;
-- what is applied is durable on a majority, with an entry of the leader who committed it;
-- what a leader knows of a member's log is so, as long as that one is in no later term;
-- a log begins where its store is durable;
-- memory and logs are bounded.
+- A term has one leader, elected by a majority. It has every entry committed before its term, and starts only when no
+  lease is held. No node votes while a lease depends on it.
+- Logs match: equal index and term means equal entries, and equal entries before them.
+- All nodes apply the same entry at an index, also after restarts, and have the same digests after it.
+- An applied entry is durable on a majority, together with an entry of the leader that committed it.
+- A leader's knowledge of a member's log is correct, unless that member is in a later term.
+- A log begins where its store is durable.
+- Memory and logs are bounded.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ REQUESTS_MOST = 200
 
 
 class Complaint(AssertionError):
-    """Something that must hold does not."""
+    """An invariant is broken."""
 
 
 class Referee:
-    """`complaints` are sentences; the world stops at the first."""
+    """Collects `complaints`, one sentence each. The world stops at the first."""
 
     def __init__(self, world: World) -> None:
         self.complaints: list[str] = []
@@ -48,13 +48,13 @@ class Referee:
         self._applied: dict[int, tuple[int, int, bytes]] = {}
         self._digests: dict[int, tuple[int, int, int]] = {}
         self._committed: dict[int, tuple[int, int]] = {}
-        """By the term of who applied it first: the newest index and its term."""
+        """The newest committed index and its term, by the term of the node that applied it first."""
         self._logs: dict[Host, Any] = {}
-        """Of the life that a host is in, or was in last."""
+        """Each host's log, from its current or last process."""
         self._led_from: dict[Host, tuple[int, int]] = {}
-        """The newest term in which a host led, and what it knew to be committed when it began."""
+        """The newest term in which a host led, and its commit index when that term began."""
         self._memberships: dict[Host, list[tuple[int, set[str]]]] = {}
-        """As its log has them, and below that its store."""
+        """Each host's memberships, from its log and, below that, from its store."""
 
     def complain(self, sentence: str) -> None:
         self._world.trace("complaint", sentence)
@@ -169,7 +169,7 @@ class Referee:
         self._same_state(host, machine)
 
     def _same_state(self, host: Host, machine: StateMachine) -> None:
-        """The digest sees every key, the local one idempotency keys and members."""
+        """Compare the digests. The main one covers every key, the local one idempotency keys and members."""
         mine = (machine.digest, machine.digest_local, machine.revision)
         known = self._digests.setdefault(machine.applied.index, mine)
         if known != mine:
@@ -200,12 +200,12 @@ class Referee:
                 self.complain(f"{host} votes in term {term} and backs a lease of {other} in {engine.raft.term}")
 
     def _may_have_elected(self, host: Host, candidate: Host, term: int) -> bool:
-        """Who is in a later term now may have."""
+        """Return whether the host may have voted for the candidate. A host in a later term may have."""
         log = self._logs[host]
         return bool(log.term > term or (log.term == term and log.vote == candidate.node_id))
 
     def _is_majority(self, host: Host, names: set[str]) -> bool:
-        """Of the members as the log of this host has them, or that of any node that serves."""
+        """Check against the members in this host's log, or in the log of any node that serves."""
         known = [self._memberships[host]]
         known += [self._memberships[other] for other in self._logs if other.parts is not None]
         newest = [memberships[-1][1] for memberships in known if memberships]
@@ -226,7 +226,7 @@ class Referee:
             other = self._world.hosts.get(node.id)
             term = log.term_at(match)
             if other not in self._logs or term is None or self._logs[other].term > raft.term:
-                continue  # in a later term it may have been told to cut what nobody committed
+                continue  # a later leader may have truncated its uncommitted entries
             if not self._has_durably(other, match, term):
                 self.complain(f"{host} believes that {other} has entry {match} of term {term} durably")
 
@@ -241,7 +241,7 @@ class Referee:
     # ---------------------------------------------------------------- bounds
 
     def check_bounds(self) -> None:
-        """Looked at often, for each node that serves."""
+        """Check the bounds of every node that serves. This is called often."""
         for host in self._world.hosts.values():
             parts = host.parts
             if parts is None:
@@ -264,8 +264,11 @@ class Referee:
                     self.complain(f"{host}: {found} {what}, {most} at the most")
 
     def _segments_most(self, parts: Assembly, log: Any) -> int:
-        """A group takes a block at least, each change of the term too; what may be dropped goes by whole segments.
-        What follows a store that is sent to a member is kept for it."""
+        """Return how many segments the log may have.
+
+        Each group and each change of term takes at least a block, and only whole segments are dropped. Entries after
+        a snapshot that is being sent are kept for its receiver.
+        """
         plan, streams = self._world.plan, parts.engine.streams  # type: ignore[attr-defined]
         droppable = parts.machine.durable.index - plan.keep_entries - TRIM_EVERY_ENTRIES
         droppable = min([droppable, *streams._labels.values()])

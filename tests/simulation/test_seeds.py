@@ -1,4 +1,4 @@
-"""Some seeds, what a seed is worth, and that it does the same again."""
+"""Runs some seeds, and checks that each is demanding enough and reproducible."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[2]
 SEEDS = (0, *(pytest.param(first, marks=pytest.mark.long) for first in (6, 12, 18)))
 AT_ONCE = 6
 HOLDERS_FIRST = 47
-"""How many locks a seed has is luck, two or twelve: from here on there are twice as many as are asked for."""
+"""A seed may take two locks or twelve. The seeds from here on take twice as many as the test requires."""
 GIVEN_UP_FIRST = 4
 """Here a follower once forwarded a write that was ten seconds old."""
 REGRESSIONS = [
@@ -37,7 +37,7 @@ REGRESSIONS = [
 
 @pytest.mark.parametrize("first", SEEDS)
 def test_whole_nodes_survive_what_a_seed_does_to_them(first: int) -> None:
-    """Nothing that must hold breaks; and a seed is long, busy and rough enough to say something."""
+    """No invariant breaks, and each seed has enough time, operations and faults to be meaningful."""
     for seed in range(first, first + AT_ONCE):
         result = run_seed(seed)
         assert not result.complaint, (
@@ -52,7 +52,7 @@ def test_whole_nodes_survive_what_a_seed_does_to_them(first: int) -> None:
 
 @pytest.mark.parametrize("seeds", [1, pytest.param(AT_ONCE, marks=pytest.mark.long)])
 def test_locks_leases_and_counters_keep_their_promises(seeds: int) -> None:
-    """To clients that are paused and killed, as nodes are; and what could break them comes up."""
+    """The guarantees hold while clients and nodes are paused and killed, and the risky cases do occur."""
     held: Counter[str] = Counter()
     for seed in range(HOLDERS_FIRST, HOLDERS_FIRST + seeds):
         result = run_seed(seed, conditions=HOLDERS)
@@ -66,15 +66,16 @@ def test_locks_leases_and_counters_keep_their_promises(seeds: int) -> None:
 
 @pytest.mark.parametrize("seeds", [1, pytest.param(AT_ONCE, marks=pytest.mark.long)])
 def test_what_is_told_of_a_write_that_nobody_answered_is_so(seeds: int) -> None:
-    """It is made once, or never; also while members come and go."""
+    """The write is applied once or never, also during membership changes."""
     for seed in range(seeds):
         assert not run_seed(seed, conditions={**LOST_WRITES, "faults": ("lost_writes", "add", "remove")}).complaint
 
 
 @pytest.mark.parametrize("seeds", [1, pytest.param(AT_ONCE, marks=pytest.mark.long)])
 def test_a_write_that_was_given_up_does_not_undo_a_newer_one(seeds: int) -> None:
-    """Though nodes stand still with it in their buffers. Without the Python client it can come late, but not for
-    longer than documented."""
+    """This holds even if nodes are paused with the write in their buffers. Without the Python client the write can be
+    applied late, but only within the documented time.
+    """
     for seed in range(GIVEN_UP_FIRST, GIVEN_UP_FIRST + seeds):
         result = run_seed(seed, conditions=WRITERS)
         assert not result.complaint, (
@@ -83,14 +84,14 @@ def test_a_write_that_was_given_up_does_not_undo_a_newer_one(seeds: int) -> None
 
 
 def test_whole_nodes_compare_what_they_hold() -> None:
-    """And it is the same, whatever happens to them; that it is compared is shown by a planted bug."""
+    """The digests match under all faults. A planted bug shows that they are really compared."""
     for seed in range(2):
         assert not run_seed(seed, conditions={"digest_every": 8}).complaint
 
 
 @pytest.mark.parametrize(("seed", "what"), REGRESSIONS)
 def test_a_seed_that_failed_once_fails_no_more(seed: int, what: str) -> None:
-    """What it found was repaired."""
+    """The bug that the seed found stays fixed."""
     assert not run_seed(seed).complaint, what
 
 
@@ -102,7 +103,7 @@ def test_an_engine_that_fails_is_noticed(monkeypatch: pytest.MonkeyPatch) -> Non
 
 @pytest.mark.long
 def test_a_seed_does_the_same_in_every_process() -> None:
-    """Whatever order sets of text have there."""
+    """The run does not depend on the hash order of strings."""
     code = "from tests.simulation.world import run_seed; print(*(run_seed(seed).trace_hash for seed in (3, 4)))"
     hashes = {
         subprocess.run(
@@ -119,7 +120,7 @@ def test_a_seed_does_the_same_in_every_process() -> None:
 
 
 def test_a_seed_that_fails_says_how_to_see_it_again(capsys: pytest.CaptureFixture[str]) -> None:
-    """The command is whole, and it fails again in the same way."""
+    """The printed command is complete, and reproduces the failure."""
     arguments = ["--seeds", "20", "--mutate", "local-reads"]
     assert main(arguments) == 1
     said = capsys.readouterr().out
@@ -137,7 +138,7 @@ def test_a_history_that_was_not_judged_is_no_success(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.long
 def test_seeds_run_in_several_processes() -> None:
-    """And are the same as in one."""
+    """The results are the same as in one process."""
     command = [sys.executable, "-m", "tests.simulation", "--seeds", "4", "--jobs", "2"]
     done = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True)
     assert done.stdout.startswith("4 seeds in ")

@@ -10,8 +10,8 @@ import (
 	"github.com/hashicorp/raft-wal/types"
 )
 
-// OpenDisk opens a log that says that entries are durable as soon as they are written. What makes a segment is synced
-// as ever, and a cluster's first entries: without its history's beginning a member refuses to start.
+// OpenDisk opens a log that reports entries as durable without syncing them. It still syncs the creation of a
+// segment, and a cluster's first entries, because a member refuses to start without the beginning of its history.
 func OpenDisk(directory string, segmentBytes int, logger hclog.Logger) (Disk, error) {
 	segments := segment.NewFiler(directory, files{fs.New()})
 	return wal.Open(directory, wal.WithSegmentSize(segmentBytes), wal.WithLogger(logger), wal.WithSegmentFiler(segments))

@@ -1,5 +1,7 @@
-"""Bugs planted in the processes of a node, to see that they are caught. Python runs this file at its start where
-its folder is in PYTHONPATH; what is planted stands in PLANTED. Nothing of it is known to what is tested.
+"""Plants bugs in a node's processes, to show that the rig catches them.
+
+Python runs this file at startup if its folder is in PYTHONPATH. PLANTED names the bug. The code under test knows
+nothing about it.
 """
 
 import os
@@ -9,7 +11,7 @@ from typing import Any
 
 
 def local_reads() -> None:
-    """A linearizable read asks nobody and waits for nothing: it is served from what storage shows here now."""
+    """A linearizable read skips the leader and the wait, and is served from local storage."""
     from raftkv_core.node.barrier import ReadBarrier
 
     begin = ReadBarrier.__init__
@@ -24,9 +26,11 @@ def local_reads() -> None:
 
 
 def no_sync() -> None:
-    """The log says that entries are durable as soon as they are written. What makes a segment is synced as ever.
-    (A sidecar has a log of its own: no_sync.go.) Storage syncs no commit: with it, a power loss would cost no more
-    than the last few writes, and at times none."""
+    """The log reports entries as durable without syncing them. It still syncs the creation of a segment.
+
+    The sidecar has its own log: see no_sync.go. Storage skips its syncs too, or a power loss would lose only the last
+    few writes, and sometimes none.
+    """
     from raftkv_storage_lmdb import store
 
     from raftkv_core.log import disk
@@ -45,7 +49,7 @@ def no_sync() -> None:
 
 
 def same_disk() -> None:
-    """A data directory is known by its node's name: one that was wiped is taken for the member that it was."""
+    """A data directory is identified by its node's name, so a wiped one passes for the old member."""
     from raftkv_core.directories import datadir
 
     identify = datadir._identify
@@ -59,7 +63,7 @@ def same_disk() -> None:
 
 
 def half_an_entry() -> None:
-    """Each node dies once with a commit half written: storage has the position of entries, and every second row."""
+    """Each node dies once with a commit half written: storage has the new position, but only every second row."""
     from raftkv_core.machine.state import StateMachine
 
     write = StateMachine.write_commit
@@ -83,7 +87,7 @@ def half_an_entry() -> None:
 
 
 def trimmed_too_far() -> None:
-    """Storage syncs nothing, and what it shows is taken for durable: the log lets it go."""
+    """Storage syncs nothing, but its data counts as durable, so the log is trimmed too far."""
     from raftkv_storage_lmdb import store
 
     from raftkv_core.machine.state import StateMachine

@@ -3,8 +3,8 @@
 //	checker [-timeout 60s] [-html FILE] HISTORY
 //
 // HISTORY has one JSON object a line (see ../history.py, which writes it). Histories of different keys are checked
-// apart from each other. What was found is printed as one JSON object; the exit status is 0 whatever it is, and 2
-// when the history cannot be read. With -html, the first key that is not linearizable is drawn there.
+// apart from each other. The verdict is printed as one JSON object. The exit status is 0 for any verdict, and 2 when
+// the history cannot be read. With -html, the first key that is not linearizable is drawn there.
 package main
 
 import (
@@ -22,7 +22,7 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// verdict is what is printed. A key whose check ran out of time is neither linearizable nor the contrary.
+// verdict is the program's output. A key whose check timed out is undecided.
 type verdict struct {
 	Keys       int      `json:"keys"`
 	Operations int      `json:"operations"`
@@ -118,7 +118,7 @@ func check(partitions []*partition, deadline time.Time) {
 		go func() {
 			defer workers.Done()
 			for each := range work {
-				left := max(time.Until(deadline), time.Millisecond) // 0 would mean: without end
+				left := max(time.Until(deadline), time.Millisecond) // 0 would mean no timeout
 				each.result = porcupine.CheckOperationsTimeout(each.model, each.history, left)
 			}
 		}()
