@@ -98,7 +98,7 @@ class Peer(ABC):
     def put(self, key: str, value: str) -> None: ...
 
     def put_time(self, key: str) -> None:
-        """For `WRITTEN_AT`."""
+        """Put the current time, in the form that `WRITTEN_AT` matches."""
         self.put(key, f"at={time.monotonic()};")
 
     def cpu_s(self) -> float:
@@ -121,7 +121,7 @@ class Peer(ABC):
         return 1e6 * spent / (found.rate * seconds)
 
     async def watch(self, prefixes: Sequence[str], took_s: asyncio.Queue[float]) -> list[asyncio.Transport]:
-        """One client for each prefix; returns when all watches have begun."""
+        """Open one watch for each prefix, and return when all have begun."""
         loop, address = asyncio.get_running_loop(), urlsplit(self.url)
         transports: list[asyncio.Transport] = []
         for first in range(0, len(prefixes), OPENED_AT_ONCE):
@@ -188,7 +188,7 @@ class Etcd(Peer):
 
 
 async def act(peer: Peer, clients: int, seconds: float, every_s: float) -> int:
-    """Each client keeps its lease alive and writes, every `every_s`. Returns how often that was."""
+    """Let each client renew its lease and write once every `every_s`. Return the total number of turns."""
     began, turns = time.monotonic(), int(seconds * clients / every_s)
     for turn in range(turns):
         number = turn % clients

@@ -44,7 +44,7 @@ class Name(NamedTuple):
 
 
 class Author:
-    """What apply needs to know of the name that sent a command."""
+    """The details that apply needs about the name that sent a command."""
 
     __slots__ = ("encoded", "is_admin", "name", "scope", "tag", "writable")
 
@@ -122,7 +122,8 @@ class Names:
     ) -> int:
         """Take something from a name, or remove the name if nothing is given. Returns the number of the change.
 
-        Removing what the name does not have is refused, so that a typing error cannot pass for a withdrawn right.
+        Removing something that the name does not have is refused, so that a typing error cannot pass for a withdrawn
+        right.
         """
         old = self._names.get(name)
         if old is None:

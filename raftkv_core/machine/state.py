@@ -175,7 +175,7 @@ class StateMachine(Applier):
         return self.changes_since(revision, changed_key)
 
     def changes_since(self, revision: int, read: Callable[[bytes], ChangeT]) -> list[tuple[int, ChangeT]]:
-        """Like `changed_since`, with what `read` makes of each encoded change."""
+        """Like `changed_since`, but pass each encoded change through `read`."""
         changes = []
         for at, row in self._buffer.newest("changes"):
             changed_at, _sub = CHANGE_KEY.unpack(at)

@@ -434,7 +434,7 @@ class Assembly:
         assert self._log is not None, "the engine did not open it"
         return self._log
 
-    # ---------------------------------------------------------------- what one part tells another
+    # ---------------------------------------------------------------- callbacks between the parts
 
     def _read_index(self, level: Level, timeout_s: float) -> Awaitable[int]:
         self.digest_check.refuse()
@@ -519,7 +519,7 @@ class Assembly:
     def _on_worker_gone(self) -> None:
         self.maintenance_due = True
 
-    # ---------------------------------------------------------------- care
+    # ---------------------------------------------------------------- maintenance
 
     async def maintain(self) -> None:
         """Clean up after reader processes that died."""

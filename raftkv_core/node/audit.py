@@ -1,7 +1,7 @@
 """Writes the audit log: one JSON object per line, in a file of this node.
 
-Changes of rights, settings and chosen keys are logged when they are applied. So the log says what happened, not what
-was asked, and every member logs the changes of the whole cluster. Workers report the rest: refusals and member
+Changes of rights, settings and chosen keys are logged when they are applied. So the log records effects, not
+requests, and every member logs the changes of the whole cluster. Workers report the rest: refusals and member
 changes.
 """
 
@@ -38,7 +38,7 @@ _FIELDS: Final[dict[int, tuple[str, ...]]] = {
     Op.COMPACT: ("up_to",),
     Op.SEAL: (),
 }
-"""The operations that are logged, and what their arguments are called."""
+"""The operations that are logged, and the names of their arguments."""
 
 Event = Mapping[str, Any]
 

@@ -73,7 +73,7 @@ class NodeMachine:
         self._working: asyncio.Task[None] | None = None
         """Works through the backlog."""
         self._paused_at_revision = 0
-        """Watchers have been told about changes up to here."""
+        """The revision up to which watchers have been notified."""
         self._history_id = machine.history_id
         self._restoring = asyncio.Lock()
         self._redo: list[Callable[[], object]] | None = None

@@ -1,6 +1,6 @@
 """Tells workers the names of callers, and finds out when all members enforce a change of them.
 
-A worker asks for names again and again; each question confirms that it enforces the last answer. Once all its workers
+A worker asks for names again and again; each request confirms that it enforces the last answer. Once all its workers
 have, a member reports that through the log. Each answer says how long it may be trusted, so a worker that is cut off
 from the leader, or from its node, stops admitting names by itself.
 """
@@ -20,9 +20,9 @@ from raftkv_core.values import Outcome
 __all__ = ["NamesWatch"]
 
 ASKED_S: Final = 1.0
-"""How long a worker's question waits for a change. Its answer also extends the worker's trust."""
+"""How long a worker's request waits for a change. Its answer also extends the worker's trust."""
 LOOK_S: Final = 0.05
-"""The same while the node cannot confirm its names, so that it admits them soon after it can."""
+"""The same wait while the node cannot confirm its names, so that workers admit them soon after it can."""
 CONFIRM_S: Final = 0.005
 """Interval at which a change looks for confirmations."""
 FORGET_S: Final = 30.0

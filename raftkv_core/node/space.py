@@ -45,7 +45,7 @@ COMMITS_IN_ROOM: Final = 4
 """Number of largest commits that must still fit when growth is refused. One runs while the next gathers, and a
 copy-on-write storage reuses the pages that a commit frees only two commits later."""
 LOOKS_ON_THE_WAY: Final = 8
-"""How often free space is measured, at least, while the amount left when growth is refused is written."""
+"""Least number of measurements of free space while as many bytes as the threshold are written."""
 BUFFER_BYTES_LEAST: Final = 64 << 10
 QUEUE_BYTES_LEAST: Final = COMMAND_BYTES_MAX + (64 << 10)
 """Room for the largest command, and small ones besides."""

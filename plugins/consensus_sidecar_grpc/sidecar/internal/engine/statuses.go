@@ -30,8 +30,8 @@ type probes struct {
 }
 
 type probe struct {
-	said  *peerpb.ProbeResponse // time of the last answer as a running member
-	heard time.Time             // when it last said that it takes part
+	said  *peerpb.ProbeResponse // nil: it did not answer
+	heard time.Time             // time of its last answer as a running member
 }
 
 // hear stores new answers. A member without one keeps the time of its last answer.

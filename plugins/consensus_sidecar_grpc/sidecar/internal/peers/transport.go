@@ -24,7 +24,6 @@ var ErrMustNotLead = errors.New("its data is faulty, so it must not lead")
 //
 // Only Raft's main thread may change term and role. Where the library lets other threads interfere, this type holds
 // them back: incoming heartbeats, and entries sent after this member was deposed.
-// held back here: heartbeats that come in, and entries that are sent once this member is deposed.
 type Transport struct {
 	*raft.NetworkTransport
 	port    *Port
@@ -224,7 +223,7 @@ func (t *Transport) Committed(index uint64) {
 	}
 }
 
-// tell sends a member the commit index, unless it knows it or is just being told; then this is checked again
+// tell sends a member the commit index, unless it knows it or a message is on its way; in that case it checks again
 // afterwards. The check for leadership comes last: otherwise the commit index could be the next leader's, for other
 // entries than those sent before.
 func (t *Transport) tell(id raft.ServerID, member *told) {
