@@ -1,4 +1,4 @@
-"""docker-compose.yml: what its services are, and a cluster of the processes that they run."""
+"""docker-compose.yml: its services, and a cluster of the processes that they run."""
 
 from __future__ import annotations
 
@@ -27,19 +27,21 @@ HTTP, MANAGEMENT, RAFT = 8080, 6000, 8088
 
 
 def environment(service: str) -> dict[str, str]:
-    """The image's and the service's together, as they are within the container."""
+    """Return the container's environment: the image's variables and the service's."""
     return {**IMAGE.environment, **SERVICES[service].get("environment", {})}
 
 
 def test_ports_are_those_of_the_documentation_and_of_this_machine_alone() -> None:
-    """Clients on 8080 to 8082, management on 6000 to 6002, Raft on 8088 to 8090; no network gets to them."""
+    """Clients on 8080 to 8082, management on 6000 to 6002, Raft on 8088 to 8090; none is reachable from the
+    network.
+    """
     for place, name in enumerate(NODES):
         assert SERVICES[name]["ports"] == [f"127.0.0.1:{port + place}:{port}" for port in (HTTP, MANAGEMENT, RAFT)]
     assert sorted(IMAGE.ports) == sorted((HTTP, MANAGEMENT, RAFT))
 
 
 def test_each_node_has_its_own_volume_and_reads_the_secret() -> None:
-    """Data lies where the image says; the secret's volume is written by the one service that makes it."""
+    """Data is in the image's volume, and only the service that creates the secret can write it."""
     assert NODES == ["node1", "node2", "node3"]
     assert IMAGE.volumes == [IMAGE.environment["RAFTKV_NODE__DATA_DIR"]] == ["/data"]
     for name in NODES:
@@ -49,7 +51,7 @@ def test_each_node_has_its_own_volume_and_reads_the_secret() -> None:
 
 
 def test_nodes_start_when_the_secret_is_made() -> None:
-    """In one command, from the tree and no registry, and again after the machine was started anew."""
+    """One command starts them from the source tree without a registry, and they restart after a reboot."""
     for name in NODES:
         assert SERVICES[name]["depends_on"] == {"secret": {"condition": "service_completed_successfully"}}
         assert SERVICES[name]["restart"] == "unless-stopped"
@@ -70,7 +72,7 @@ def test_no_service_leaves_an_anonymous_volume() -> None:
 
 
 def test_every_node_knows_all_peers_and_one_begins() -> None:
-    """Names and Raft ports of all three stand in each environment; BOOTSTRAP in that of node1."""
+    """Each environment has the names and Raft ports of all three nodes. Only node1's has BOOTSTRAP."""
     members = ",".join(f"{name}={name}:{RAFT}" for name in NODES)
     for name in NODES:
         own = environment(name)
@@ -80,8 +82,9 @@ def test_every_node_knows_all_peers_and_one_begins() -> None:
 
 
 class Containers:
-    """The services as processes: volumes are folders, and what would be in a network of its own is moved to free
-    ports of this machine."""
+    """Runs the services as processes. Volumes become folders, and the containers' addresses become free ports of this
+    machine.
+    """
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -94,12 +97,12 @@ class Containers:
         return path
 
     def wipe(self, name: str) -> None:
-        """As `docker volume rm` would."""
+        """Remove a node's volume, as `docker volume rm` would."""
         self._volume(name).rename(self.root / f"lost volume of {name}")
         self._volume(name)
 
     def environment(self, service: str) -> dict[str, str]:
-        """That of its container, with paths and ports as they are here."""
+        """Return the container's environment, with local paths and ports."""
         volumes = {
             inside: self._volume(name) for name, inside in (v.split(":")[:2] for v in SERVICES[service]["volumes"])
         }
@@ -123,14 +126,14 @@ class Containers:
         return text
 
     def command(self, service: str) -> list[str]:
-        """ENTRYPOINT and command, the former as it is installed here."""
+        """Return ENTRYPOINT and command, using the local installation."""
         assert IMAGE.entrypoint == ["raftkv"]
         words = SERVICES[service].get("command", IMAGE.command)
         moved = {"/secret": str(self._volume("secret"))}
         return [sys.executable, "-m", "raftkv_core.cli", *(self._moved(word, moved) for word in words)]
 
     def run(self, service: str, **more: str) -> subprocess.CompletedProcess[str]:
-        """To its end."""
+        """Run a service until it exits."""
         environ = {**self.environment(service), **more}
         return subprocess.run(
             self.command(service), env=environ, capture_output=True, text=True, check=False, timeout=60
@@ -152,7 +155,7 @@ class Containers:
         return {name: node.status()["cluster_id"] for name, node in self.nodes.items() if node.process is not None}
 
     def is_healthy(self, name: str) -> bool:
-        """What HEALTHCHECK runs."""
+        """Run the HEALTHCHECK command."""
         command = [word.replace(f":{HTTP}/", f":{self.nodes[name].port}/") for word in IMAGE.healthcheck]
         assert command[0] == "python"
         return subprocess.run([sys.executable, *command[1:]], capture_output=True, check=False).returncode == 0
@@ -194,7 +197,9 @@ def test_services_make_a_cluster_without_a_manual_step(containers: Containers) -
 
 
 def test_environments_are_accepted_as_they_stand() -> None:
-    """With the container's own addresses, which are open within it; without INSECURE each listener is refused."""
+    """The container's own addresses are accepted, although they are open inside it. Without INSECURE each listener is
+    refused.
+    """
     registry = Registry.discover()
     for name in NODES:
         resolution = load_config(None, environ=environment(name), options={}, registry=registry)
@@ -207,7 +212,7 @@ def test_environments_are_accepted_as_they_stand() -> None:
 
 
 def test_no_node_starts_without_the_secret(containers: Containers) -> None:
-    """Should somebody start one by itself: it says which file it misses."""
+    """A node that is started on its own names the missing file."""
     done = containers.run("node1")
     assert done.returncode == 2
     assert "cluster.secret_file: " in done.stderr
@@ -216,8 +221,9 @@ def test_no_node_starts_without_the_secret(containers: Containers) -> None:
 
 @pytest.mark.long
 def test_a_node_whose_volume_is_lost_begins_no_second_cluster(containers: Containers) -> None:
-    """BOOTSTRAP is still set for node1: it learns from the others that its cluster lives, refuses, and says how it is
-    replaced; the others serve on and keep what was written."""
+    """BOOTSTRAP is still set for node1. It learns from the others that its cluster exists, refuses to start, and
+    explains how to replace it. The others keep serving and keep the data.
+    """
     assert containers.run("secret").returncode == 0
     containers.start(*NODES)
     containers.wait_ready(*NODES)
@@ -237,7 +243,7 @@ def test_a_node_whose_volume_is_lost_begins_no_second_cluster(containers: Contai
 
 @pytest.mark.long
 def test_a_lost_volume_is_no_new_beginning_while_the_others_are_away(containers: Containers) -> None:
-    """Until every other node has answered, node1 waits: it might be the only one that forgot."""
+    """node1 waits until every other node has answered, because it might be the only one that lost its data."""
     assert containers.run("secret").returncode == 0
     containers.start("node1")
     node = containers.nodes["node1"]

@@ -97,7 +97,7 @@ def test_nothing_given_is_a_configuration(place: Place, monkeypatch: pytest.Monk
 
 
 def test_the_core_alone_falls_back_to_what_it_brings(place: Place) -> None:
-    """Without plugins: memory, solo, and nothing that serves clients."""
+    """Without plugins the defaults are memory, solo and no transport."""
     place.registry = registry_of()
     config = place.load().config
     assert (config.storage.name, config.transports) == ("memory", [])
@@ -169,7 +169,7 @@ def test_tables_inside_a_plugins_table_work(place: Place) -> None:
 def test_paths_in_the_environment_are_taken_from_the_current_folder(
     place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who sets a variable stands in a folder, and the file may lie in another."""
+    """They are relative to the working directory, because the file may be in another folder."""
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path / "elsewhere")
     place.options = {"node.data_dir": "here"}
@@ -240,7 +240,7 @@ FAULTS: Mapping[str, tuple[str, str]] = {
 
 @pytest.mark.parametrize("case", FAULTS)
 def test_a_mistake_in_the_file_is_named_with_its_line(case: str, place: Place) -> None:
-    """File, line, key, what was expected, and the nearest name."""
+    """The error gives file, line, key, the expected value and the nearest name."""
     text, message = FAULTS[case]
     assert place.fault(text).startswith(message)
 
@@ -290,7 +290,7 @@ ENVIRONMENT_FAULTS: Mapping[str, tuple[Mapping[str, str], str]] = {
 
 @pytest.mark.parametrize("case", ENVIRONMENT_FAULTS)
 def test_a_mistake_in_the_environment_is_named(case: str, place: Place) -> None:
-    """A variable that nobody reads would be a setting that silently does not hold."""
+    """An unknown variable would otherwise be a setting that silently has no effect."""
     environ, message = ENVIRONMENT_FAULTS[case]
     assert place.fault(**environ).startswith(message)
 
@@ -303,7 +303,7 @@ def test_variables_of_raftkvs_own_processes_are_no_options(place: Place) -> None
 
 
 def test_a_secrets_value_is_not_repeated(place: Place) -> None:
-    """Neither in an error nor where the configuration is shown."""
+    """It appears neither in an error nor in the shown configuration."""
     assert "hunter2" not in place.fault("[transport.http]\npassword = ['hunter2']")
     resolution = place.load("[transport.http]\npassword = 'hunter2'\ntoken_file = '/etc/token'\n")
     assert 'password = "********"' in show(resolution)
@@ -315,7 +315,7 @@ def test_a_secrets_value_is_not_repeated(place: Place) -> None:
     [("absent.toml", "does not exist; `raftkv config new"), (".", "cannot be read: Is a directory")],
 )
 def test_a_file_that_cannot_be_read_is_named(name: str, text: str, tmp_path: Path) -> None:
-    """With what to do about it."""
+    """The error includes the remedy."""
     with pytest.raises(ConfigError, match=re.escape(text)):
         load_config(tmp_path / name, environ={}, options={}, registry=registry_of())
 
@@ -351,7 +351,7 @@ def test_a_disabled_plugin_is_not_imported_and_cannot_be_used(place: Place) -> N
 
 
 def test_the_table_of_an_unusable_plugin_stays_unread(place: Place) -> None:
-    """A broken plugin harms only a configuration that uses it; a person is told that its table is not read."""
+    """A broken plugin harms only a configuration that uses it; a warning says that its table is ignored."""
     text = "[plugins]\ndisabled = ['lmdb']\n[storage.lmdb]\nwhatever = 1"
     resolution = place.load(text, RAFTKV_STORAGE__LMDB__WHATEVER="2")
     assert resolution.config.storage.name == "memory"
@@ -359,13 +359,13 @@ def test_the_table_of_an_unusable_plugin_stays_unread(place: Place) -> None:
 
 
 class Unreadable(msgspec.Struct, forbid_unknown_fields=True):
-    """With a type that is known to type checkers only."""
+    """Settings with a type that only type checkers know."""
 
     places: Nowhere = None  # type: ignore[name-defined]  # noqa: F821
 
 
 def test_settings_that_cannot_be_read_harm_only_who_uses_them(place: Place) -> None:
-    """Their plugin is named."""
+    """The warning names their plugin."""
     registry = registry_of(StoragePlugin("odd", "odd:Odd", lambda _settings: frozenset(), settings=Unreadable))
     place.registry = registry
     resolution = place.load("[storage]\nuse = 'memory'\n[storage.odd]\nplaces = 1")
@@ -391,7 +391,7 @@ def test_a_conflict_is_fatal_only_for_who_uses_the_name(place: Place) -> None:
 
 
 def test_lines_are_told_for_every_way_to_write_a_key(place: Place) -> None:
-    """Tables, dotted keys, quoted keys; and a text of many lines does no harm."""
+    """This covers tables, dotted keys and quoted keys. A multi-line string does no harm."""
     text = (
         "# comment\nlog.sync = true\n[storage]\nuse = 'lmdb'\n[storage . \"lmdb\"]\n  map_size = 2097152\n"
         "[cluster]\nname = '''\nx'''\n[transport.http]\npassword = '''\nbind = 3\n'''\n"
@@ -418,7 +418,7 @@ def test_what_show_prints_is_a_configuration(place: Place) -> None:
 
 
 def test_a_fresh_file_sets_what_was_asked_and_explains_the_rest(place: Place) -> None:
-    """Every key of every chosen plugin stands in it; what is commented out is the default."""
+    """The file has every key of every chosen plugin, and the commented-out values are the defaults."""
     values = {"node.id": "node9", "storage.use": "lmdb", "storage.lmdb.sync": False, "log.segment_bytes": "32MiB"}
     text = render(place.registry, values, title="Title")
     assert text.startswith("# Title\n")
@@ -435,14 +435,14 @@ def test_a_fresh_file_sets_what_was_asked_and_explains_the_rest(place: Place) ->
 
 
 def test_a_listener_that_does_not_parse_is_an_error(place: Place) -> None:
-    """Not a traceback."""
+    """The user gets a message, not a traceback."""
     odd = TransportPlugin("odd", command=lambda _s: ["x"], listeners=lambda _s: [Listener("main", "nowhere")])
     place.registry = registry_of(odd)
     assert place.fault("transport.use = ['odd']").startswith("transport.odd listener 'main': expected host:port")
 
 
 def test_the_process_environment_is_no_secret_source(place: Place) -> None:
-    """Only what is handed over counts, so that a test or a tool can resolve for another machine."""
+    """Only the given environment counts, so that a test or a tool can resolve for another machine."""
     os.environ["RAFTKV_LOG__SYNC"] = "false"
     try:
         assert place.load().config.log.sync is True

@@ -1,4 +1,4 @@
-"""Configurations that would lie are refused, each with the way out."""
+"""Configurations that would break a guarantee are refused, each with a remedy."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_a_node_begins_a_cluster_or_joins_one(tmp_path: Path) -> None:
 
 
 def test_a_member_is_among_the_members(tmp_path: Path) -> None:
-    """A node that is not named would wait for ever."""
+    """A node that is not listed would wait forever."""
     text = MEMBERS + RAFT + "node.id = 'node3'"
     said = refusal(tmp_path, text)
     assert "node.id = 'node3' (FILE:3) is not in cluster.members (FILE:1): node1, node2." in said
@@ -84,7 +84,7 @@ def test_members_have_addresses_of_their_own(tmp_path: Path) -> None:
 
 
 def test_a_cluster_syncs_its_log(tmp_path: Path) -> None:
-    """Without the sync a majority may forget what it promised; who wants that says so."""
+    """Without the sync a majority may forget its promises, so turning it off needs `log.unsafe`."""
     text = MEMBERS + RAFT + "log.sync = false\n"
     assert "log.sync = false (FILE:3) in a cluster: a power loss could undo" in refusal(tmp_path, text)
     assert "log.sync = false" in refusal(tmp_path, RAFT + "node.join_addr = 'a:6000'\nlog.sync = false\n")
@@ -97,12 +97,12 @@ def test_a_cluster_syncs_its_log(tmp_path: Path) -> None:
 @pytest.mark.parametrize("key", ["node.raft_bind", "node.raft_advertise", "node.join_addr"])
 @pytest.mark.parametrize("value", ["localhost", "a:b", "a:70000", "::1:80", "unix:/x", "a b:1"])
 def test_addresses_are_read_at_once(key: str, value: str, tmp_path: Path) -> None:
-    """Not when something tries to connect."""
+    """A bad address is refused at start, not at the first connection."""
     assert refusal(tmp_path, f"{RAFT}{key} = '{value}'").startswith(f"{key} (FILE:2): expected host:port")
 
 
 def test_addresses_of_members_are_read_too(tmp_path: Path) -> None:
-    """Every member's, on every member."""
+    """Every member checks the addresses of all members."""
     text = RAFT + "cluster.members = { node1 = 'nowhere' }"
     assert refusal(tmp_path, text).startswith("cluster.members.node1 (FILE:2): expected host:port")
 
@@ -144,7 +144,7 @@ def test_two_listeners_cannot_share_a_port(one: str, other: str, tmp_path: Path)
     ],
 )
 def test_listeners_apart_are_fine(one: str, other: str, tmp_path: Path) -> None:
-    """Other ports, other addresses, ports that the system chooses."""
+    """Different ports, different addresses and system-chosen ports do not conflict."""
     assert resolve(tmp_path, "", [Listener("main", one), Listener("management", other)]).warnings == []
 
 
@@ -165,20 +165,20 @@ def test_the_raft_port_counts_where_it_is_bound(tmp_path: Path) -> None:
 
 
 def test_an_address_that_is_none_is_refused(tmp_path: Path) -> None:
-    """Also an empty one."""
+    """An empty address is refused too."""
     said = refusal(tmp_path, "", [Listener("main", "")])
     assert "transport.http listener 'main': expected host:port with a port from 0 to 65535, not ''" in said
 
 
 def test_a_remedy_is_one_that_the_transport_has(tmp_path: Path) -> None:
-    """This one has no key to set."""
+    """This transport has no option to set, so the error suggests none."""
     said = refusal(tmp_path, "", [Listener("main", "0.0.0.0:80")])
     assert said.endswith("without a credential: bind it to 127.0.0.1")
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:80", ":80", "10.0.0.1:80", "[::]:80", "example.org:80"])
 def test_nothing_listens_beyond_this_machine_unprotected(bind: str, tmp_path: Path) -> None:
-    """Unless somebody says that the network is trusted, and then it is said at every start."""
+    """The exception is a network declared as trusted, which causes a warning at every start."""
     assert "accepts clients from other machines without a credential" in refusal(
         tmp_path, "", [Listener("main", bind)]
     )
@@ -190,15 +190,16 @@ def test_nothing_listens_beyond_this_machine_unprotected(bind: str, tmp_path: Pa
 
 @pytest.mark.parametrize("bind", ["127.0.0.1:80", "localhost:80", "[::1]:80", "127.9.9.9:80", "unix:/run/x"])
 def test_loopback_needs_no_credential(bind: str, tmp_path: Path) -> None:
-    """What only this machine reaches is open by default."""
+    """A listener that only this machine can reach is open by default."""
     resolution = resolve(tmp_path, "", [Listener("main", bind)])
     assert resolution.warnings == []
     assert insecure_listeners(resolution.config, registry(Listener("main", bind))) == []
 
 
 def test_peers_beyond_this_machine_know_a_secret(tmp_path: Path) -> None:
-    """Whoever got to the port could join and take all data: refused without the secret, whatever the engine is,
-    unless the configuration says that anyone may. Solo listens nowhere."""
+    """Anyone who reached the port could join and take all data. So every engine needs the secret, unless the
+    configuration allows open access. Solo does not listen.
+    """
     beyond = "node.raft_bind = '10.0.0.1:8088'\n"
     assert refusal(tmp_path, RAFT + beyond) == (
         "node.raft_bind = 10.0.0.1:8088 (FILE:2) accepts peers from other machines without a credential. "
@@ -239,14 +240,14 @@ def test_open_listeners_are_listed() -> None:
     ],
 )
 def test_capabilities_are_what_the_whole_delivers(options: Mapping[str, Any], delivered: set[str]) -> None:
-    """A storage that could be durable is not, under a log that does not sync."""
+    """A durable storage gives no durability if the log does not sync."""
     known = registry()
     config = load_config(None, environ={}, options=options, registry=known).config
     assert capabilities(config, known) == delivered
 
 
 def test_an_address_knows_its_parts() -> None:
-    """IPv6 stands in brackets, in and out."""
+    """IPv6 addresses have brackets, in input and output."""
     assert Address.parse("[::1]:80") == ("::1", 80)
     assert Address.parse("example.org:80") == ("example.org", 80)
     assert Address.parse("unix:/run/x").is_loopback
@@ -263,7 +264,7 @@ def test_who_joins_under_no_address_is_told_what_to_set(tmp_path: Path) -> None:
 
 
 def test_what_a_start_would_get_is_not_got_by_a_check(tmp_path: Path) -> None:
-    """An engine that can build its program does so before a node starts; a check only tells that it is missing."""
+    """An engine that can build its program does so before a node starts; a check only reports that it is missing."""
     program = tmp_path / "program"
 
     def check(_settings: Any) -> None:
@@ -300,7 +301,7 @@ def test_a_founder_without_an_address_is_warned(bind: str, tmp_path: Path) -> No
 @pytest.mark.http
 @pytest.mark.pysyncobj
 def test_one_message_names_all_that_a_container_lacks() -> None:
-    """With the image's variables alone; the variables that it names make the next start succeed."""
+    """A start with only the image's variables fails, and setting the variables that it names fixes the next one."""
     image = {
         "RAFTKV_NODE__RAFT_BIND": "0.0.0.0:8088",
         "RAFTKV_CONSENSUS__USE": "pysyncobj",

@@ -1,4 +1,4 @@
-"""docs/configuration.md and the files under config/ say what the code does."""
+"""docs/configuration.md and the files under config/ match the code."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def needing(engine: str, value: str) -> Any:
 
 
 INSTALLED = [*ALONE, *(needing(engine, name) for engine in ENGINES for name in THREE[engine])]
-"""For tests that need each file's plugins."""
+"""Parameters for tests that need each file's plugins."""
 
 
 def as_if_installed(table: dict[str, object], kind: str, name: str) -> Descriptor:
@@ -53,7 +53,7 @@ def as_if_installed(table: dict[str, object], kind: str, name: str) -> Descripto
 
 
 def test_what_can_be_generated_here_is_current() -> None:
-    """After a change of a schema, `python -m tools.generated_docs` is to be run."""
+    """After changing a schema, run `python -m tools.generated_docs`."""
     assert [str(path) for path, _text in outdated(Registry.discover())] == []
 
 
@@ -75,20 +75,20 @@ def test_the_first_table_is_short() -> None:
 
 
 def test_options_of_our_plugins_are_documented() -> None:
-    """Though the plugins may not be installed here."""
+    """This holds even if the plugins are not installed here."""
     for name in PLUGIN_TABLES:
         assert f"\n| `{name}." in TEXT, name
 
 
 def test_variables_with_a_meaning_of_their_own_are_documented() -> None:
-    """Those kept from the first version, and those between processes."""
+    """These are the variables kept from the first version, and those passed between processes."""
     for name in [*SHORT_VARIABLES, *INTERNAL_VARIABLES]:
         assert f"`{name}" in TEXT, name
 
 
 @pytest.mark.parametrize("name", COMBINATIONS)
 def test_each_file_is_right_for_the_core(name: str) -> None:
-    """Whatever is installed: with plugins that take what the file gives them, it resolves and passes the checks."""
+    """Each file resolves and passes the checks with stand-in plugins that accept its keys, whatever is installed."""
     file = ROOT / "config" / f"{name}.toml"
     table = File(file).table
     plugins = [
@@ -102,14 +102,14 @@ def test_each_file_is_right_for_the_core(name: str) -> None:
 
 
 def test_each_combination_has_its_file_and_no_other() -> None:
-    """A file that nobody generates is one that nobody keeps right."""
+    """A file that is not generated would go out of date."""
     assert {path.stem for path in (ROOT / "config").glob("*.toml")} == set(COMBINATIONS)
 
 
 @pytest.mark.http
 @pytest.mark.parametrize("name", INSTALLED)
 def test_each_file_is_right_for_the_real_plugins(name: str) -> None:
-    """Read by the plugins' own schemas, with every key that they have."""
+    """The plugins' own schemas accept each file, and it has all their keys."""
     registry = Registry.discover()
     file = ROOT / "config" / f"{name}.toml"
     config = load_config(file, environ={}, options={}, registry=registry).config
@@ -124,7 +124,7 @@ def test_each_file_is_right_for_the_real_plugins(name: str) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("name", ALONE)
 def test_each_file_starts_a_node(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As it stands; the environment moves data and ports out of the way of whatever else runs here."""
+    """The file is used unchanged. The environment moves data and ports, to avoid conflicts on this machine."""
     node = Deployment(tmp_path, storage=COMBINATIONS[name].values["storage.use"])
     node.config = ROOT / "config" / f"{name}.toml"
     monkeypatch.setenv("RAFTKV_NODE__DATA_DIR", str(node.data))
@@ -144,8 +144,9 @@ def test_each_file_starts_a_node(name: str, tmp_path: Path, monkeypatch: pytest.
 def test_the_files_of_three_nodes_start_a_cluster(
     engine: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As they stand, with the secret that they tell to make; the environment moves data and ports. What one node
-    took the others have, and they stop cleanly."""
+    """The files are used unchanged, with the secret that they ask for; the environment moves data and ports. A write
+    to one node reaches the others, and all stop cleanly.
+    """
     nodes = [Deployment(tmp_path / name, storage="lmdb") for name in THREE[engine]]
     raft_ports = free_ports(len(nodes))
     members = ",".join(f"node{number}=127.0.0.1:{port}" for number, port in enumerate(raft_ports, 1))

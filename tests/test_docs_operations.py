@@ -1,4 +1,4 @@
-"""docs/operations.md and docs/command-line.md name what there is: files, metrics, messages, exit codes, commands."""
+"""docs/operations.md and docs/command-line.md match the product's files, metrics, messages, exit codes, commands."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SOURCES = "".join(
 
 
 def messages(text: str) -> list[str]:
-    """Those in the first column of its tables, which may have several in a cell."""
+    """Return the messages in the first column of the tables. A cell may have several."""
     cells = re.findall(r"^\| (`.+?`(?:, `.+?`)*) \|", text, re.MULTILINE)
     return [message for cell in cells for message in re.findall(r"`(.+?)`", cell)]
 
@@ -49,8 +49,8 @@ def part(text: str, title: str) -> str:
 @pytest.mark.http
 @pytest.mark.long
 def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
-    """What nodes on either engine show is in the table, and what is in the table is shown."""
-    shown = {"raftkv_node_behind_s"}  # by a node with peers only: one alone lacks nothing
+    """The table lists exactly the metrics that nodes show, on either engine."""
+    shown = {"raftkv_node_behind_s"}  # only a node with peers shows it
     for storage in ("lmdb", "memory"):
         with Deployment(tmp_path / storage, storage=storage).started() as node:
             node.request("PUT", "/v1/kv/a", b"1")
@@ -66,7 +66,7 @@ def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
 @pytest.mark.http
 @pytest.mark.long
 def test_every_file_is_there_and_no_other(tmp_path: Path) -> None:
-    """Of a data directory in use."""
+    """The table lists exactly the files of a data directory in use."""
     with Deployment(tmp_path, storage="lmdb").started() as node:
         names = {f"{path.name}/" if path.is_dir() else path.name for path in node.data.iterdir()}
         running = {path.name for path in (node.data / "run").iterdir()}
@@ -78,14 +78,14 @@ def test_every_file_is_there_and_no_other(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("message", MESSAGES)
 def test_every_message_exists(message: str) -> None:
-    """What an operator looks up is what the code says."""
-    everything = re.sub(r"\"\s*\+?\s*\n\s*f?\"", "", SOURCES)  # what stands on several lines, in Python or Go
+    """Each documented message appears in the source."""
+    everything = re.sub(r"\"\s*\+?\s*\n\s*f?\"", "", SOURCES)  # join split literals, in Python or Go
     for fragment in filter(None, (piece.strip() for piece in message.split("…"))):
         assert fragment in everything, fragment
 
 
 def refusals() -> Iterator[str]:
-    """The texts with which the code refuses a data directory, `…` for what is filled in."""
+    """Yield the messages with which the code refuses a data directory, with `…` for the variable parts."""
     folders = [ROOT / "raftkv_core" / name for name in ("directories", "log", "node")]
     for path in sorted(path for folder in folders for path in folder.glob("*.py")):
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
@@ -97,7 +97,7 @@ def refusals() -> Iterator[str]:
 
 
 def test_every_refusal_of_a_directory_is_explained() -> None:
-    """Whatever keeps a node from its directory, an operator finds what to do about it."""
+    """An operator finds a remedy for every reason why a node refuses its directory."""
     documented = messages(part(OPERATIONS, "Exit status 3: the data directory"))
     for text in refusals():
         found = any(all(piece.strip() in text for piece in message.split("…")) for message in documented)
@@ -105,13 +105,13 @@ def test_every_refusal_of_a_directory_is_explained() -> None:
 
 
 def test_messages_are_looked_at() -> None:
-    """The tables, and what they are compared with, are found."""
+    """The tests above really find the tables and the messages in the source."""
     assert len(MESSAGES) > 20
     assert len(list(refusals())) > 15
 
 
 def test_every_alert_is_explained() -> None:
-    """Each has a line that says what to do about it, and no other has."""
+    """The table has a remedy for each alert, and lists no others."""
     table = part(OPERATIONS, "The first alarm")
     assert set(re.findall(r"`(Raftkv\w+)`", table)) == set(re.findall(r"alert: (\w+)", RULES))
 
@@ -120,7 +120,7 @@ def test_every_alert_is_explained() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("late", ["port", "secret"])
 def test_the_unit_restarts_a_node_that_came_too_early(late: str, tmp_path: Path) -> None:
-    """The status of a start without its port or secret file is one that the unit retries, and without end."""
+    """The unit retries indefinitely after the exit status of a start without its port or secret file."""
     unit = dict(re.findall(r"^(Restart\w*)=(.+)$", OPERATIONS, re.MULTILINE))
     assert unit["Restart"] == "on-failure"
     assert 5 * int(unit["RestartSec"]) > 10, "by default systemd gives up after five starts in ten seconds"
@@ -139,7 +139,7 @@ def test_the_unit_restarts_a_node_that_came_too_early(late: str, tmp_path: Path)
 
 
 def test_every_exit_code_is_there() -> None:
-    """As the table of the code has them."""
+    """The page's table matches the one in the code."""
     documented = re.findall(r"^\| (\d+) \| (.+) \|$", part(COMMAND_LINE, "Exit codes"), re.MULTILINE)
     assert {int(code) for code, _meaning in documented} == set(ExitCode)
     for code, meaning in documented:
@@ -155,7 +155,7 @@ def test_every_command_of_the_core_is_there() -> None:
 @pytest.mark.lmdb
 @pytest.mark.http
 def test_every_command_is_in_the_built_reference() -> None:
-    """With all plugins installed: a section each, or one for each command of a group."""
+    """With all plugins installed, each command has a section; a group has one per subcommand."""
     reference = built(COMMAND_LINE)
     for command in Registry.discover().commands():
         assert re.search(rf"^### `raftkv {command.name}(?: \w+)?`$", reference, re.MULTILINE), command.name

@@ -1,4 +1,4 @@
-"""What may import what: packages stand on each other in one order, and what runs a node needs no test library."""
+"""Import rules: packages depend on each other in one direction, and a node needs no test library."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 FOR_TESTS = ("pytest", "hypothesis", "raftkv_core.testing")
 SUITES = ("fixtures", "plugin", "storage", "transport")
-"""Modules of `raftkv_core.testing` whose names begin so may need pytest and Hypothesis."""
+"""Modules of `raftkv_core.testing` with these prefixes may need pytest and Hypothesis."""
 
 
 def _imported(path: Path) -> Iterator[tuple[int, str]]:
-    """What a file imports, wherever in it, with the line. Of `from a import b`, that is `a.b`."""
+    """Yield the line and name of each import anywhere in a file. `from a import b` gives `a.b`."""
     for node in ast.walk(ast.parse(path.read_bytes())):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
@@ -30,17 +30,17 @@ def _imported(path: Path) -> Iterator[tuple[int, str]]:
 
 
 def _wholes(name: str) -> Iterator[str]:
-    """`a.b.c`, `a.b` and `a`."""
+    """Yield a dotted name and its parents: `a.b.c`, `a.b` and `a`."""
     while name:
         yield name
         name = name.rpartition(".")[0]
 
 
 def packages(core: Path, *plugins: Path) -> dict[Path, str]:
-    """What each file counts as. A module that lies beside the core's packages (`raftkv_core/worker.py`) is one.
+    """Map each file to its package. A module next to the core's packages (`raftkv_core/worker.py`) counts as one.
 
-    Those beside a plugin's packages are one together, on which these stand; `__main__`, which nobody imports, stands
-    on all.
+    The modules next to a plugin's packages count as one together, on which those packages depend. `__main__`, which
+    nothing imports, may depend on all.
     """
     found = {path: ".".join(path.relative_to(core.parent).with_suffix("").parts[:2]) for path in core.rglob("*.py")}
     for tree in plugins:
@@ -51,7 +51,7 @@ def packages(core: Path, *plugins: Path) -> dict[Path, str]:
 
 
 def modules(tree: Path) -> dict[Path, str]:
-    """Each file for itself."""
+    """Map each file to its own module."""
     return {
         path: ".".join(path.relative_to(tree.parent).with_suffix("").parts).removesuffix(".__init__")
         for path in tree.rglob("*.py")
@@ -59,7 +59,7 @@ def modules(tree: Path) -> dict[Path, str]:
 
 
 def circle(counted: Mapping[Path, str]) -> str:
-    """A sentence about packages that import each other, in a circle, and where they do; "" if there is none."""
+    """Describe an import cycle between packages, with the imports that form it; "" if there is none."""
     names = set(counted.values())
     imports: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for path, package in counted.items():
@@ -79,7 +79,7 @@ def circle(counted: Mapping[Path, str]) -> str:
 
 
 def test_no_packages_import_each_other() -> None:
-    """Whoever reads one has to know those that it stands on, and never itself."""
+    """A reader of a package needs to know only the packages below it."""
     assert circle(packages(ROOT / "raftkv_core", *ROOT.glob("plugins/*/raftkv_*"))) == ""
 
 
@@ -88,13 +88,13 @@ def test_no_packages_import_each_other() -> None:
     ["raftkv_transport_http_falcon", "raftkv_transport_etcd", "raftkv_storage_lmdb", "raftkv_consensus_pysyncobj"],
 )
 def test_no_modules_of_a_plugin_import_each_other(package: str) -> None:
-    """Inside its packages too, and not for their types either."""
+    """This includes modules inside its packages, and imports for types only."""
     (tree,) = ROOT.glob(f"plugins/*/{package}")
     assert circle(modules(tree)) == ""
 
 
 def test_a_circle_is_told_with_its_imports(tmp_path: Path) -> None:
-    """Also one over a third package, or that an import inside a function closes."""
+    """This includes a cycle through a third package, or one that an import inside a function closes."""
     core = tmp_path / "core"
     for name, text in {
         "low/files.py": "import os",
@@ -135,7 +135,7 @@ def test_interfaces_stand_on_the_ground() -> None:
 
 
 def test_log_and_machine_need_no_engine_for_a_value() -> None:
-    """Positions, entries and records lie below them; of interfaces, the machine needs the storage's alone."""
+    """Positions, entries and records are defined below them. The machine needs only the storage interface."""
     names = {
         name
         for part in ("log", "machine")

@@ -32,7 +32,7 @@ CLONED = (
 
 @pytest.fixture(scope="module")
 def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What the guide's packages depend on, so that `pip install` needs no index."""
+    """Wheels of the guide's dependencies, so that `pip install` needs no index."""
     folder = tmp_path_factory.mktemp("wheels")
     project = distributions(ROOT)[0].project
     wanted = [*project["dependencies"], *project["optional-dependencies"]["testing"], "setuptools>=77"]
@@ -45,7 +45,7 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def followed(wheels: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of somebody who has followed the guide to its end: every command, and what it prints."""
+    """The reader's folder after the whole guide. Every command is run, and its output checked."""
     home = tmp_path_factory.mktemp("home")
     for name in CLONED:
         source, target = ROOT / name, home / "raftkv" / name
@@ -57,7 +57,7 @@ def followed(wheels: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PIP_NO_INDEX", "1")
         patch.setenv("PIP_FIND_LINKS", str(wheels))
-        patch.setenv("PIP_NO_COMPILE", "1")  # what is imported is compiled then
+        patch.setenv("PIP_NO_COMPILE", "1")  # modules are compiled on import instead
         for variable in ("PIP_BUILD_CONSTRAINT", "PIP_CONSTRAINT", "PYTHONPATH"):
             patch.delenv(variable, raising=False)
         patch.setattr(doc_terminals, "DEADLINE_S", 900.0)  # it installs things, and runs the whole kit
@@ -70,7 +70,7 @@ def followed(wheels: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_the_example_keeps_what_was_written(followed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that is configured with `use = "sqlite"` survives kill -9 of all its processes, and stops in order."""
-    monkeypatch.setattr(sys, "executable", str(followed / "venv/bin/python"))  # what starts the node
+    monkeypatch.setattr(sys, "executable", str(followed / "venv/bin/python"))  # the node runs on this interpreter
     monkeypatch.chdir(tmp_path)
     node = Deployment(tmp_path / "node", storage="sqlite", extra="[storage.sqlite]\ncache_bytes = 1_048_576")
     with node.started():

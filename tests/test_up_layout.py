@@ -1,4 +1,4 @@
-"""What `raftkv up` puts into its folder, goes on with and refuses, and the ports it checks before it starts."""
+"""The folder of `raftkv up`: what it creates, reuses and refuses. Also the port checks before a start."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def laid_out(root: Path, registry: Registry, environ: Mapping[str, str] | None =
 
 
 def ports(nodes: list[Node], registry: Registry) -> dict[str, list[int]]:
-    """By listener, in order of the nodes."""
+    """Return the ports by listener, in the order of the nodes."""
     found: dict[str, list[int]] = {}
     for node in nodes:
         for each in bound(node.config, registry):
@@ -85,7 +85,7 @@ def ports(nodes: list[Node], registry: Registry) -> dict[str, list[int]]:
 
 
 def begun(nodes: list[Node]) -> None:
-    """Leave what a node that ran leaves."""
+    """Create the files that a node leaves after it has run."""
     for node in nodes:
         (Layout(node.config.node.data_dir).log).mkdir(parents=True)
         (Layout(node.config.node.data_dir).log / "000000000001.segment").touch()
@@ -118,7 +118,7 @@ def test_three_nodes_where_something_replicates(tmp_path: Path, replicated: Regi
 
 
 def test_the_management_port_is_chosen_apart(tmp_path: Path, replicated: Registry) -> None:
-    """At the first run or later, and nothing else moves with it."""
+    """It can be set at the first run or later, and no other port moves with it."""
     nodes = laid_out(tmp_path, replicated, http_port=9080, management_port=9180)
     there = ports(nodes, replicated)
     assert (there["http"], there["management"]) == ([9080, 9081, 9082], [9180, 9181, 9182])
@@ -128,7 +128,7 @@ def test_the_management_port_is_chosen_apart(tmp_path: Path, replicated: Registr
 
 @pytest.mark.etcd
 def test_the_etcd_port_adds_its_transport(tmp_path: Path) -> None:
-    """At the first run or later. Later runs keep it, also when they move all other ports."""
+    """It can be set at the first run or later. Later runs keep it, even when they move all other ports."""
     from raftkv_transport_etcd.plugin import ETCD
 
     registry = registry_of(HTTP, RAFT, ETCD)
@@ -159,7 +159,7 @@ def test_a_taken_etcd_port_names_its_own_option(tmp_path: Path) -> None:
 
 
 def test_an_engines_own_addresses_differ_on_each_node(tmp_path: Path) -> None:
-    """Though they are neighbours by default; other ports move them too."""
+    """They differ although the defaults are adjacent, and they move with the other ports."""
     registry = registry_of(HTTP, replace(RAFT, settings=FakeNeighbours))
 
     def own(nodes: list[Node]) -> list[Any]:
@@ -206,7 +206,7 @@ def test_a_restore_begins_a_new_cluster(tmp_path: Path, replicated: Registry) ->
 
 
 def test_nodes_that_joined_find_the_first_at_its_new_port(tmp_path: Path, replicated: Registry) -> None:
-    """An earlier release began a cluster with a backup like this: its first node alone, which the others joined."""
+    """An earlier release restored a backup like this: into the first node alone, which the others joined."""
     for node in laid_out(tmp_path, replicated, http_port=9080)[1:]:
         text = node.config_file.read_text()
         node.config_file.write_text(text.replace("[node]\n", '[node]\njoin_addr = "127.0.0.1:7000"\n', 1))
@@ -234,13 +234,13 @@ def test_several_nodes_need_an_engine_that_replicates(tmp_path: Path, alone: Reg
 
 
 def test_the_remedy_names_an_engine_that_is_installed(tmp_path: Path, replicated: Registry) -> None:
-    """Whoever asked for solo learns which engine would do."""
+    """The error for solo names an engine that replicates."""
     with pytest.raises(ConfigError, match="--consensus raft"):
         laid_out(tmp_path, replicated, nodes=3, consensus="solo")
 
 
 def test_an_unknown_engine_is_refused(tmp_path: Path, alone: Registry) -> None:
-    """A name that nothing is called is an error with what is installed."""
+    """The error for an unknown name lists the installed engines."""
     with pytest.raises(PluginError, match="memory"):
         laid_out(tmp_path, alone, storage="memroy")
     with pytest.raises(PluginError, match="solo"):
@@ -286,7 +286,7 @@ def test_a_later_run_goes_on_with_what_is_there(tmp_path: Path, replicated: Regi
 
 
 def test_moving_the_ports_keeps_the_rest(tmp_path: Path, replicated: Registry) -> None:
-    """Another --http-port rewrites addresses; identity and what somebody set by hand stay."""
+    """Another --http-port rewrites addresses; identity and manual edits stay."""
     first = laid_out(tmp_path, replicated)
     begun(first)
     file = first[1].config_file
@@ -302,7 +302,7 @@ def test_moving_the_ports_keeps_the_rest(tmp_path: Path, replicated: Registry) -
 
 
 def test_one_node_stays_one_node(tmp_path: Path, alone: Registry, replicated: Registry) -> None:
-    """What began with one node goes on so, untouched, where three are the default by now; told how to get them."""
+    """A one-node cluster stays unchanged where the default is now three, and the user learns how to get three."""
     begun(laid_out(tmp_path, alone))
     file = tmp_path / "node1" / "raftkv.toml"
     text = file.read_bytes()
@@ -323,7 +323,7 @@ def test_one_node_stays_one_node(tmp_path: Path, alone: Registry, replicated: Re
 
 
 def test_a_slow_python_is_told_once(tmp_path: Path, replicated: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not for each node, and with the remedy; nothing is said of one that was built to be fast."""
+    """The note appears once, with the remedy, and not at all for an optimised build."""
     members = [Member(node, replicated, restart=False) for node in laid_out(tmp_path, replicated)]
     told = {}
     for optimised in (True, False):
@@ -347,14 +347,14 @@ def test_a_running_cluster_does_not_become_another(
 
 
 def test_another_engine_is_named_the_way_to_the_data(tmp_path: Path, replicated: Registry) -> None:
-    """Whoever migrated and has not edited the files yet reads here what is left to do."""
+    """A user who has migrated but not yet edited the files learns the remaining step."""
     begun(laid_out(tmp_path, replicated))
     with pytest.raises(ConfigError, match=r'raftkv migrate, then set use = "solo" in each raftkv\.toml'):
         laid_out(tmp_path, replicated, consensus="solo")
 
 
 def test_a_cluster_that_never_started_may_become_another(tmp_path: Path, replicated: Registry) -> None:
-    """A first attempt that failed (a port was in use, say) binds nobody to its choices."""
+    """A first attempt that failed (a port was in use, say) does not fix the cluster's options."""
     laid_out(tmp_path, replicated)
     nodes = laid_out(tmp_path, replicated, nodes=1)
     assert [path.name for path in tmp_path.iterdir()] == ["node1"]
@@ -371,7 +371,7 @@ def test_a_cluster_with_a_node_missing_is_refused(tmp_path: Path, replicated: Re
 
 
 def test_the_environment_does_not_make_two_nodes_one(tmp_path: Path, replicated: Registry) -> None:
-    """Variables configure all nodes alike, but for what tells them apart."""
+    """Variables apply to all nodes, except for the options that must differ between them."""
     environ = {
         "NODE_ID": "other",
         "RAFTKV_NODE__DATA_DIR": "/elsewhere",
@@ -386,7 +386,7 @@ def test_the_environment_does_not_make_two_nodes_one(tmp_path: Path, replicated:
 
 
 def test_a_folder_that_is_not_ours_is_not_used(tmp_path: Path, alone: Registry) -> None:
-    """Somebody's folder called node1 is left alone."""
+    """An unrelated folder called node1 is left alone."""
     (tmp_path / "node1").mkdir()
     (tmp_path / "node1" / "thesis.txt").write_text("years of work")
     with pytest.raises(DataDirectoryError, match=r"node1 is not empty and holds no raftkv\.toml"):
@@ -408,7 +408,7 @@ def test_fresh_removes_the_nodes_and_nothing_else(tmp_path: Path, replicated: Re
 
 @pytest.mark.parametrize("where", ["node1/thesis.txt", "node1/data/thesis.txt", "node4/thesis.txt"])
 def test_fresh_refuses_what_it_did_not_make(tmp_path: Path, replicated: Registry, where: str) -> None:
-    """One file that is not from raftkv, and nothing at all is removed."""
+    """If a single file is not from raftkv, nothing is removed."""
     begun(laid_out(tmp_path, replicated))
     (tmp_path / where).parent.mkdir(exist_ok=True)
     (tmp_path / where).write_text("years of work")
@@ -460,7 +460,7 @@ def test_a_port_in_use_is_found_before_anything_starts(tmp_path: Path, alone: Re
 def test_a_port_in_use_leaves_nothing_behind(
     tmp_path: Path, alone: Registry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In a new folder a refused start creates nothing; its message helps who came by way of make, too."""
+    """In a new folder a refused start creates nothing; its message also helps users of make."""
     monkeypatch.setattr(up_module, "installed_plugins", lambda: alone)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -492,7 +492,7 @@ def test_a_missing_file_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytes
 
 
 def test_what_to_paste_leads_to_nodes_elsewhere() -> None:
-    """Commands would not find them; at the usual ports there is nothing to say about it."""
+    """Commands need the URLs of nodes on other ports. With the usual ports, the output leaves them out."""
 
     def pasted(http: int, management: int) -> str:
         urls = [("http", f"http://127.0.0.1:{http}"), ("management", f"http://127.0.0.1:{management}")]
@@ -508,7 +508,7 @@ def test_what_to_paste_leads_to_nodes_elsewhere() -> None:
 
 
 def test_ports_that_stayed_are_told(tmp_path: Path, alone: Registry) -> None:
-    """Who names no port and gets others than the usual ones learns which, from where, and the way back."""
+    """A user who names no port but gets unusual ones learns which, the file that sets them, and how to go back."""
     assert _up_ports.moved(laid_out(tmp_path, alone)[0], alone) == ""
     laid_out(tmp_path, alone, http_port=8180)
     told = _up_ports.moved(laid_out(tmp_path, alone)[0], alone)
@@ -533,7 +533,7 @@ def test_nodes_that_would_share_a_port_are_refused(tmp_path: Path, replicated: R
     ],
 )
 def test_a_listener_is_told_as_it_is_reached(tmp_path: Path, alone: Registry, bind: str, told: str) -> None:
-    """Also one on every interface, and one that has no port."""
+    """This includes a listener on all interfaces, and one without a port."""
     [node] = laid_out(tmp_path, alone)
     assert _up_ports.url(node.config, Bound("http", "http", bind)) == told
 

@@ -1,4 +1,4 @@
-"""What users get: wheels that hold everything, and work installed offline into an empty environment."""
+"""The wheels are complete, and work when installed offline into an empty environment."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def run(*command: str | Path, cwd: Path) -> str:
 
 
 def build(tree: Path, folder: Path) -> tuple[Path, str]:
-    """The wheel that is made of a tree, and what was said."""
+    """Build a tree's wheel, and return it with the build's output."""
     folder.mkdir(exist_ok=True)
     before = set(folder.iterdir())
     said = run(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", folder, tree, cwd=tree)
@@ -85,14 +85,14 @@ def test_the_wheel_holds_every_file_of_the_packages(wheels: dict[str, Path]) -> 
 
 @pytest.mark.parametrize("name", [each.name for each in (PRODUCT, CLIENT, *PLUGINS)])
 def test_wheels_carry_the_licence(name: str, wheels: dict[str, Path]) -> None:
-    """With the notes on others' work where that is packed."""
+    """A wheel that contains third-party code also has its licences."""
     files = files_of(wheels[name])
     assert f"{name.replace('-', '_')}-{PRODUCT.version}.dist-info/licenses/LICENSE" in files
     assert (name == PRODUCT.name) == any(each.endswith("THIRD-PARTY-LICENSES.txt") for each in files)
 
 
 def test_no_file_has_two_owners(wheels: dict[str, Path]) -> None:
-    """Who is uninstalled would take it from the other."""
+    """Uninstalling one distribution would remove the file from the other."""
     files = [name for wheel in wheels.values() for name in files_of(wheel)]
     assert len(files) == len(set(files))
 
@@ -123,7 +123,9 @@ print(raftkv_client.__path__[0].rpartition("/")[2])
 
 
 def test_the_client_is_there_whoever_brings_it(wheels: dict[str, Path], tmp_path: Path) -> None:
-    """The product, its own distribution too, or that alone once the product is gone: with types each time."""
+    """The client works with its types when the product is installed, with its own distribution too, and with only
+    that.
+    """
     run(sys.executable, "-m", "venv", "--without-pip", tmp_path, cwd=tmp_path)
     (tmp_path / "uses.py").write_text(USES_THE_CLIENT)
     (packages,) = tmp_path.glob("lib/*/site-packages")
@@ -178,8 +180,9 @@ def test_the_client_brings_the_commands_that_ask_a_node(wheels: dict[str, Path],
 
 @pytest.fixture(scope="module")
 def installed(wheels: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The bin folder of an environment in which the wheels were installed, without an index, as for tests of one's
-    own; not the client's own, which the product has to do without."""
+    """The bin folder of an environment with the wheels installed offline, as for a user's own tests. It lacks the
+    client's own wheel, which the product must not need.
+    """
     environment = tmp_path_factory.mktemp("installed")
     folder = wheels[PRODUCT.name].parent
     pins = ROOT / "constraints" / f"py{sys.version_info[0]}.{sys.version_info[1]}.txt"
@@ -224,7 +227,7 @@ def test_the_sidecar_is_packed_for_any_python_of_this_machine(wheels: dict[str, 
 
 
 def test_the_same_wheel_goes_into_the_oldest_and_the_newest_python(wheels: dict[str, Path], tmp_path: Path) -> None:
-    """And nothing else is needed there: no Go, no compiler."""
+    """The wheel needs neither Go nor a compiler there."""
     interpreters = find_interpreters(os.environ)
     for interpreter in (interpreters[0], interpreters[-1]):
         folder = tmp_path / dotted(interpreter.version)
@@ -246,8 +249,9 @@ def test_the_same_wheel_goes_into_the_oldest_and_the_newest_python(wheels: dict[
 def test_without_the_program_of_its_sources_the_wheel_is_for_any_machine(
     change: Callable[[Path], object], why: str, tree: Path, wheels: dict[str, Path], tmp_path: Path
 ) -> None:
-    """As from a git URL. It holds the rest, nothing of the program that an earlier build left in the tree, and what a
-    first start builds it of, or the command that a check names."""
+    """This is the case of an install from a git URL. The wheel has everything else, and no program left by an earlier
+    build. It has the sources, from which a first start, or the command that a check names, builds the program.
+    """
     copy = tmp_path / "tree"
     shutil.copytree(tree, copy)
     change(copy / "plugins" / "consensus_sidecar_grpc")

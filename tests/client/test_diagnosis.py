@@ -1,4 +1,4 @@
-"""What answers at a URL and is no node, or another listener, is told from a node that is away."""
+"""The client tells a node that is down from a URL with another kind of server or the wrong listener."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from plugins.transport_http_falcon.tests.conftest import CERTIFICATE, CLIENT_CER
 from raftkv_client import AsyncClient, Client, RequestError
 
 FOR_EVER_S = 1e6
-"""What is wrong is said at once."""
+"""A timeout that no test reaches, because these errors must come at once."""
 
 
 def ask(url: str) -> None:

@@ -1,4 +1,4 @@
-"""Locks, elections and leases: who is in the block has it, and who lost it knows."""
+"""Locks, elections and leases: a client inside the block holds the lock, or knows that it has lost it."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""What an operator does to a cluster of real nodes, whatever its engine: begin it, let nodes join, replace one, lose
-disks, recover, find a node whose data was damaged."""
+"""An operator's tasks on a cluster of real nodes, with any engine: bootstrap, joins, replacement, lost disks,
+recovery, and finding a node with damaged data.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +29,7 @@ AGAIN = (ExitCode.NOT_APPLIED, ExitCode.OUTCOME_UNKNOWN)
 
 @pytest.mark.timeout(300)
 class Operations:
-    """For an engine's own tests to derive from."""
+    """Base class for an engine's own tests."""
 
     engine: ClassVar[str]
 
@@ -39,8 +40,9 @@ class Operations:
         made.close()
 
     def test_a_cluster_is_begun_once_and_a_lost_disk_is_replaced(self, nodes: Nodes) -> None:
-        """As the Compose file has it: all name all, node1 is told to bootstrap. It waits for the others; without its
-        disk it begins no second cluster and is told what to do, and that works."""
+        """As in the Compose file, every node lists all members and node1 bootstraps. It waits for the others. After
+        losing its disk it begins no second cluster, and the remedy in its error works.
+        """
         one, two, three = nodes.make("node1", "node2", "node3")
         one.configure(nodes.addresses(), bootstrap=True)
         for node in (two, three):
@@ -80,7 +82,7 @@ class Operations:
         (four,) = nodes.make("node4")
         four.configure()
         four.start(wait=False)
-        for _ in range(2):  # it can be said again
+        for _ in range(2):  # the command can be repeated
             replaced = raftkv("members", "replace", "node1", "node4", four.raft, "--url", url)
             assert replaced.returncode == 0, replaced.stderr
         four.wait_ready()
@@ -104,8 +106,9 @@ class Operations:
         wait_for(lambda: "it was removed" in " ".join(four.status()["reasons"]), "the cause in the status")
 
     def test_nodes_join_one_that_began_alone(self, nodes: Nodes) -> None:
-        """As the first version had it: node1 bootstraps, the others have JOIN_ADDR, and start before it does; a token
-        is asked for. What had been written is there on all."""
+        """As in the first version, node1 bootstraps, and the others have JOIN_ADDR and start before it. Joining needs
+        a token. Every node gets the earlier writes.
+        """
         one, two, three = nodes.make("node1", "node2", "node3")
         token = one.folder / "token"
         token.write_text("secret-of-operators\n")
@@ -156,8 +159,9 @@ class Operations:
             wait_for(lambda node=node: b"the secrets differ" in node.request("GET", "/readyz?verbose").body, "cause")
 
     def test_a_joining_node_is_let_in_after_a_restart_of_all(self, nodes: Nodes) -> None:
-        """It has its copy of the store and does not count yet when it and the leader are killed: a member in the end,
-        without anybody's help."""
+        """The node has its copy of the store but no vote yet when it and the leader are killed. It still becomes a
+        member without help.
+        """
         one, two = nodes.make("node1", "node2")
         one.configure(bootstrap=True)
         one.start()
@@ -178,8 +182,9 @@ class Operations:
         assert two.get("key") == b"value"
 
     def test_a_backup_is_restored_into_a_cluster(self, nodes: Nodes) -> None:
-        """Members that begin with the same backup serve its data; one that was forgotten says what to do, and it
-        works."""
+        """Members that are restored from the same backup serve its data. A member that was forgotten names a remedy,
+        which works.
+        """
         (old,) = nodes.make("old")
         old.configure(bootstrap=True)
         old.start()
@@ -213,8 +218,9 @@ class Operations:
         assert (refused.returncode, "holds data" in refused.stderr) == (3, True), refused.stderr
 
     def test_one_node_is_recovered_when_the_majority_is_lost(self, nodes: Nodes) -> None:
-        """What was in its log is there, acknowledged or not; the old members are refused, and new ones join. It does
-        not happen by accident."""
+        """The recovered node has every entry of its log, acknowledged or not. Old members are refused, and new ones
+        join. Recovery cannot happen by accident.
+        """
         one, two, three = nodes.make("node1", "node2", "node3")
         for node in (one, two, three):
             node.configure(nodes.addresses(), bootstrap=node is one)
@@ -269,9 +275,10 @@ class Operations:
 
     @pytest.mark.timeout(600)
     def test_a_node_whose_data_was_damaged_is_found(self, nodes: Nodes) -> None:
-        """A row changes on one node's disk, and the key is overwritten: its digest differs from then on. The next
-        comparison names that node; it serves nothing that may be wrong, never leads and says why, when restarted
-        too."""
+        """A row changes on one node's disk and the key is overwritten, so the node's digest differs. The next
+        comparison names that node. It then serves nothing that may be wrong, never leads and says why, also after a
+        restart.
+        """
         made = nodes.make("node1", "node2", "node3")
         for node in made:
             node.configure(nodes.addresses(), bootstrap=node.node_id == "node1")
@@ -327,12 +334,14 @@ class Operations:
 
 
 def change(what: str, node_id: str, url: str) -> None:
-    """`raftkv members`, again while there is no leader; one whose outcome was unknown may have been made."""
+    """Run `raftkv members`, and retry while there is no leader. An attempt with an unknown outcome may have
+    succeeded.
+    """
     codes: list[int] = []
 
     def changed() -> bool:
         done = raftkv("members", what, node_id, "--url", url)
-        if "members would be reached" in done.stderr:  # one that stood still is taken for away
+        if "members would be reached" in done.stderr:  # a paused member counts as down
             return False
         is_made = ExitCode.OUTCOME_UNKNOWN in codes and "is not a member" in done.stderr
         assert done.returncode in (0, *AGAIN) or is_made, done
@@ -343,7 +352,7 @@ def change(what: str, node_id: str, url: str) -> None:
 
 
 def write_until(over: threading.Event, node: Node) -> None:
-    """One write after the other: each is an entry, and members compare themselves every 1,024 of them."""
+    """Write one value after another. Each is an entry, and members compare digests every 1,024 entries."""
     with closing(HTTPConnection("127.0.0.1", node.port, timeout=60)) as connection:
         while not over.is_set():
             connection.request("PUT", f"/v1/kv/{node.node_id}", b"1")
@@ -351,7 +360,7 @@ def write_until(over: threading.Event, node: Node) -> None:
 
 
 def change_row(folder: Path, key: bytes) -> None:
-    """As a bad disk might, in storage and nowhere else."""
+    """Damage a row in storage only, as a bad disk might."""
     registry = Registry.discover()
     plugin = registry.storage("lmdb")
     storage = registry.load(plugin)(folder, registry.settings(plugin, {}))

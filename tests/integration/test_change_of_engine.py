@@ -1,4 +1,4 @@
-"""Another consensus engine under the same data, on three real nodes, there and back, with kills at its steps."""
+"""Migrates three real nodes to another consensus engine and back, with kills during the migration."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ KEYS = 60
 SETTINGS = f"[log]\nsegment_bytes = 16777216{PATIENT}"
 """A new log prepares its segments, and each killed `migrate` begins one."""
 STEPS_MOST = 120
-"""Of one `migrate`: a bound for the test, which ends when nothing was left to be killed."""
+"""Upper bound on the steps of one `migrate`. The test ends earlier, once a run completes without a kill."""
 SKIPPED = 1 if os.environ.get("KILL_AT_EVERY_STEP") else 4
-"""Each of so many steps is one to be killed at. In one process, tests/node/test_migration.py ends at all of them."""
+"""Steps from one kill to the next. tests/node/test_migration.py interrupts every step, in one process."""
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 @contextmanager
 def stored(node: Node) -> Iterator[ReadTransaction]:
-    """What the stopped node's store holds."""
+    """Open a read transaction on a stopped node's store."""
     registry = Registry.discover()
     plugin = registry.storage("lmdb")
     storage = registry.load(plugin)(node.data / "storage", registry.settings(plugin, {}))
@@ -51,7 +51,7 @@ def stored(node: Node) -> Iterator[ReadTransaction]:
 
 
 def rows(node: Node) -> dict[str, dict[bytes, bytes]]:
-    """Clients' data in it, the changes above the compacted revision included."""
+    """Return the clients' data in the store, including the changes above the compacted revision."""
     with stored(node) as txn:
         assert contradictions(txn) == []
         first = (read_state(txn).compacted + 1).to_bytes(8, "big")
@@ -67,7 +67,7 @@ def fill(node: Node, round_: str) -> None:
 
 
 def seal(nodes: list[Node], cluster: str) -> dict[str, Any]:
-    """Seal it at one of the nodes; the seal, as all of them say it."""
+    """Seal the cluster at one node, and return the seal that all nodes report."""
     node = nodes[-1]
     refused = raftkv("seal", "--config", node.config)
     assert (refused.returncode, "--yes" in refused.stderr) == (2, True), refused.stderr
@@ -89,7 +89,7 @@ def refuses_writes_and_serves_reads(nodes: list[Node], round_: str) -> None:
     for node in nodes:
         answer = node.served("PUT", f"/v1/kv/{round_}1", b"late")
         assert (answer.status, answer.json()["code"], answer.json()["outcome"]) == (409, "sealed", "not_applied")
-        node.put(f"{round_}0", b"0", {"Idempotency-Key": f"{round_}0"})  # it was applied before, and hears so
+        node.put(f"{round_}0", b"0", {"Idempotency-Key": f"{round_}0"})  # a retry gets its original answer
         wait_for(lambda node=node: node.ready_status() == 200, f"{node.node_id} is ready")
         assert node.get(f"{round_}1") == b"41"
     joined = raftkv("members", "add", "node9", "127.0.0.1:9", "--url", f"http://{nodes[0].management}")
@@ -100,7 +100,7 @@ def refuses_writes_and_serves_reads(nodes: list[Node], round_: str) -> None:
 
 
 def migrate(node: Node, to: str, digest: str, steps: range) -> int:
-    """Killed at one step after the other, until one run has none left; how often it was killed."""
+    """Kill `migrate` at one step after another, until a run completes. Return the number of kills."""
     words = ["migrate", "--config", node.config, "--to", to, "--digest", digest, "--yes"]
     kills = 0
     for step in steps:
@@ -118,7 +118,7 @@ def migrate(node: Node, to: str, digest: str, steps: range) -> int:
 
 
 def change_engine(made: list[Node], to: str) -> dict[str, Any]:
-    """From seal to the first write under the other engine; the status before."""
+    """Seal the cluster and change its engine. Return the status from before the change."""
     fill(made[0], to)
     before = seal(made, "raftkv")
     refuses_writes_and_serves_reads(made, to)
@@ -141,7 +141,7 @@ def change_engine(made: list[Node], to: str) -> dict[str, Any]:
 
 
 def goes_on(made: list[Node], before: dict[str, Any], engine: str, round_: str) -> None:
-    """Started, they are what they were; then they take writes."""
+    """Start the nodes, and check that their state is unchanged and that they accept writes."""
     for node in made:
         node.engine = engine
         node.configure(more=SETTINGS)
@@ -167,7 +167,7 @@ def goes_on(made: list[Node], before: dict[str, Any], engine: str, round_: str) 
 
 
 def joins(newcomer: Node, made: list[Node], before: dict[str, Any], round_: str) -> None:
-    """Everything below the seal came by a stream: its log begins above."""
+    """Add a newcomer. It gets everything below the seal as a stream, so its log begins above."""
     newcomer.engine = made[0].engine
     newcomer.configure(join=made[1].management, more=SETTINGS)
     newcomer.start(wait=False)
@@ -181,7 +181,7 @@ def joins(newcomer: Node, made: list[Node], before: dict[str, Any], round_: str)
 
 
 def check_directories(made: list[Node]) -> None:
-    """Which data directory is whose was handed on from engine to engine: a lost disk is still recognised."""
+    """Check that the directory ids passed from engine to engine, so that a lost disk is still recognised."""
     from raftkv_consensus_pysyncobj.membership import decode_members
 
     theirs = {node.node_id: json.loads((node.data / "identity.json").read_text())["directory_id"] for node in made}
@@ -194,7 +194,8 @@ def check_directories(made: list[Node]) -> None:
 @pytest.mark.timeout(900)
 def test_there_and_back(nodes: Nodes) -> None:
     """Same digest, same revisions, the same rows of history; indexes continue, writes go on, and a newcomer gets a
-    stream. `migrate` is killed at its steps and finishes what was begun."""
+    stream. `migrate` is killed at its steps and the next run finishes the job.
+    """
     made = nodes.make("node1", "node2", "node3")
     for node in made:
         node.configure(nodes.addresses(), bootstrap=node.node_id == "node1", more=SETTINGS)
@@ -219,8 +220,9 @@ def test_there_and_back(nodes: Nodes) -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
 def test_a_node_that_was_left_behind(tmp_path: Path, engine: str) -> None:
-    """One that has not heard of the seal is not migrated; one that was not migrated is refused by those that were,
-    also under the same engine; and it may still follow."""
+    """A node that missed the seal cannot be migrated. Migrated nodes refuse one that was not, even under the same
+    engine. It can still migrate later.
+    """
     nodes = Nodes(tmp_path, engine)
     try:
         made = one, two, late = nodes.make("node1", "node2", "node3")

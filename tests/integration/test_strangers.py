@@ -1,4 +1,4 @@
-"""Strangers at a real node: browsers that act for other sites, members that are none, clients without a token."""
+"""A real node faces browsers that act for other sites, invalid members, and clients without a token."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.lmdb, pytest.mark.http]
 
 @pytest.mark.parametrize("host", ["evil.example", "evil.example:8080", "127.0.0.1.evil.example", "localhost.evil"])
 def test_unlisted_hosts(node: Deployment, host: str) -> None:
-    """A name that somebody pointed at this machine is not answered for, on either listener."""
+    """Neither listener answers for a foreign name that points to this machine."""
     for method, path, port in (
         ("GET", "/v1/kv/a", node.port),
         ("PUT", "/v1/kv/a", node.port),
@@ -42,7 +42,7 @@ def test_unlisted_hosts(node: Deployment, host: str) -> None:
     ],
 )
 def test_pages_of_other_origins(node: Deployment, headers: dict[str, str]) -> None:
-    """Cannot write, also not with what a browser sends without asking first, and cannot make a node join."""
+    """They cannot write, even with requests that need no preflight, and cannot make a node join."""
     plain = {"Content-Type": "text/plain", **headers}
     for method, path in (
         ("POST", "/insert-val"),
@@ -59,7 +59,7 @@ def test_pages_of_other_origins(node: Deployment, headers: dict[str, str]) -> No
 
 
 def test_values_are_not_run(node: Deployment) -> None:
-    """A stored page comes back with what keeps a browser from sniffing, running and keeping it."""
+    """A stored page comes back with headers that keep a browser from sniffing, running or caching it."""
     page = b"<script>alert(1)</script>"
     assert node.request("PUT", "/v1/kv/page", page, {"Content-Type": "text/html"}).status == 204
     for path in ("/v1/kv/page", "/get-val?key=page"):
@@ -71,7 +71,7 @@ def test_values_are_not_run(node: Deployment) -> None:
 
 
 def test_a_header_cannot_be_split(node: Deployment) -> None:
-    """What a client stores as content type, or names as a key, never becomes a header of an answer."""
+    """A stored content type or a key can never inject a header into an answer."""
     for header in (b"text/plain\rSet-Cookie: a=b", b"text/plain\x00", b"text/\xe4"):
         received = raw(
             node,
@@ -92,7 +92,7 @@ def test_a_header_cannot_be_split(node: Deployment) -> None:
 
 @pytest.mark.parametrize(("node_id", "address"), bad.NO_MEMBERS)
 def test_members_that_cannot_be(node: Deployment, node_id: str, address: str) -> None:
-    """Addresses that nobody can or should connect to, names that are none: 400, as text."""
+    """Unusable or forbidden addresses and invalid names get 400, as plain text."""
     for method in ("GET", "POST"):
         answer = node.request(method, f"/join?peerID={node_id}&peerAddress={address}", port=node.management_port)
         assert answer.status == 400
@@ -111,7 +111,7 @@ def test_members_that_cannot_be(node: Deployment, node_id: str, address: str) ->
     ],
 )
 def test_joins_that_are_refused(node: Deployment, query: str, said: bytes) -> None:
-    """A node id that is taken, an engine with one member, parameters that are none."""
+    """This covers a node id that is taken, a single-member engine, and invalid parameters."""
     answer = node.request("GET", f"/join?{query}", port=node.management_port)
     assert answer.status == 400
     assert said in answer.body
@@ -169,7 +169,7 @@ ROUTES = [
     ("management", "GET", "/v1/can"),
     ("management", "GET", "/status"),
 ]
-"""All but the health checks; a test below holds this against the documentation."""
+"""All routes but the health checks. A test below compares the list with the served routes."""
 
 OPEN = {"/livez", "/readyz", "/health"}
 
@@ -192,7 +192,7 @@ def started_protected(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Depl
     (folder / "tokens").write_text("# comment\nfirst\nwithdrawn\n")
     (folder / "join").write_text("joins\n")
     extra = f'token_file = "{folder / "tokens"}"\njoin_token_file = "{folder / "join"}"\nheartbeat_s = 0.2\n'
-    extra += "workers = 1\n"  # each looks at the file by itself, and the withdrawal is seen of one
+    extra += "workers = 1\n"  # each worker reads the file itself, and the test checks only one
     with Deployment(folder, storage="lmdb", extra=extra).started() as node:
         (folder / "tokens").write_text("# comment\nfirst\n")
         wait_for(
@@ -203,7 +203,7 @@ def started_protected(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Depl
 
 @pytest.fixture
 def protected(started_protected: Deployment) -> Iterator[Deployment]:
-    """Asks for a token on both listeners, of which one was withdrawn."""
+    """A node that requires a token on both listeners. One token has been withdrawn."""
     with unharmed(started_protected, {"Authorization": "Bearer first"}):
         yield started_protected
 
@@ -227,7 +227,7 @@ def test_every_route_asks_for_a_token(protected: Deployment, credential: str) ->
 
 
 def test_a_token_is_good_where_it_belongs(protected: Deployment) -> None:
-    """The clients' does not make a member join, nor the other way round; on the wrong port it opens nothing."""
+    """The clients' token and the join token are not interchangeable: neither opens the other's port."""
     clients, joins = {"Authorization": "Bearer first"}, {"Authorization": "Bearer joins"}
     management = protected.management_port
     assert protected.request("GET", "/v1/status", headers=clients).status == 200
@@ -244,7 +244,7 @@ def test_a_token_is_good_where_it_belongs(protected: Deployment) -> None:
 
 
 def test_a_watch_ends_with_its_token(started_protected: Deployment) -> None:
-    """A stream that is open when the token is withdrawn is told, and ends."""
+    """A stream that is open when its token is withdrawn gets an error and ends."""
     tokens = started_protected.folder / "tokens"
     headers = {"Authorization": "Bearer first"}
     with unharmed(started_protected, headers):
@@ -274,7 +274,7 @@ def read_all_of_a_stream(connection: socket.socket) -> bytes:
 
 
 def test_the_routes_here_are_all_there_are() -> None:
-    """A route that is added is added to this matrix."""
+    """Every new route must be added to this matrix."""
     from raftkv_transport_http_falcon.serving.routes import ROUTES as SERVED
 
     known = {(listener, method, path.partition("?")[0]) for listener, method, path in ROUTES}

@@ -1,4 +1,4 @@
-"""What the core does for a transport, seen from its clients and its users."""
+"""The core's services for a transport, as its clients and operators see them."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from tests.testing.test_transport_contract import ReferenceContract
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
-    """By two workers."""
+    """The reference transport, served by two workers."""
     contract = type("InWorkers", (ReferenceContract,), {"plugin": PROCESS})()
     with contract.serving(tmp_path_factory.mktemp("transport")) as served:
         yield served
 
 
 def test_what_was_sent_whole_before_a_reset_is_carried_out(served: Served) -> None:
-    """asyncio's own reader forgets what it holds when a connection breaks."""
+    """asyncio's own reader drops its buffered data when a connection breaks."""
     for number in range(200):
         with served.connect() as connection:
             connection.sendall(frame({"op": "put", "token": "", "key": b"reset %d" % number, "value": b"v"}))
@@ -42,7 +42,7 @@ def test_what_was_sent_whole_before_a_reset_is_carried_out(served: Served) -> No
 
 
 def test_who_left_before_a_watch_began_is_not_waited_for(served: Served) -> None:
-    """Of a quiet range nothing would ever tell that nobody reads, and the place would stay taken."""
+    """With a quiet range, no write would ever reveal that the client has left, and its slot would stay taken."""
     requests = {"op": "put", "key": b"k", "value": b"v"}, {"op": "watch", "after": 1 << 40}
     for _ in range(10):
         with served.connect() as connection:
@@ -53,7 +53,7 @@ def test_who_left_before_a_watch_began_is_not_waited_for(served: Served) -> None
 
 
 def test_a_killed_worker_is_replaced_and_its_counts_go_on(served: Served) -> None:
-    """The node is told of all that both ever did, and of the connections that are open."""
+    """The node gets the totals of both workers, and the number of open connections."""
     client = served.client()
     for _ in range(50):
         client.put(b"k", b"v")
@@ -77,7 +77,7 @@ def test_a_killed_worker_is_replaced_and_its_counts_go_on(served: Served) -> Non
 
 
 def test_with_a_certificate_only_tls_is_spoken(tmp_path: Path) -> None:
-    """And nothing else has to be done for it."""
+    """The transport needs no code of its own for this."""
     certificate = str(Path(__file__).parents[2] / "plugins/transport_http_falcon/tests/certificate.pem")
     with ReferenceContract().serving(tmp_path, tls_cert_file=certificate, tls_key_file=certificate) as served:
         trusting = ssl.create_default_context(cafile=certificate)
@@ -90,7 +90,7 @@ def test_with_a_certificate_only_tls_is_spoken(tmp_path: Path) -> None:
 
 
 def test_settings_are_not_on_the_command_line() -> None:
-    """Where `ps` shows them to everybody."""
+    """`ps` would show them to every user."""
     command = " ".join(PROCESS.command(ReferenceSettings(bind="127.0.0.1:7007", token_file="/etc/secret")))
     assert "7007" not in command
     assert "secret" not in command
@@ -107,13 +107,13 @@ def test_settings_are_not_on_the_command_line() -> None:
     ],
 )
 def test_wrong_settings_are_refused(table: dict[str, object], remedy: str) -> None:
-    """Where the configuration is checked, before anything starts."""
+    """The configuration check refuses them, before anything starts."""
     with pytest.raises(ConfigError, match=remedy):
         convert_table(ReferenceSettings, table, "transport.reference")
 
 
 def test_who_listens_beyond_the_machine_is_told_what_to_set(tmp_path: Path) -> None:
-    """Keys that this transport has."""
+    """The error names options that this transport has."""
     file = tmp_path / "raftkv.toml"
     file.write_text("transport.use = ['reference']\ntransport.reference.bind = '0.0.0.0:7000'")
     with pytest.raises(
@@ -123,13 +123,13 @@ def test_who_listens_beyond_the_machine_is_told_what_to_set(tmp_path: Path) -> N
 
 
 def test_unusable_certificates_are_refused(tmp_path: Path) -> None:
-    """By the names of the options."""
+    """The error names the options."""
     with pytest.raises(ConfigError, match=r"tls_cert_file, .* expected PEM files"):
         ReferenceSettings(tls_cert_file=str(tmp_path / "none"), tls_key_file=str(tmp_path / "none")).check_files()
 
 
 def test_every_error_is_told_in_one_line_as_one_of_few_kinds() -> None:
-    """Subclasses by the kind that they are of; code and text stay."""
+    """A subclass maps to its kind, and keeps its code and text."""
 
     class Full(NoSpace):
         code = "full"
@@ -141,7 +141,7 @@ def test_every_error_is_told_in_one_line_as_one_of_few_kinds() -> None:
 
 
 def test_a_refusal_is_raised() -> None:
-    """With the status as its code; what may be a late copy of something applied is unknown."""
+    """The status becomes the error's code. A possible late copy of an applied command has an unknown outcome."""
     done = Outcome(Status.OK, 7)
     assert carried_out(done) is done
     with pytest.raises(Refused, match="the reason") as refused:

@@ -1,4 +1,4 @@
-"""Storages that are wrong in one way each, for processes to import: the contract must tell each of them.
+"""Storages that have one bug each, for other processes to import. The contract must catch them all.
 
 They are the example engine, or the memory engine with a file or a journal, with one thing changed.
 `test_storage_contract.py` names the test that fails.
@@ -46,7 +46,7 @@ class _Torn(Write):
 
 
 class SavesAtClose(MemoryStorage):
-    """Says that it is durable, and is, if it is closed."""
+    """Claims to be durable, but saves only when it is closed."""
 
     def __init__(self, directory: Path, settings: Any) -> None:
         super().__init__(directory, settings)
@@ -67,7 +67,7 @@ class SavesAtClose(MemoryStorage):
 
 
 class SyncsWhatItSays(SavesAtClose):
-    """`sync` is right, but a commit is not durable by itself, whatever is said here."""
+    """`sync` is correct, but the claim that each commit is durable by itself is false."""
 
     commits_at_risk = 0
 
@@ -76,7 +76,7 @@ class SyncsWhatItSays(SavesAtClose):
 
 
 class Journal(MemoryStorage):
-    """Right, as far as it goes: each commit is appended to a file as one record, and a start reads them all."""
+    """A correct engine: it appends each commit to a file as one record, and a start reads them all."""
 
     _fault: type[Exception] = StorageFull
 
@@ -129,7 +129,7 @@ class Journal(MemoryStorage):
         os.fsync(self._journal)
 
     def maintain(self) -> None:
-        """Write the rows anew, without what was overwritten and removed."""
+        """Rewrite the file without overwritten and removed rows."""
         new = self._path.with_suffix(".new")
         record = msgpack.packb({name: dict(table.rows) for name, table in self._tables._tables.items()})
         write_file(new, _framed(record))
@@ -158,7 +158,7 @@ class JournalWrite(_MemoryWrite):
 
 
 class JournalsEachRow(Journal):
-    """A record for each row, and none that says that they belong together."""
+    """Writes a record for each row, with nothing that marks a commit's end."""
 
     def records(self, changed: Any) -> list[bytes]:
         return [msgpack.packb({table: {key: row}}) for table, rows in changed.items() for key, row in rows.items()]
@@ -172,14 +172,14 @@ class WritesRowsTogether(JournalsEachRow):
 
 
 class LeavesATornRecord(Journal):
-    """A start stops at a record that is not whole, and appends behind it."""
+    """A start stops at an incomplete record, and appends behind it."""
 
     def _cut(self, size: int) -> None:
         pass
 
 
 class LeavesWhatFoundNoRoom(Journal):
-    """What was written of a record before there was no room is left in the file, and appended to."""
+    """Leaves a partial record in the file when the disk is full, and appends behind it."""
 
     def records(self, changed: Any) -> list[bytes]:
         return JournalsEachRow.records(self, changed)  # type: ignore[arg-type]
@@ -197,13 +197,13 @@ class CommitsBeforeItWrites(Journal):
 
 
 class SaysOnlyThatItFailed(Journal):
-    """A full disk is an error like others."""
+    """Reports a full disk as a plain StorageError."""
 
     _fault = StorageError
 
 
 class RedoesNoRemovals(Journal):
-    """A start puts what was put, and does not remove what was removed."""
+    """A start replays puts, but not removals."""
 
     def _redo(self, changed: Any) -> None:
         super()._redo(
@@ -281,7 +281,7 @@ class _Refusing(SqliteRestore):
 
 
 class HasNoStoreForAMoment(SqliteStorage):
-    """What names the valid store is removed before it is written."""
+    """The file that names the valid store is removed before it is written."""
 
     def __init__(self, directory: Path, settings: Any) -> None:
         super().__init__(directory, settings)
@@ -309,7 +309,7 @@ class NamesAStoreThatIsNotThere(SqliteStorage):
 
 
 class RemovesWhatIsRead(SqliteStorage):
-    """Its readers do not say that they are there."""
+    """Its readers do not register their use of a store."""
 
     @classmethod
     def open_reader(cls, directory: Path, settings: Any) -> StorageReader:
@@ -319,7 +319,7 @@ class RemovesWhatIsRead(SqliteStorage):
 
 
 class ReadsACopy(SqliteStorage):
-    """Its readers see what there was when they were opened."""
+    """Its readers keep seeing the rows from when they were opened."""
 
     @classmethod
     def open_reader(cls, directory: Path, settings: Any) -> StorageReader:
@@ -407,7 +407,7 @@ class SyncsAfterTheCommit(Journal):
 
 
 class TidiesUp(SqliteStorage):
-    """Right: as in a library that compacts, a thread makes and removes files all the time."""
+    """A correct engine whose thread keeps creating and removing files, as a compacting library does."""
 
     def __init__(self, directory: Path, settings: Any) -> None:
         super().__init__(directory, settings)

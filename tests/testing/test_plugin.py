@@ -22,7 +22,7 @@ def author(pytester: pytest.Pytester) -> pytest.Pytester:
 
 @pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["one process", "xdist"])
 def test_what_is_not_claimed_is_shown(author: pytest.Pytester, options: tuple[str, ...]) -> None:
-    """The end of a run says of each contract class what it claims, and how many tests it lacks for it."""
+    """The summary lists each contract class's claims, and how many tests do not apply to it."""
     author.makepyfile(CONTRACT)
     result = author.runpytest_subprocess("-k", "test_a_new_store_is_empty", *options)
     result.assert_outcomes(passed=1)
@@ -53,7 +53,7 @@ def test_a_capability_can_be_tried_alone(author: pytest.Pytester) -> None:
 
 
 def test_a_run_without_contracts_says_nothing(author: pytest.Pytester) -> None:
-    """Nobody who only has the plugin installed, or has no contract in this run, is told anything."""
+    """The plugin prints nothing in a run without contract classes."""
     author.makepyfile("def test_a(): pass")
     author.runpytest_subprocess().stdout.no_fnmatch_line("*= contracts =*")
 

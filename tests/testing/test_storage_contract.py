@@ -1,4 +1,4 @@
-"""The storage contract itself: it must tell engines that are wrong in the ways engines are wrong, and say why."""
+"""The storage contract must catch engines with typical bugs, and say why they fail."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarnin
 
 @pytest.fixture(autouse=True)
 def _left_open() -> Iterator[None]:
-    """A wrong storage on SQLite stays open when a test fails it: it goes here, and not within some other test."""
+    """A broken SQLite storage stays open when it fails a test. Collect it here, not during another test."""
     yield
     gc.collect()
 
@@ -174,7 +174,7 @@ class Wrong(NamedTuple):
     rule: str
     arguments: Mapping[str, Any] = MappingProxyType({})
     machine: bool = True
-    """Whether the comparison with a dictionary tells it too."""
+    """Whether the comparison with a dictionary catches it too."""
 
 
 UP, DOWN = {"reverse": False}, {"reverse": True}
@@ -242,7 +242,7 @@ METHODS = [
 
 @pytest.mark.parametrize("wrong", METHODS, ids=lambda wrong: wrong.by.__name__)
 def test_a_broken_engine_is_told(wrong: Wrong, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The test of what is broken fails, says what the contract asks, and passes when nothing is broken."""
+    """The matching test fails and names the contract's rule. Without the bug it passes."""
     contract = _contract()
     _run(contract, wrong.test, tmp_path / "right", **wrong.arguments)
     monkeypatch.setattr(wrong.owner, wrong.method, wrong.by)
@@ -264,7 +264,7 @@ class FalseClaim(NamedTuple):
     test: str
     rule: str
     tries: int = 1
-    """How often, where it depends on when exactly a process is killed."""
+    """Number of attempts, for bugs that depend on when exactly a process is killed."""
 
 
 ACTIVATION = "test_a_crash_in_activation_leaves_the_old_store_or_the_new"
@@ -318,7 +318,7 @@ ENGINES = [
 
 @pytest.mark.parametrize("false", ENGINES, ids=lambda false: f"{false.engine}-{false.test}")
 def test_a_false_claim_is_told(false: FalseClaim, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An engine that says what is not so in other processes, or after a crash, fails the test of what it says."""
+    """An engine whose claim about other processes or crashes is false fails the test of that claim."""
     contract = _of_broken_storages(false.engine, monkeypatch)
 
     def try_it() -> None:
@@ -331,12 +331,12 @@ def test_a_false_claim_is_told(false: FalseClaim, tmp_path: Path, monkeypatch: p
 
 @pytest.mark.parametrize("test", [COMMIT, NO_ROOM, REOPENING, MAINTAIN, SYNCED])
 def test_a_right_engine_passes(test: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The journal that the broken ones are made of passes the tests that tell them."""
+    """The journal on which the broken engines are built passes the tests that catch them."""
     _run(_of_broken_storages("Journal", monkeypatch), test, tmp_path / "right")
 
 
 def test_files_removed_in_the_background_are_no_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither a reader is blamed for them, nor does the copy that stands for a crash fail."""
+    """No reader is blamed for them, and the copy that simulates a crash does not fail."""
     contract = _of_broken_storages("TidiesUp", monkeypatch)
     _run(contract, "test_a_reader_leaves_the_directory_alone", tmp_path / "readers")
     _run(contract, SYNCED, tmp_path / "syncs")
@@ -349,8 +349,9 @@ def test_files_removed_in_the_background_are_no_fault(tmp_path: Path, monkeypatc
 
 
 def test_the_comparison_with_a_dictionary_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An engine that keeps what was committed only when it is closed in peace does not agree with the model: its rows
-    are older, or its generation is, whichever a crash meets first."""
+    """An engine that keeps its commits only on a clean close disagrees with the model: after a crash, its rows or its
+    generation are too old.
+    """
     contract = _of_broken_storages("SavesAtClose", monkeypatch)
     quickly = settings(max_examples=500, phases=(Phase.generate,), deadline=None, database=None)
     rules = "a crash must leave the rows of the last sync|the generation must be one more after each activate"
@@ -359,7 +360,7 @@ def test_the_comparison_with_a_dictionary_crashes(monkeypatch: pytest.MonkeyPatc
 
 
 def _of_broken_storages(engine: str, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """The contract for one of them, which other processes of this test can import too."""
+    """Return the contract for a broken engine, which other processes of this test can import too."""
     paths = [str(ROOT / "tests/testing"), str(ROOT / "docs/examples/raftkv-storage-sqlite")]
     for path in paths:
         monkeypatch.syspath_prepend(path)
@@ -372,7 +373,7 @@ def _of_broken_storages(engine: str, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 def test_an_engine_without_files_is_not_durable(tmp_path: Path) -> None:
-    """One that forgets, but says it does not, fails each test that its claim gives it."""
+    """An engine that claims durability but has no files fails each test of that claim."""
     contract = _contract("durable")
     for number, test in enumerate(
         ("test_reopening_finds_what_was_committed", "test_reopening_finds_what_was_activated", ACTIVATION)
@@ -382,7 +383,7 @@ def test_an_engine_without_files_is_not_durable(tmp_path: Path) -> None:
 
 
 def test_an_engine_without_readers_elsewhere_is_told(tmp_path: Path) -> None:
-    """One that cannot be read from other processes, but says so, fails."""
+    """An engine that claims shared readers but cannot be read from other processes fails."""
     with pytest.raises(AssertionError, match="open_reader must work in another process"):
         _run(_contract("shared_readers"), "test_a_reader_elsewhere_sees_each_commit", tmp_path / "storage")
 

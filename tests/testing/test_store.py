@@ -1,4 +1,4 @@
-"""The store that other people's tests are given."""
+"""The store that RaftKV offers for other projects' tests."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 @pytest.mark.parametrize("time", ["first", "second"])
 def test_each_test_finds_a_store_as_new(raftkv: Store, time: str) -> None:
-    """Whatever the one before wrote, locked, or did to the node; and clients find it without being told."""
+    """Earlier writes, locks and kills leave no trace, and clients find the store without configuration."""
     assert list(raftkv.client.range()) == []
     with Client() as client:
         client.put(time, "x")
-        client.lock("job", wait=0).__enter__()  # never given back
+        client.lock("job", wait=0).__enter__()  # never released
         assert [entry.key for entry in raftkv.client.range(time)] == [time]
     raftkv.nodes[0].kill()
 
 
 def test_many_keys_are_removed_too(raftkv: Store) -> None:
-    """More than one request removes at once."""
+    """The store has more keys than one request removes."""
     for start in range(0, 1_500, 500):
         raftkv.client.txn([], [put(f"{number}", "") for number in range(start, start + 500)])
     raftkv.reset()
@@ -49,13 +49,13 @@ def test_many_keys_are_removed_too(raftkv: Store) -> None:
 
 
 def test_a_store_that_runs_is_not_begun_again(raftkv: Store) -> None:
-    """Else leaving the block would end it for all tests after this one."""
+    """Otherwise leaving the block would end the store for all later tests."""
     with pytest.raises(RuntimeError, match="is already running"), raftkv:
         pass
 
 
 def test_an_interrupted_test_does_not_harm_the_next(raftkv: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As by a time limit, while a node was to be killed."""
+    """The test is interrupted, as by a time limit, while it kills a node."""
     with monkeypatch.context() as patch:
         patch.setattr(raftkv._keeper, "answer", Mock(side_effect=TimeoutError))
         with pytest.raises(TimeoutError):
@@ -66,7 +66,7 @@ def test_an_interrupted_test_does_not_harm_the_next(raftkv: Store, monkeypatch: 
 
 @pytest.mark.long
 def test_a_cluster_survives_what_is_done_to_its_nodes(raftkv_cluster: Store) -> None:
-    """One may be killed, and all; what was written is there when they are started again."""
+    """Writes survive the kill of one node, and of all nodes once they are restarted."""
     first, second, third = raftkv_cluster.nodes
     client = Client(timeout=DEADLINE_S)
     client.put("a", "1")
@@ -80,7 +80,7 @@ def test_a_cluster_survives_what_is_done_to_its_nodes(raftkv_cluster: Store) -> 
 
 
 def test_nothing_is_left_of_tests_that_were_killed(tmp_path: Path) -> None:
-    """Neither a process nor a folder, though nobody could clean up."""
+    """No process or folder remains, although the tests could not clean up."""
     environ = {**os.environ, "TMPDIR": str(tmp_path), "XDG_RUNTIME_DIR": str(tmp_path)}
     done = subprocess.run([sys.executable, "-c", KILLED], env=environ, stdout=subprocess.PIPE, text=True, check=False)
     wait_for(lambda: not psutil.pid_exists(int(done.stdout)), "the end of what ran the node")

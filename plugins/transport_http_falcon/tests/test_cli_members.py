@@ -1,4 +1,4 @@
-"""`raftkv members`: what it shows and asks for, and how it ends."""
+"""`raftkv members`: its output, its requests and its exit statuses."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def run(served: Any) -> Run:
 
 @pytest.fixture
 def cluster(served: Any) -> list[MemberStatus]:
-    """What the served store says of its members; to be changed by the test."""
+    """The members that the served store reports. A test may change the list."""
     statuses = [
         MemberStatus("node1", "a:8088", "leader", reachable=True, match_index=1_234, lag=0),
         MemberStatus("node2", "b:8088", "follower", reachable=True, match_index=1_200, lag=34),
@@ -174,7 +174,7 @@ def test_an_interrupted_replacement_goes_on(
     """The new node is already a member, at the address that the same command gave it."""
 
     async def change(*_given: Any, timeout_s: float) -> None:
-        """As for a member that there is, or that is removed."""
+        """Succeed, as when adding an existing member or removing one."""
 
     served.store.add_member = served.store.remove_member = change
     cluster.append(MemberStatus("node4", "c:8088", "follower", reachable=True, match_index=1_234, lag=0))
@@ -201,7 +201,7 @@ def test_changes_as_json(served: Any, run: Run, cluster: list[MemberStatus]) -> 
     """The JSON output has the added, removed and leading members; null if no leader was named."""
 
     async def change(*_given: Any, timeout_s: float) -> None:
-        """As for a change that is made."""
+        """Accept the change."""
 
     served.store.add_member = served.store.remove_member = served.store.transfer_leadership = change
     for words, done in (
@@ -220,7 +220,7 @@ def test_what_waits_says_for_what(served: Any, cluster: list[MemberStatus], monk
     """A terminal shows the running step, because a change may take half a minute."""
 
     async def change(*_given: Any, timeout_s: float) -> None:
-        """As for a change that is made."""
+        """Accept the change."""
 
     served.store.remove_member = served.store.transfer_leadership = change
     terminal = io.StringIO()

@@ -1,4 +1,4 @@
-"""Who may come in."""
+"""Access control: tokens, origins and host names."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`/openapi.json` says what the routes do, and a client that believes it meets no surprise."""
+"""`/openapi.json` describes the routes exactly as they behave."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_every_method_that_may_change_something_says_so() -> None:
 
 
 def test_each_listener_describes_itself(served: Any) -> None:
-    """As OpenAPI 3.1; every reference leads somewhere."""
+    """The description is OpenAPI 3.1, and every reference resolves."""
     for listener, endpoint in (("http", served), ("management", served.management)):
         answer = endpoint.get("/openapi.json")
         document = answer.json()
@@ -46,7 +46,7 @@ def test_each_listener_describes_itself(served: Any) -> None:
 
 @pytest.mark.parametrize(("route", "method"), OPERATIONS, ids=lambda it: getattr(it, "path", it))
 def test_parameters_are_those_that_are_taken(served: Any, route: Any, method: str) -> None:
-    """A route that refuses a parameter says which it knows: those that are described."""
+    """A route that refuses a parameter lists the ones it knows, which are the described ones."""
     operation = route.methods[method]
     endpoint = served if route.listener == "http" else served.management
     path = re.sub(r"\{\w+\}", "a", route.path) + "?no_such_parameter=1"
@@ -60,7 +60,7 @@ def test_parameters_are_those_that_are_taken(served: Any, route: Any, method: st
 
 
 def test_every_code_is_described() -> None:
-    """Those of the transport, at their status."""
+    """Each error code of the transport is described under its status."""
     texts = {status: text for statuses, text in ERRORS for status in statuses}
     for source in SOURCES:
         for status, code in re.findall(r'Problem\(\s*(\d{3}),\s*"(\w+)"', source.read_text()):
@@ -70,14 +70,14 @@ def test_every_code_is_described() -> None:
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
 def test_random_requests_are_answered_as_described(tmp_path: Path) -> None:
-    """What the description allows, what it does not, the limits of each parameter, and what follows from answers.
+    """The requests cover valid and invalid input, each parameter's limits, and follow-ups to answers.
 
-    Only of the clients' listener: the other one connects to whom it is told.
+    Only the clients' listener is tested, because the other one connects to any address that it is given.
     """
     command = [
         *(sys.executable, "-m", "schemathesis.cli", "run", "--seed", "1", "--generation-database", "none"),
         *("--checks", CHECKS, "--continue-on-failure", "--max-examples", "20"),
-        *("--request-timeout", "100", "--exclude-path", "/v1/watch"),  # which has no end
+        *("--request-timeout", "100", "--exclude-path", "/v1/watch"),  # a watch never ends
     ]
     environ = {**os.environ, "PYTHONPATH": str(Path(__file__).parent), "SCHEMATHESIS_HOOKS": "fuzz_hooks"}
     with Deployment(tmp_path, storage="memory", extra="[limits]\nrequest_timeout_s = 1.0").started() as node:
