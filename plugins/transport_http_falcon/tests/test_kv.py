@@ -177,6 +177,16 @@ class TestConditions:
         assert answer.assert_problem(412, "precondition_failed")["detail"] == "the key does not exist"
         assert "etag" not in answer.headers
 
+    def test_a_repeated_refusal_has_the_current_etag(self, served: Any) -> None:
+        """Storage may show the first attempt's revision and still lack writes that were acknowledged since."""
+        headers = {"If-Match": '"99"', "Idempotency-Key": "once"}
+        served.request("PUT", "/v1/kv/a", b"1")
+        assert served.request("PUT", "/v1/kv/a", b"x", headers).headers["etag"] == '"1"'
+        served.request("PUT", "/v1/kv/a", b"2")
+        assert served.request("PUT", "/v1/kv/a", b"x", headers).headers["etag"] == '"2"'
+        levels = [options["level"] for what, options in served.store.asked if what == "get"]
+        assert levels[-2:] == ["stale", "linearizable"]
+
     def test_reading_if_it_is_still_the_same(self, served: Any) -> None:
         """GET with If-Match answers 412 after the key was changed, with its current ETag."""
         served.call(lambda: served.store.set_up(other=b"1", a=b"1"))

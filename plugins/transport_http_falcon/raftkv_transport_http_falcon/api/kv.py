@@ -141,6 +141,8 @@ class KeyResource(Resource):
                 retryable=False,
             )
         succeeded, results = outcome.payload
+        if not succeeded and outcome.replayed:  # its revision is that of the first attempt
+            raise _not_met(req, await _present(req, key))
         if not succeeded:
             raise _not_met(req, await _present(req, key, level="stale", min_revision=outcome.revision))
         return outcome, results
