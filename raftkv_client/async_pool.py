@@ -55,6 +55,7 @@ class AsyncConnection(asyncio.Protocol):
                 self._over.set_result(self.answer)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self.abort()  # after a TLS error, Python 3.10 would warn of an unclosed transport
         self.transport = None
         if exc is None:
             self.data_received(b"")
