@@ -77,7 +77,7 @@ def test_a_withdrawn_token_gets_nothing_more(
         assert served.request("DELETE", f"/v1/locks/job?lease={lease}", headers=stays).status == 204
         for answer in (lock.result(), changes.result()):
             answer.assert_problem(401, "unauthorized")
-    assert served.get("/v1/locks/job", **stays).json()["holders"] == []
+    eventually(lambda: served.get("/v1/locks/job", **stays).json()["holders"] == [], "the removal of the claim")
 
 
 class TestBrowsers:
