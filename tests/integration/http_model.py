@@ -194,10 +194,12 @@ class Api:
 
     def load(self, _name, _query, _headers, lines, _said):
         """Import the lines, except those with a lease."""
+        leased = sum("lease" in line for line in lines)
         lines = [line for line in lines if "end" not in line and "lease" not in line]
         for line in lines:
             self.write(line["key"], line["value"], line.get("content_type"))
-        return Answer(200, self.made(), {"revision": self.revision, "written": len(lines)})
+        skipped = {"skipped": leased} if leased else {}
+        return Answer(200, self.made(), {"revision": self.revision, "written": len(lines), **skipped})
 
     def changes(self, _name, query, _headers, _body, _said):
         """No page ends in the middle of a revision."""
