@@ -1,19 +1,21 @@
-"""What a release is asked, and how `format-3/` was made: its data directories, a backup, and its answers.
+"""What a release is asked, and how `format-4/` was made: its data directories, a backup, and its answers.
 
 The tests here ask today's code the same. To make the files again, run this with the release's own code, from a
 checkout of it that has its packages installed:
 
-    git worktree add --detach ../release 1ef6be5
+    git worktree add --detach ../release 35d2be9
     cd ../release && make dev && make sidecar
-    .venv/bin/python .../tests/released/release.py .../tests/released/format-3
+    .venv/bin/python .../tests/released/release.py .../tests/released/format-4
 
 Each directory is packed as its node left it, without `run/`, which is made anew at each start. Then the release opens
 it once more, and its answers are noted. `format-1/` is of b2d7fa3, made by this file as 4fcc963 has it;
-`format-2/` is of 4610ecd, made by this file as 1ef6be5 has it.
+`format-2/` is of 4610ecd, made by this file as 1ef6be5 has it; `format-3/` is of 1ef6be5, made by this file as
+35d2be9 has it.
 """
 
 from __future__ import annotations
 
+import base64
 import json
 import subprocess
 import sys
@@ -22,7 +24,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from raftkv_core.testing.deployment import Answer, Deployment
+from raftkv_core.testing.deployment import DEADLINE_S, Answer, Deployment, wait_for
+from raftkv_core.testing.ports import free_ports
 
 SETTINGS = """
 [log]
@@ -42,6 +45,57 @@ JSON = {"Content-Type": "application/json"}
 
 Request = tuple[str, str, str, Mapping[str, str]]
 """Method, path, body and headers."""
+
+ADMIN = "the-token-of-the-file"
+FORMAT = 4
+"""That of the release which this file records."""
+
+
+class Node(Deployment):
+    """Also serves etcd's port, which asks for a token, so that names can write there. HTTP is open."""
+
+    def __init__(self, folder: Path, *, extra: str = "", **options: Any) -> None:
+        (self.etcd_port,) = free_ports(1)
+        self.tokens: dict[str, dict[str, str]] = {}
+        """By round of `write`: the token of its name, and one that was removed. The store has only their hashes."""
+        tokens = folder / "tokens"
+        etcd = f'''workers = 1
+[transport.etcd]
+bind = "127.0.0.1:{self.etcd_port}"
+advertise = "node1.example:2379"
+token_file = "{tokens}"
+workers = 1
+'''
+        super().__init__(folder, extra=etcd + extra, **options)
+        tokens.touch(0o600)
+        tokens.write_text(ADMIN)
+        self.config.write_text(self.config.read_text().replace('use = ["http"]', 'use = ["http", "etcd"]'))
+
+    def wait_ready(self, deadline_s: float = DEADLINE_S) -> None:
+        def healthy() -> bool:
+            try:
+                return b"node1.example" in self.call("cluster/member/list", {}).body
+            except OSError:
+                return False
+
+        super().wait_ready(deadline_s)
+        wait_for(healthy, "the advertised URL at etcd's port", deadline_s)
+
+    def call(self, method: str, message: Any, token: str = ADMIN) -> Answer:
+        """Calls the JSON gateway. Bytes in `message` are encoded as it wants them."""
+        body = json.dumps(message, default=lambda data: base64.b64encode(data).decode())
+        return self.request("POST", f"/v3/{method}", body.encode(), {"Authorization": token}, port=self.etcd_port)
+
+    def called(self, method: str, message: Any, token: str = ADMIN) -> Any:
+        answer = self.call(method, message, token)
+        assert answer.status == 200, (method, answer)
+        return answer.json()
+
+    def manage(self, method: str, path: str, document: Any = None) -> Any:
+        answer = ask(self, (method, path, json.dumps(document) if document else "", JSON), self.management_port)
+        assert answer.status < 300, (path, answer)
+        return answer.json() if answer.body else None
+
 
 # ---------------------------------------------------------------- data
 
@@ -90,13 +144,60 @@ def leased(round_: str) -> list[Request]:
     ]
 
 
-def write(node: Deployment, round_: str) -> None:
-    """Some of everything; no read after the claims, which read."""
+def revoke_many(node: Node) -> None:
+    """Revokes a lease with more keys than one command of this release deletes."""
+    node.called("lease/grant", {"ID": 99, "TTL": 86_400})
+    for first in range(0, 1_200, 120):
+        puts = [{"request_put": {"key": b"many/%d" % key, "lease": 99}} for key in range(first, first + 120)]
+        node.called("kv/txn", {"success": puts})
+    node.called("lease/revoke", {"ID": 99})
+    wait_for(lambda: not node.request("GET", "/v1/kv?prefix=many/").json()["rows"], "the end of its keys")
+
+
+def compact_at_deletes(node: Node) -> None:
+    """The compacted revision is one that deleted keys, of which this release keeps no trace."""
+    deleted = node.called("kv/deleterange", {"key": b"key5", "range_end": b"key7"})
+    assert deleted["deleted"] == "2"
+    node.called("kv/compaction", {"revision": deleted["header"]["revision"]})
+
+
+def write_by_name(node: Node, round_: str) -> None:
+    """What format 4 brought: a name with tokens, its lease with keys, and a wide transaction."""
+    path = f"/v1/names/{round_}"
+    rules = {"read": ["key*", "withdrawn"], "write": [f"{round_}/*"], "metrics": True, "subject": f"cn-{round_}"}
+    removed, kept = node.manage("POST", path, rules), node.manage("POST", path)
+    node.manage("DELETE", f"{path}?id={removed['id']}&read=withdrawn")
+    node.manage("POST", "/v1/names/gone", {"admin": True})
+    node.manage("DELETE", "/v1/names/gone")
+    node.tokens[round_] = {"kept": kept["token"], "removed": removed["token"]}
+    token, prefix = kept["token"], f"{round_}/".encode()
+    own = {"key": prefix, "range_end": prefix + b"z"}
+    lease = node.called("lease/grant", {"TTL": 86_400}, token)["ID"]
+    for key in (b"a", b"b", b"c", b"d"):
+        node.called("kv/put", {"key": prefix + key, "value": key, "lease": lease}, token)
+    nested = [
+        {"request_put": {"key": prefix + b"a", "value": b"kept its lease", "ignore_lease": True}},
+        {"request_put": {"key": prefix + b"b", "ignore_value": True}},
+        {"request_delete_range": {"key": prefix + b"d", "range_end": prefix + b"e", "prev_kv": True}},
+    ]
+    wide = {
+        "compare": [{**own, "target": "VERSION", "result": "GREATER", "version": 0}],
+        "success": [{"request_txn": {"success": nested}}, {"request_range": own}],
+    }
+    assert node.called("kv/txn", wide, token)["succeeded"]
+
+
+def write(node: Node, round_: str) -> None:
+    """Some of everything; no read after the compaction."""
     text = {"Content-Type": "text/plain"}
     for request in claimed(round_):
         assert ask(node, request).status == 200, request
+    revoke_many(node)
+    for number in range(30):
+        assert ask(node, ("PUT", f"/v1/kv/key{number % 7}", f"{round_} {number}", text)).status == 204
+    compact_at_deletes(node)
+    write_by_name(node, round_)
     requests: list[Request] = [
-        *(("PUT", f"/v1/kv/key{number % 7}", f"{round_} {number}", text) for number in range(30)),
         ("PUT", "/v1/kv/%FF%00%2F", "\x00\x01", {}),
         *(("PUT", f"/v1/kv/range/{key}", round_, {}) for key in "abc"),
         *retried(round_),
@@ -113,7 +214,7 @@ def ask(node: Deployment, request: Request, port: int | None = None) -> Answer:
     return node.request(method, path, body.encode() if body else None, headers, port=port)
 
 
-def answers(node: Deployment, rounds: Sequence[str], *, form: int = 3) -> dict[str, Any]:
+def answers(node: Node, rounds: Sequence[str], *, form: int = FORMAT) -> dict[str, Any]:
     """What the node says of its data, and to clients that ask again after these rounds of `write`. `form`: the format
     of the release that wrote it."""
     status = node.status()
@@ -126,6 +227,8 @@ def answers(node: Deployment, rounds: Sequence[str], *, form: int = 3) -> dict[s
     ]
     again = [ask(node, request) for round_ in rounds for request in retried(round_)]
     more = {} if form < 3 else answers_on_leases(node, rounds)
+    if form >= 4:
+        more |= answers_on_names(node)
     assert node.status()["revision"] == revision, "a retry was carried out again"
     facts = ("cluster_id", "history_id", "node_id", "revision", "compacted_revision", "digest")
     return {
@@ -149,6 +252,25 @@ def answers_on_leases(node: Deployment, rounds: Sequence[str]) -> dict[str, Any]
     return {
         "leases": {path: comparable(node.request("GET", path).json()) for path in paths},
         "leases again": [[answer.status, answer.headers.get("raftkv-lease"), said(answer)] for answer in again],
+    }
+
+
+def answers_on_names(node: Node) -> dict[str, Any]:
+    """The same of what format 4 brought: the names, and what each token gets for its own keys and for all."""
+    reads = {}
+    for round_, pair in node.tokens.items():
+        own = {"key": f"{round_}/".encode(), "range_end": f"{round_}0".encode()}
+        for kind, token in pair.items():
+            for what, keys in (("own", own), ("all", {"key": b"\0", "range_end": b"\0"})):
+                answer = node.call("kv/range", keys, token)
+                reads[f"{round_} {kind} {what}"] = [answer.status, answer.json().get("kvs")]
+        reads[f"{round_} leases"] = node.called("lease/leases", {}, pair["kept"])["leases"]
+    members = node.called("cluster/member/list", {})["members"]
+    return {
+        "tokens": dict(node.tokens),
+        "names": node.manage("GET", "/v1/names")["names"],
+        "by names": reads,
+        "advertised": [member["clientURLs"] for member in members],
     }
 
 
@@ -266,6 +388,22 @@ MANAGEMENT: list[Request] = [
     ("POST", "/v1/members?node_id=node2&address=127.0.0.1:9", "", {}),
     ("DELETE", "/v1/members?node_id=node2", "", {}),
     ("POST", "/v1/leader", "", {}),
+    # From here on: what the third did not have.
+    ("GET", "/v1/names", "", {}),
+    ("POST", "/v1/names/red", '{"read": ["config/*"], "write": ["red/*", "x"], "token": false}', JSON),
+    ("POST", "/v1/names/boss", '{"admin": true, "metrics": true, "subject": "cn", "token": false}', JSON),
+    ("POST", "/v1/names/red", '{"raed": []}', JSON),
+    ("POST", "/v1/names/not%20a%20name", "", {}),
+    ("GET", "/v1/can?name=red&right=write&key=red/1", "", {}),
+    ("GET", "/v1/can?name=red&right=write&key=config/1", "", {}),
+    ("GET", "/v1/can?name=nobody&right=read&key=a", "", {}),
+    ("DELETE", "/v1/names/red?write=x", "", {}),
+    ("GET", "/v1/names", "", {}),
+    ("POST", "/v1/names/red", "", {}),
+    ("DELETE", "/v1/names/red?id=00", "", {}),
+    ("DELETE", "/v1/names/boss?admin=true&subject=true", "", {}),
+    ("DELETE", "/v1/names/red", "", {}),
+    ("DELETE", "/v1/names/red", "", {}),
 ]
 
 
@@ -295,6 +433,8 @@ def comparable(body: Any) -> Any:
         return body
     if "node_id" in body:
         return {name: type(value).__name__ for name, value in body.items()}
+    if "token" in body and "id" in body:
+        body = {**body, "token": body["token"][:4], "id": len(body["id"])} if body["token"] else body
     varying = {"detail", "leader_addr", "left_s", "since"}
     return {name: comparable(value) for name, value in body.items() if name not in varying}
 
@@ -320,7 +460,7 @@ def pack(node: Deployment, archive: Path) -> None:
     subprocess.run(["tar", "-cJf", archive, *nobody, "--exclude=./run", "-C", node.data, "."], check=True)
 
 
-def noted(node: Deployment, archive: Path, rounds: Sequence[str]) -> dict[str, Any]:
+def noted(node: Node, archive: Path, rounds: Sequence[str]) -> dict[str, Any]:
     """Packs what the node left behind, and has the release open it."""
     pack(node, archive)
     with node.started():
@@ -343,7 +483,7 @@ def main(into: Path) -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         for storage in ("lmdb", "memory"):
-            node = Deployment(folder / storage, storage=storage, extra=SETTINGS + LAZY)
+            node = Node(folder / storage, storage=storage, extra=SETTINGS + LAZY)
             with node.started():
                 write(node, "one")
                 if storage == "lmdb":
@@ -354,14 +494,15 @@ def main(into: Path) -> None:
                 write(node, "two")
                 node.kill("supervisor")  # and with it all others
             told[f"{storage}-killed"] = noted(node, into / f"{storage}-killed.tar.xz", ["one", "two"])
-        node = Deployment(folder / "restored", storage="memory", extra=SETTINGS)
+        node = Node(folder / "restored", storage="memory", extra=SETTINGS)
+        node.tokens |= told["backup"]["tokens"]
         raftkv("restore", into / "backup", "--config", node.config)
         with node.started():
             write(node, "three")
             node.kill("supervisor")
         told["memory-restored"] = noted(node, into / "memory-restored.tar.xz", ["one", "three"])
         for engine in ("sidecar", "pysyncobj"):
-            node = Deployment(folder / engine, storage="lmdb", consensus=engine, extra=SETTINGS + LAZY)
+            node = Node(folder / engine, storage="lmdb", consensus=engine, extra=SETTINGS + LAZY)
             with node.started():
                 write(node, "one")
                 node.kill("supervisor")

@@ -146,6 +146,7 @@ CORRECTED = {
     "format-1": {"22 GET /v1/changes?after=99": "no changes after a revision that nobody had reached"},
     "format-2": {},
     "format-3": {},
+    "format-4": {},
 }
 """What was wrong and is another now, by release."""
 

@@ -8,16 +8,15 @@ from typing import Any
 
 import pytest
 
-from raftkv_core.testing.deployment import Deployment
 from tests.commands import said_here
 from tests.released.archives import unpack
-from tests.released.release import answers, within
+from tests.released.release import Node, answers, within
 from tests.robustness.examine import unsound
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb]
+pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb]
 
 HERE = Path(__file__).parent
-RELEASES = ("format-1", "format-2", "format-3")
+RELEASES = ("format-1", "format-2", "format-3", "format-4")
 NOTED: dict[str, dict[str, Any]] = {
     f"{release}/{name}": noted
     for release in RELEASES
@@ -26,7 +25,7 @@ NOTED: dict[str, dict[str, Any]] = {
 ENGINES = ("pysyncobj", "sidecar")
 SEALED = "lmdb-pysyncobj-sealed"
 MIGRATING = "lmdb-pysyncobj-migrating"
-QUICK = {"format-3/lmdb-pysyncobj"}
+QUICK = {"format-4/lmdb-pysyncobj"}
 
 
 def raftkv(*words: str | Path) -> None:
@@ -34,15 +33,17 @@ def raftkv(*words: str | Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def answers_as(name: str, node: Deployment) -> dict[str, Any]:
+def answers_as(name: str, node: Node) -> dict[str, Any]:
     """Today's answers to what the release was asked when it noted `name`."""
-    return answers(node, NOTED[name]["rounds"], form=int(name.partition("/")[0].removeprefix("format-")))
+    form = int(name.partition("/")[0].removeprefix("format-"))
+    node.tokens = NOTED[name].get("tokens", {})
+    return answers(node, NOTED[name]["rounds"], form=form)
 
 
-def unpacked(name: str, folder: Path) -> Deployment:
+def unpacked(name: str, folder: Path) -> Node:
     """A node on a copy of what the release left."""
     storage, *rest = name.partition("/")[2].split("-")
-    node = Deployment(folder, storage=storage, consensus=rest[0] if rest[0] in ENGINES else "solo")
+    node = Node(folder, storage=storage, consensus=rest[0] if rest[0] in ENGINES else "solo")
     unpack(HERE / f"{name}.tar.xz", node.data)
     return node
 
@@ -82,19 +83,22 @@ def test_a_data_directory_goes_on(name: str, tmp_path: Path) -> None:
     assert identity.items() <= json.loads((node.data / "identity.json").read_text()).items()
 
 
-@pytest.mark.parametrize("release", ["format-1", pytest.param("format-2", marks=pytest.mark.long), "format-3"])
+@pytest.mark.parametrize(
+    "release", ["format-1", *(pytest.param(each, marks=pytest.mark.long) for each in RELEASES[1:-1]), RELEASES[-1]]
+)
 @pytest.mark.parametrize("storage", ["lmdb", pytest.param("memory", marks=pytest.mark.long)])
 def test_a_backup_is_restored(release: str, storage: str, tmp_path: Path) -> None:
     """Its keys are there, requests that it remembers are not carried out again, and the node takes writes."""
     name = f"{release}/backup"
     noted = NOTED[name]
-    node = Deployment(tmp_path, storage=storage)
+    node = Node(tmp_path, storage=storage)
     raftkv("restore", HERE / release / "backup", "--config", node.config)
     with node.started():
         (newest,) = (answer for path, answer in noted["reads"].items() if "count=true" in path)
         assert node.request("GET", "/v1/kv?limit=1000").json()["rows"] == newest["rows"]
         now = answers_as(name, node)
-        assert all(within(noted[told], now[told]) for told in ("again", "leases", "leases again") if told in noted)
+        kept = ("again", "leases", "leases again", "names", "by names")
+        assert all(within(noted[told], now[told]) for told in kept if told in noted)
         assert node.request("PUT", "/v1/kv/new", b"today").status == 204
 
 
