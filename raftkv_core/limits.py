@@ -13,8 +13,8 @@ FORMAT: Final = 1
 
 FORMATS_READABLE: Final = (1,)
 
-FORMATS_REPORTED: Final = (1, 3, 4)
-"""Formats that a member reports as readable; 3 and 4 stand for entries of those formats (`machine/operations.py`)."""
+FORMATS_REPORTED: Final = (1, 3, 4, 5)
+"""Formats that a member reports as readable; 3 to 5 stand for entries of those formats (`machine/operations.py`)."""
 
 KEY_BYTES_MAX: Final = 480
 """Longest user key; the shortest has one byte."""

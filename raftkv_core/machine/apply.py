@@ -596,6 +596,7 @@ _CARRY_OUT: Final[Mapping[int, Callable[..., Any]]] = {
     Op.TXN_LEASED: Applier._txn,
     Op.PUT_KEEPING: Applier._put_keeping,
     Op.ADVERTISE: Applier._advertise,
+    Op.FORMAT_5: lambda _applier: None,  # `_succeed` raises the format
 }
 
 _FORM_OF_TURNS: Final = format_of(Op.IN_TURN)

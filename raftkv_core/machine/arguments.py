@@ -584,4 +584,5 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.TXN_LEASED: (3, partial(_transaction, OPERATIONS_LEASED)),
     Op.TXN_WIDE: (3, check_wide),
     Op.ADVERTISE: (3, _advertise),
+    Op.FORMAT_5: (0, lambda: None),
 }

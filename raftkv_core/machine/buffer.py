@@ -16,9 +16,9 @@ from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import groupby
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
-from raftkv_core.interfaces.storage import TABLES, ReadTransaction, Storage
+from raftkv_core.interfaces.storage import TABLES, ReadTransaction
 from raftkv_core.machine.gaps import Gaps
 from raftkv_core.machine.meta import State
 from raftkv_core.values import Status
@@ -38,6 +38,12 @@ PUT_TABLES: Final = frozenset(("kv", "changes", "next", "dedupe"))
 
 GAP_ROWS_LEAST: Final = 16
 """Shortest run of deleted rows worth remembering."""
+
+
+class Readable(Protocol):
+    """The part of a storage that the buffer uses."""
+
+    def read(self) -> ReadTransaction: ...
 
 
 class Refusal(Exception):
@@ -92,7 +98,7 @@ class Layer:
 class WriteBuffer:
     """Reads through the pending rows, and writes into the filling layer. The changes of one command can be undone."""
 
-    def __init__(self, storage: Storage) -> None:
+    def __init__(self, storage: Readable) -> None:
         self._storage = storage
         self._txn = storage.read()
         self._filling = Layer()

@@ -28,6 +28,7 @@ before it is proposed and again when it is applied, where an invalid command get
 | NAMES_SEEN | node id, number of a change of names |
 | TICK | term, interval (ms) |
 | SEAL | history id |
+| FORMAT_5 | none |
 | CHECK | node id, index, digests (an array of the two) |
 
 A compare is `[key, target, operator, operand]`. An operation is `[PUT, key, value, lease, attributes, want]`,
@@ -434,6 +435,11 @@ def seal(history_id: bytes) -> bytes:
     """End the store's history: later commands are refused. `history_id` is a new id of 16 bytes for the history that
     `raftkv migrate` begins afterwards."""
     return _command(Op.SEAL, None, history_id)
+
+
+def format_5() -> bytes:
+    """Raise the store's format to 5, so that later commands follow the rules of that format."""
+    return _command(Op.FORMAT_5, None)
 
 
 def tick(term: int, interval_ms: int) -> bytes:

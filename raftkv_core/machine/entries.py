@@ -22,8 +22,9 @@ from zlib import crc32
 
 from raftkv_core.errors import MachineFault
 from raftkv_core.limits import COMMAND_REPLACED_BYTES_MAX, ENTRY_COMMANDS_MAX, VALUE_BYTES_MAX, WIDE_BYTES_MAX
+from raftkv_core.machine.authors import AUTHOR
 from raftkv_core.machine.operations import Op, format_of, transactions
-from raftkv_core.machine.turns import INNER, TURN_HEAD
+from raftkv_core.machine.turns import INNER
 from raftkv_core.values import new
 
 __all__ = [
@@ -37,6 +38,7 @@ __all__ = [
     "decode_entry",
     "encode_entry",
     "entry_header_bytes",
+    "operation_of",
 ]
 
 _HEAD: Final = Struct(">BBH16sQQBH")
@@ -45,11 +47,11 @@ _LENGTH: Final = Struct(">I")
 _OPERATION: Final = itemgetter(slice(1, 2))
 """The operation of an encoded command: one byte, after the array's head."""
 _IN_TURN: Final = int(Op.IN_TURN)
-_INNER_OPERATION: Final = slice(INNER + 1, INNER + 2)
+_BY: Final = int(Op.BY)
 _FORMATS: Final = bytes(map(format_of, range(256)))
 _BODY: Final = _HEAD.size + _CRC.size
 
-FORMAT: Final = 4
+FORMAT: Final = 5
 """The newest format. An entry uses the lowest format that its commands need, so that members of older releases can
 read it if possible."""
 
@@ -84,13 +86,22 @@ def entry_header_bytes(node_id: str) -> int:
     return _BODY + len(node_id.encode())
 
 
+def operation_of(command: bytes) -> int:
+    """Return the operation of an encoded command, behind its author and its turn; 0 if it is too short."""
+    try:
+        at = AUTHOR + command[3] + 1 if command[1] == _BY else 1
+        return command[at + INNER] if command[at] == _IN_TURN else command[at]
+    except IndexError:
+        return 0
+
+
 def encode_entry(history_id: bytes, proposal: ProposalId, commands: Sequence[bytes]) -> bytes:
     """Encode an entry. `history_id` has 16 bytes, and there must be 1 to 256 commands."""
     assert 1 <= len(commands) <= ENTRY_COMMANDS_MAX
     node = proposal.node_id.encode()
     newest = max(b"".join(map(_OPERATION, commands)), default=0)
-    if newest == _IN_TURN:
-        newest = max([newest, *b"".join([each[_INNER_OPERATION] for each in commands if each[:INNER] == TURN_HEAD])])
+    if newest >= _IN_TURN:
+        newest = max(newest, *map(operation_of, commands))
     form = _FORMATS[newest]
     head = _HEAD.pack(form, 0, 0, history_id, proposal.incarnation, proposal.sequence, len(node), len(commands))
     pack = _LENGTH.pack

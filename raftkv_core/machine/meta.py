@@ -74,7 +74,8 @@ class State:
     on."""
     form: int = 2
     """The highest format of any executed command, at least 2. A release that does not know this format refuses to
-    open the store, because it could not execute later commands."""
+    open the store, because it could not execute later commands. From 5 on, it also selects the rules of some older
+    operations."""
 
     @property
     def position(self) -> Position:
@@ -112,7 +113,7 @@ def _row(missing: set[str]) -> tuple[Struct, list[str]]:
     return Struct(">BB" + "Q" * len(names)), names
 
 
-_ROWS: Final = {2: _row({"form", "lease_grace_ms"}), 3: _row({"form"}), 4: _row({"form"})}
+_ROWS: Final = {2: _row({"form", "lease_grace_ms"}), **dict.fromkeys((3, 4, 5), _row({"form"}))}
 """The layout of the state row in each format."""
 
 _RELEASED_STATE, _RELEASED_FIELDS = _row({"form", "lease_grace_ms", "tick_most_ms", "dedupe_bytes"})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from enum import EnumMeta, IntEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -50,16 +51,17 @@ class Op(IntEnum):
     NAME_ADD = 26
     NAME_REMOVE = 27
     NAMES_SEEN = 28
+    FORMAT_5 = 29
+    """Only raises the store's format, which changes the rules of some older operations: see `node/formats.py`."""
 
 
-_LAST_OF_FORMAT_2: Final = Op.CHECK
-"""The last operation that format 2 allows for a whole command."""
-_LAST_OF_FORMAT_3: Final = Op.IN_TURN
+_LAST_OPERATIONS: Final = (Op.CHECK, Op.IN_TURN, Op.NAMES_SEEN)
+"""The last operation of each released format, from 2 on. A released format never gains an operation."""
 
 
 def format_of(op: int) -> int:
     """Return the entry format that a command needs. Members that read only older formats do not know the command."""
-    return 2 if op <= _LAST_OF_FORMAT_2 else 3 if op <= _LAST_OF_FORMAT_3 else 4
+    return 2 + bisect_left(_LAST_OPERATIONS, op)
 
 
 def transactions(

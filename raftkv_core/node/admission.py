@@ -15,9 +15,9 @@ from raftkv_core import limits
 from raftkv_core.claims.layout import is_claim
 from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError
 from raftkv_core.machine.apply import SEALED
-from raftkv_core.machine.authors import AUTHOR, split_author
+from raftkv_core.machine.authors import split_author
 from raftkv_core.machine.decode import BadCommand, decode_in_turn
-from raftkv_core.machine.entries import command_weight
+from raftkv_core.machine.entries import command_weight, operation_of
 from raftkv_core.machine.operations import Op, format_of, transactions
 from raftkv_core.machine.state import StateMachine
 from raftkv_core.machine.turns import INNER
@@ -86,7 +86,7 @@ class Admission:
         try:
             operations = [command[1] for command in commands]
             if _BY in operations and self._machine.state.form >= _FORM_OF_NAMES:
-                operations = [*map(_operation, commands)]
+                operations = [*map(operation_of, commands)]
             elif _IN_TURN in operations:
                 if self._machine.state.form < _FORM_OF_TURNS and not self._knows_turns():
                     commands = [command[INNER:] if command[1] == _IN_TURN else command for command in commands]
@@ -153,7 +153,7 @@ class Admission:
                 "this command is reserved for nodes; use put, delete, txn, compact or settings",
                 code="internal_command",
             )
-        self._check_format(_FORM_OF_NAMES if author else form)
+        self._check_format(max(_FORM_OF_NAMES, form) if author else form)
         if decoded[1] is None:  # a command with an idempotency key may have been applied before the seal
             self.refuse_if_sealed()
         puts = _puts(decoded)
@@ -174,12 +174,6 @@ class Admission:
         ):
             raise NoSpace(f"{reason}, then retry")
         return command_weight(decoded)
-
-
-def _operation(command: bytes) -> int:
-    """Return the operation behind a command's author and turn. Raises IndexError."""
-    at = AUTHOR + command[3] + 1 if command[1] == _BY else 1
-    return command[at + INNER] if command[at] == _IN_TURN else command[at]
 
 
 def _puts(decoded: Any) -> list[tuple[bytes, bytes, int]]:

@@ -4,16 +4,20 @@ A member of an older release would treat an unknown command as malformed, skip i
 on. So each member reports through the log which formats it reads (`space.py`), and a command of a new format is
 proposed only once all members read it. The first one applied raises the store's own format; older releases can no
 longer open the store after that.
+
+Format 5 also corrects the results of some released operations. Their commands stay the same bytes, so they are never
+refused and retries are recognised. Instead, apply selects their rules by the store's format (`state.form`), which is
+the same on all members. A node raises it just before the first command whose result would differ.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from raftkv_core.errors import Refused, Unavailable
+from raftkv_core.errors import Refused, RequestError, Unavailable
 from raftkv_core.machine.state import StateMachine
 
-__all__ = ["check_format"]
+__all__ = ["can_raise_format", "check_format"]
 
 
 def check_format(machine: StateMachine, members: Callable[[], Sequence[str]], form: int) -> None:
@@ -37,6 +41,15 @@ def check_format(machine: StateMachine, members: Callable[[], Sequence[str]], fo
             "or remove the members that are down",
             code="release_unknown",
         )
+
+
+def can_raise_format(machine: StateMachine, members: Callable[[], Sequence[str]], form: int) -> bool:
+    """Return whether the store's format is below `form` although all members read it."""
+    try:
+        check_format(machine, members, form)
+    except RequestError:
+        return False
+    return machine.state.form < form
 
 
 def _named(members: list[str]) -> str:

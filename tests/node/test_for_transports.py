@@ -46,7 +46,7 @@ def test_client_urls_raise_the_format_only_when_advertised(run: Run, connected: 
                 await store.advertise("etcd", ["http://a\n"])
             await store.advertise("etcd", URLS)
             await eventually(lambda: machine.state.form == 4)
-            await node.parts.proposer.propose(commands.report("node1", [1, 3, 4], low_space=False), 60.0)
+            await node.parts.proposer.propose(commands.report("node1", [1, 3, 4, 5], low_space=False), 60.0)
             assert machine.members["node1"].urls == {"etcd": tuple(URLS)}
             assert await store.client_urls("etcd") == {"node1": URLS}
 
