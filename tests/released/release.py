@@ -21,6 +21,8 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -47,8 +49,13 @@ Request = tuple[str, str, str, Mapping[str, str]]
 """Method, path, body and headers."""
 
 ADMIN = "the-token-of-the-file"
+EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 FORMAT = 4
 """That of the release which this file records."""
+
+
+def for_gateway(message: Any) -> bytes:
+    return json.dumps(message, default=lambda data: base64.b64encode(data).decode()).encode()
 
 
 class Node(Deployment):
@@ -82,9 +89,10 @@ workers = 1
         wait_for(healthy, "the advertised URL at etcd's port", deadline_s)
 
     def call(self, method: str, message: Any, token: str = ADMIN) -> Answer:
-        """Calls the JSON gateway. Bytes in `message` are encoded as it wants them."""
-        body = json.dumps(message, default=lambda data: base64.b64encode(data).decode())
-        return self.request("POST", f"/v3/{method}", body.encode(), {"Authorization": token}, port=self.etcd_port)
+        """Calls the JSON gateway."""
+        return self.request(
+            "POST", f"/v3/{method}", for_gateway(message), {"Authorization": token}, port=self.etcd_port
+        )
 
     def called(self, method: str, message: Any, token: str = ADMIN) -> Any:
         answer = self.call(method, message, token)
@@ -261,7 +269,7 @@ def answers_on_names(node: Node) -> dict[str, Any]:
     for round_, pair in node.tokens.items():
         own = {"key": f"{round_}/".encode(), "range_end": f"{round_}0".encode()}
         for kind, token in pair.items():
-            for what, keys in (("own", own), ("all", {"key": b"\0", "range_end": b"\0"})):
+            for what, keys in (("own", own), ("all", EVERYTHING)):
                 answer = node.call("kv/range", keys, token)
                 reads[f"{round_} {kind} {what}"] = [answer.status, answer.json().get("kvs")]
         reads[f"{round_} leases"] = node.called("lease/leases", {}, pair["kept"])["leases"]
@@ -448,6 +456,123 @@ def within(then: Any, now: Any) -> bool:
     return bool(then == now)
 
 
+# ---------------------------------------------------------------- etcd's port
+
+ETCD_CONVERSATION: list[tuple[str, Any]] = [
+    ("kv/put", {"key": b"a", "value": b"1"}),
+    ("kv/put", {"key": b"a", "value": b"2", "prev_kv": True}),
+    ("kv/put", {"key": b"b", "value": b"\0\xff"}),
+    ("kv/put", {"key": b"b", "ignore_value": True}),
+    ("kv/put", {"key": b"none", "ignore_lease": True}),
+    ("kv/put", {"value": b"no key"}),
+    ("kv/put", {"key": b"k" * 481}),
+    ("kv/put", {"key": b"a", "lease": 5}),
+    ("kv/range", {"key": b"a"}),
+    ("kv/range", {"key": b"a", "revision": 1, "serializable": True}),
+    ("kv/range", {"key": b"a", "revision": 99}),
+    ("kv/range", {**EVERYTHING, "limit": 1, "keys_only": True}),
+    ("kv/range", {**EVERYTHING, "count_only": True}),
+    ("kv/range", {**EVERYTHING, "sort_order": "DESCEND", "sort_target": "MOD", "min_create_revision": 1}),
+    (
+        "kv/txn",
+        {"compare": [{"key": b"a", "target": "VALUE", "value": b"2"}], "success": [{"request_range": EVERYTHING}]},
+    ),
+    (
+        "kv/txn",
+        {
+            "compare": [{**EVERYTHING, "target": "MOD", "result": "LESS", "mod_revision": 2}],
+            "failure": [
+                {"request_txn": {"success": [{"request_put": {"key": b"c", "value": b"3"}}]}},
+                {"request_delete_range": {"key": b"b", "prev_kv": True}},
+                {"request_range": {"key": b"a", "revision": 1}},
+            ],
+        },
+    ),
+    ("kv/txn", {"success": [{"request_put": {"key": b"twice"}}] * 2}),
+    ("kv/txn", {"success": [{"request_range": {"key": b"a", "revision": 99}}]}),
+    ("kv/txn", {}),
+    ("watch", {"create_request": {**EVERYTHING, "start_revision": 5, "prev_kv": True}}),
+    ("watch", {"create_request": {**EVERYTHING, "start_revision": 5, "filters": ["NOPUT"], "watch_id": 7}}),
+    ("lease/grant", {"ID": 5, "TTL": 600}),
+    ("lease/grant", {"ID": 5, "TTL": 600}),
+    ("lease/grant", {"ID": 6, "TTL": 600}),
+    ("kv/put", {"key": b"leased", "lease": 5}),
+    ("lease/timetolive", {"ID": 5, "keys": True}),
+    ("lease/timetolive", {"ID": 404}),
+    ("lease/keepalive", {"ID": 5}),
+    ("lease/keepalive", {"ID": 404}),
+    ("lease/leases", {}),
+    ("lock/lock", {"name": b"locks/job", "lease": 5}),
+    ("lock/unlock", {"key": b"locks/job/5"}),
+    ("election/leader", {"name": b"elections/db"}),
+    ("election/campaign", {"name": b"elections/db", "lease": 6, "value": b"me"}),
+    ("election/proclaim", {"leader": {"key": b"elections/db/6", "rev": 9, "lease": 6}, "value": b"still me"}),
+    ("election/proclaim", {"leader": {"key": b"elections/db/6", "rev": 1, "lease": 6}, "value": b"not me"}),
+    ("election/leader", {"name": b"elections/db"}),
+    ("election/observe", {"name": b"elections/db"}),
+    ("election/resign", {"leader": {"key": b"elections/db/6", "rev": 9, "lease": 6}}),
+    ("lease/revoke", {"ID": 5}),
+    ("lease/revoke", {"ID": 5}),
+    ("kv/deleterange", {**EVERYTHING, "prev_kv": True}),
+    ("kv/compaction", {"revision": 4}),
+    ("kv/compaction", {"revision": 3}),
+    ("kv/compaction", {"revision": 99}),
+    ("kv/range", {"key": b"a", "revision": 3}),
+    ("watch", {"create_request": {"key": b"a", "start_revision": 2}}),
+    ("cluster/member/list", {}),
+    ("cluster/member/add", {"peerURLs": ["http://127.0.0.1:9"]}),
+    ("maintenance/status", {}),
+    ("maintenance/alarm", {"action": "GET"}),
+    ("maintenance/hash", {}),
+    ("maintenance/hashkv", {}),
+    ("maintenance/defragment", {}),
+    ("auth/authenticate", {"name": "root", "password": ADMIN}),
+    ("auth/authenticate", {"name": "root", "password": "wrong"}),
+    ("auth/status", {}),
+    ("auth/user/add", {"name": "red"}),
+    ("nowhere", {}),
+]
+"""Methods of the gateway and their requests, to a new node, in this order."""
+
+STREAMS = {"watch": 2, "election/observe": 1, "lease/keepalive": 1}
+"""How many messages are read from each stream."""
+VARYING = {"cluster_id", "member_id", "raft_term", "leader", "raftIndex", "raftTerm", "raftAppliedIndex", "dbSize"}
+VARYING |= {"dbSizeInUse", "hash", "peerURLs", "authRevision"}
+
+
+def talk_etcd(node: Node) -> dict[str, list[Any]]:
+    """Status, outcome, code and messages of each answer, by request. The last ones are sent without a valid token."""
+    calls = [(method, message, ADMIN) for method, message in ETCD_CONVERSATION]
+    calls += [
+        (method, {"key": b"a"}, token) for method in ("kv/put", "cluster/member/list") for token in ("", "wrong")
+    ]
+    told = {}
+    for number, (method, message, token) in enumerate(calls):
+        with closing(HTTPConnection("127.0.0.1", node.etcd_port, timeout=DEADLINE_S)) as connection:
+            connection.request("POST", f"/v3/{method}", for_gateway(message), {"Authorization": token})
+            with connection.getresponse() as answer:
+                lines = [answer.readline() for _ in range(STREAMS[method])] if method in STREAMS else [answer.read()]
+        messages = [json.loads(line, object_hook=comparable_message) for line in lines]
+        trailers = [answer.getheader(name) for name in ("raftkv-outcome", "raftkv-code")]
+        told[f"{number} {method}"] = [answer.status, *trailers, messages]
+    for path in ("/version", "/health"):
+        answer_to_get = node.request("GET", path, port=node.etcd_port)
+        told[path] = [answer_to_get.status, answer_to_get.json()]
+    return told
+
+
+def comparable_message(message: dict[str, Any]) -> dict[str, Any]:
+    """Types in place of what differs from node to node and with time. Of error texts only etcd's stay, which its
+    clients compare."""
+    varying = VARYING | ({"TTL"} if "grantedTTL" in message else set()) | ({"ID"} if "name" in message else set())
+    return {
+        name: type(value).__name__
+        if (name in varying and not isinstance(value, dict)) or str(value).startswith("raftkv:")
+        else value
+        for name, value in message.items()
+    }
+
+
 # ---------------------------------------------------------------- making the files
 
 
@@ -518,6 +643,8 @@ def main(into: Path) -> None:
             told["lmdb-pysyncobj-migrating"] = answers(node, ["one"])
         with Deployment(folder / "talk", storage="memory").started() as node:
             conversation = talk(node)
+        with Node(folder / "etcd", storage="lmdb").started() as node:
+            save(talk_etcd(node), into / "etcd-conversation.json")
     save(told, into / "answers.json")
     save(conversation, into / "conversation.json")
 

@@ -17,7 +17,7 @@ from raftkv_core.config import load_config
 from raftkv_core.plugin_loading import load_object
 from raftkv_core.registry import Registry
 from raftkv_core.testing.deployment import Deployment
-from tests.released.release import talk, within
+from tests.released.release import Node, talk, talk_etcd, within
 
 HERE = Path(__file__).parent
 
@@ -115,6 +115,7 @@ def test_commands_take_their_arguments_and_options() -> None:
         assert sum(word.startswith("<") for word in words) == len(arguments), line
 
 
+@pytest.mark.etcd
 @pytest.mark.http
 @pytest.mark.lmdb
 @pytest.mark.pysyncobj
@@ -125,7 +126,7 @@ def test_configurations_are_accepted(line: str) -> None:
     key, *values = line.split()
     variable = f"RAFTKV_{key.upper().replace('.', '__')}"
     kind, name, *of_plugin = key.split(".")
-    chosen = {"RAFTKV_CONSENSUS__USE": name} if kind == "consensus" and of_plugin else {}
+    chosen = {f"RAFTKV_{kind.upper()}__USE": name} if of_plugin else {}
     for value in values or [""]:
         found = load_config(None, environ={**chosen, variable: value}, options={}, registry=REGISTRY)
         assert found.origins[key] == (f"environment {variable}" if value else "default")
@@ -160,3 +161,14 @@ def test_clients_get_the_answers_they_got(tmp_path: Path) -> None:
         then = json.loads((HERE / release / "conversation.json").read_text())
         del then[VERSION]
         assert {asked for asked, told in then.items() if not within(told, now[asked])} == corrected.keys(), release
+
+
+@pytest.mark.etcd
+@pytest.mark.http
+@pytest.mark.lmdb
+def test_clients_of_etcd_get_the_answers_they_got(tmp_path: Path) -> None:
+    """Status, outcome, code and messages of each, in a conversation with a new node. There may not be more in
+    them: the gateway leaves out what is false or zero."""
+    with Node(tmp_path, storage="lmdb").started() as node:
+        now = talk_etcd(node)
+    assert now == json.loads((HERE / "format-4/etcd-conversation.json").read_text())
