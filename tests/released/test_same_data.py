@@ -13,7 +13,10 @@ from typing import Any
 import msgpack
 import pytest
 
+from raftkv_core.machine import commands
+from raftkv_core.machine.authors import author_of, head_of
 from raftkv_core.machine.entries import ProposalId, encode_entry
+from raftkv_core.values import Status
 from tests.machine.harness import HISTORY, genesis
 from tests.released.archives import unpack
 
@@ -28,17 +31,29 @@ def released(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
     return folder, request.param
 
 
-def applied_by(code: Path | None, entries: Sequence[str]) -> list[str]:
+def entries_of(batches: Sequence[Sequence[bytes]]) -> list[bytes]:
+    """The entries of a new history with these commands."""
+    return [
+        encode_entry(HISTORY, ProposalId("n", 1, number), batch)
+        for number, batch in enumerate([[genesis()], *batches], 1)
+    ]
+
+
+def applied_by(code: Path | None, entries: Sequence[bytes]) -> list[str]:
     """What the code there makes of them, or (None) today's."""
+    lines = "\n".join(f"1 {entry.hex()}" for entry in entries)
     environ = {**os.environ, "PYTHONPATH": str(code or Path(__file__).parents[2])}
     done = subprocess.run(
-        [sys.executable, PROGRAM], input="\n".join(entries), env=environ, capture_output=True, text=True, check=False
+        [sys.executable, PROGRAM], input=lines, env=environ, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
     return done.stdout.splitlines()
 
 
 ODD = [None, True, 0, -1, 1 << 63, b"", b"a", "a", [], {}, [1], 1.0, b"x" * 16, b"k" * 481, {"t": "x"}, {1: 2}]
+TEAM = commands.name_add("team", write=["a*"], digest=b"t" * 32)
+BY_TEAM = head_of(author_of("team", 1))
+"""Precedes the commands of that name, if it is the first one and loses no right."""
 
 
 class Sender:
@@ -46,13 +61,19 @@ class Sender:
 
     def __init__(self, seed: int, form: int) -> None:
         self._random = Random(seed)
-        self._makers = [self._of_format_2, self._of_format_3][: form - 1]
+        self._makers = [self._of_format_2, self._of_format_3, self._of_format_4][: form - 1]
         self._turn = 0, 0
         self._clock_ms = 0
         self._expiries = [(1, 0)]
         """Of leases, as they would be if each command were carried out."""
 
     def command(self) -> bytes:
+        if len(self._makers) > 2 and self._random.random() < 0.3:
+            other = head_of(author_of("other", self._random.randrange(9)))
+            return self._random.choice([BY_TEAM, BY_TEAM, BY_TEAM, other]) + self._command()
+        return self._command()
+
+    def _command(self) -> bytes:
         said = self._random.choice(self._makers)()
         if self._random.random() < 0.3:
             said[1] = b"%d" % self._random.randrange(9)
@@ -65,6 +86,35 @@ class Sender:
             said[1] = b"client%d;turn=%d" % self._turn
             return b"\x92\x13" + bytes(msgpack.packb(said))
         return bytes(msgpack.packb(said))
+
+    def _of_format_4(self) -> list[Any]:
+        pick, number = self._random.choice, self._random.randrange(9)
+        rules = [pick([[], ["a*"], ["b", "c"]]) for _ in range(2)]
+        rights = [pick([False, False, True]) for _ in range(2)]
+        digest = bytes([number]) * 32
+        return pick(
+            [
+                *[[20, None, *self._wide(2)]] * 6,
+                [24, None, pick(["n1", "n2"]), "etcd", pick([[], ["http://a:1"], ["http://a:1", "http://b:2"]])],
+                [26, None, "other", *rules, *rights, pick(["", "cn"]), pick([b"", digest]), number],
+                [27, None, "other", *rules, *rights, pick([False, True]), pick([b"", digest[:4]])],
+                [28, None, "n1", number],
+            ]
+        )
+
+    def _wide(self, depth: int) -> list[Any]:
+        """The compares and branches of a wide transaction."""
+        pick, number = self._random.choice, self._random.randrange(9)
+        key, end, want = pick([b"a", b"ab", b"b", b"c"]), pick([b"", b"b", b"d"]), pick([False, True])
+        operations = [
+            self._put(),
+            [21, key, pick([None, end]), pick([0, 0, 0, number]), pick([None, number]), want, pick([False, True])],
+            [22, key, end, want],
+            [23, key, pick([None, b"7"]), pick([None, 0, 1]), want],
+            *([[20, *self._wide(depth - 1)]] if depth else []),
+        ]
+        compare = [key, pick([1, 2, 3, 5]), pick([1, 2, 3, 4]), number, *pick([[], [end]])]
+        return [[compare], self._random.sample(operations, 2), self._random.sample(operations, 1)]
 
     def _of_format_3(self) -> list[Any]:
         pick, number = self._random.choice, self._random.randrange(9)
@@ -121,13 +171,45 @@ class Sender:
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 9))])
-@pytest.mark.parametrize("released", [2, 3], indirect=True)
+@pytest.mark.parametrize("released", [2, 3, 4], indirect=True)
 def test_both_releases_come_to_the_same_data(released: tuple[Path, int], seed: int) -> None:
     """Outcomes, revisions, digests and what is compacted, after each of a thousand entries."""
     code, form = released
     sender, random = Sender(seed, form), Random(seed)
-    batches = [[genesis()], *([sender.command() for _ in range(random.randint(1, 4))] for _ in range(1_000))]
-    entries = [encode_entry(HISTORY, ProposalId("n", 1, number), batch) for number, batch in enumerate(batches, 1)]
+    batches = [[sender.command() for _ in range(random.randint(1, 4))] for _ in range(1_000)]
+    entries = entries_of([[TEAM], *batches] if form >= 4 else batches)
     assert {entry[0] for entry in entries} == {*range(2, form + 1)}
-    lines = [f"1 {entry.hex()}" for entry in entries]
-    assert applied_by(None, lines) == applied_by(code, lines)
+    assert applied_by(None, entries) == applied_by(code, entries)
+
+
+def lease_with_keys(lease: int, count: int) -> list[bytes]:
+    puts = [commands.op_put(b"%d/%d" % (lease, number), b"", lease=lease) for number in range(count)]
+    return [
+        commands.lease_grant(lease, 100),
+        *(commands.txn([], puts[at : at + 1_000]) for at in range(0, count, 1_000)),
+    ]
+
+
+@pytest.mark.parametrize("released", [4], indirect=True)
+def test_what_format_5_corrects_keeps_its_result_until_then(released: tuple[Path, int]) -> None:
+    """Leases with more keys than one command deleted, a transaction beyond 16 MiB, and a name that ends the key of an
+    admin with its lease."""
+    large = [commands.op_put(b"after", b""), *[commands.op_get(b"large")] * 17]
+    steps = [
+        TEAM,
+        *lease_with_keys(1, 3_000),
+        commands.lease_revoke(1, idempotency_key=b"revoke"),
+        commands.lease_revoke(1, idempotency_key=b"revoke"),
+        *lease_with_keys(2, 3_000),
+        *[commands.tick(1, 60_000)] * 3,
+        *[commands.expire(lease, expiry_ms) for _ in range(3) for lease, expiry_ms in ((1, 0), (2, 100))],
+        BY_TEAM + commands.lease_grant(3, 600_000),
+        commands.put(b"foreign", b"", lease=3),
+        BY_TEAM + commands.lease_revoke(3),
+        commands.put(b"large", bytes(1 << 20)),
+        commands.txn([], large),
+    ]
+    entries = entries_of([[step] for step in steps])
+    then = applied_by(released[0], entries)
+    assert [int(line.partition("@")[0]) for line in then] == [Status.OK] * len(steps) + [Status.TOO_LARGE]
+    assert applied_by(None, entries) == then

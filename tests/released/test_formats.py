@@ -1,0 +1,96 @@
+"""A released format never gains anything. A member that claims to read it would skip what it does not know, and keep
+different data from then on."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftkv_core.machine import arguments
+from raftkv_core.machine.authors import author_of, head_of
+from raftkv_core.machine.entries import ProposalId, encode_entry
+from raftkv_core.machine.operations import Op, Operator, Target, format_of
+from raftkv_core.machine.settings import SETTINGS
+from raftkv_core.machine.turns import TURN_HEAD
+from tests.machine.harness import HISTORY
+
+RELEASED: dict[int, dict[int, tuple[str, int | None]]] = {
+    2: {
+        1: ("PUT", 5),
+        2: ("DELETE", 3),
+        3: ("TXN", 3),
+        4: ("COMPACT", 1),
+        5: ("SETTINGS", 1),
+        6: ("GENESIS", 6),
+        7: ("REPORT", 4),
+        8: ("TICK", 2),
+        9: ("SEAL", 1),
+        10: ("CHECK", 3),
+    },
+    3: {
+        11: ("LEASE_GRANT", 2),
+        12: ("LEASE_KEEPALIVE", 1),
+        13: ("LEASE_REVOKE", 1),
+        14: ("EXPIRE", 2),
+        15: ("GET", None),
+        16: ("ADD", 2),
+        17: ("PUT_LEASED", 6),
+        18: ("TXN_LEASED", 3),
+        19: ("IN_TURN", None),
+    },
+    4: {
+        20: ("TXN_WIDE", 3),
+        21: ("RANGE", None),
+        22: ("DELETE_RANGE", None),
+        23: ("PUT_KEEPING", None),
+        24: ("ADVERTISE", 3),
+        25: ("BY", None),
+        26: ("NAME_ADD", 8),
+        27: ("NAME_REMOVE", 7),
+        28: ("NAMES_SEEN", 2),
+    },
+}
+"""By format and number: an operation's name, and its number of arguments; None if it is no command by itself."""
+NEWEST = max(RELEASED)
+
+
+def test_every_released_format_is_listed() -> None:
+    """A release that adds its code to this folder also lists its operations here."""
+    archives = {archive.name for archive in Path(__file__).parent.glob("code-*")}
+    assert archives == {f"code-{form}.tar.xz" for form in RELEASED}
+
+
+@pytest.mark.parametrize("form", RELEASED)
+def test_a_released_format_has_the_operations_that_it_had(form: int) -> None:
+    """No other number gets that format, whether an operation has it today or not."""
+    counts = {op: count for op, (count, _rule) in arguments._COMMANDS.items()}
+    names = {op.value: op.name for op in Op}
+    now = {op: (names.get(op), counts.get(op)) for op in range(1, 256) if format_of(op) == form}
+    assert now == RELEASED[form]
+
+
+@pytest.mark.parametrize("turn", [b"", TURN_HEAD], ids=["plain", "in turn"])
+@pytest.mark.parametrize("author", [b"", head_of(author_of("red", 1))], ids=["anonymous", "by a name"])
+def test_an_entry_with_any_other_operation_needs_a_newer_format(author: bytes, turn: bytes) -> None:
+    """Also behind a name or a turn, whose own formats are released."""
+    for op in range(max(RELEASED[NEWEST]) + 1, 128):
+        command = author + turn + bytes((0x92, op, 0xC0))
+        assert encode_entry(HISTORY, ProposalId("n", 1, 1), [command])[0] > NEWEST, op
+
+
+def test_released_commands_have_the_parts_that_they_had() -> None:
+    """The entry's format does not show what is inside a transaction or a change of settings. So a new part needs a
+    new command."""
+
+    def counts(operations: dict[int, arguments._Rule]) -> dict[int, int]:
+        return {op: count for op, (count, _rule) in operations.items()}
+
+    assert counts(arguments.OPERATIONS) == {1: 5, 2: 3, 15: 3}
+    assert counts(arguments.OPERATIONS_LEASED) == {**counts(arguments.OPERATIONS), 16: 2, 17: 6}
+    assert counts(arguments.OPERATIONS_WIDE) == {**counts(arguments.OPERATIONS_LEASED), 20: 3, 21: 6, 22: 3, 23: 4}
+    assert ([*Target], [*Operator]) == ([1, 2, 3, 4, 5], [1, 2, 3, 4])
+    assert SETTINGS.keys() == {
+        *("format", "history_revisions", "history_bytes", "tick_ms"),
+        *("dedupe_ttl_ms", "dedupe_keys", "dedupe_bytes", "dedupe_outcome_bytes"),
+    }
