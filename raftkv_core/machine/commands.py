@@ -132,11 +132,11 @@ def _command(op: Op, idempotency_key: bytes | None, *arguments: Any) -> bytes:
 
 
 def _encode(op: Op, idempotency_key: bytes | None, *arguments: Any) -> bytes:
-    encoded: bytes = _pack((int(op), idempotency_key, *arguments))
     if idempotency_key is not None:
         check_idempotency_key(idempotency_key)
-        if TURN_MARK in idempotency_key:
-            encoded = TURN_HEAD + encoded
+    encoded: bytes = _pack((int(op), idempotency_key, *arguments))
+    if idempotency_key is not None and TURN_MARK in idempotency_key:
+        encoded = TURN_HEAD + encoded
     if len(encoded) > limits.COMMAND_BYTES_MAX:
         raise InvalidRequest(
             f"the command has {len(encoded)} bytes; the largest allowed has {limits.COMMAND_BYTES_MAX}",

@@ -92,7 +92,7 @@ def test_a_shortened_or_lengthened_entry_is_found() -> None:
 @pytest.mark.parametrize("at", range(4))
 def test_an_unknown_format_kind_or_flag_is_refused_by_name(at: int) -> None:
     """An entry of a newer release stops the node with the advice to upgrade, right checksum or not."""
-    newer = SAMPLE[:at] + bytes([SAMPLE[at] + 3]) + SAMPLE[at + 1 :]
+    newer = SAMPLE[:at] + bytes([SAMPLE[at] + entries.FORMAT - 1]) + SAMPLE[at + 1 :]
     with pytest.raises(MachineFault, match="upgrade"):
         check_entry(resealed(newer))
 
