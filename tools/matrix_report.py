@@ -75,6 +75,7 @@ def print_summary(results: Sequence[Result], faults: Sequence[str], interpreters
     ran = [version for version in SUPPORTED if _passed_on(version, results)]
     present = [interpreter.version for interpreter in interpreters]
     print(f"\nPython ran: {_list(ran)}")
+    print(f"Python installed, but not run: {_list(v for v in present if v not in ran)}")
     print(f"Python missing on this machine: {_list(v for v in SUPPORTED if v not in present)}")
 
     skips: Counter[str] = Counter()

@@ -1,6 +1,6 @@
-"""Run environments of tox.ini on every interpreter of this machine: `make test` and `make matrix`.
+"""Run environments of tox.ini on the interpreters of this machine: `make test` and `make matrix`.
 
-tox skips missing interpreters and still succeeds. This fails if an installed interpreter ran no test.
+tox skips missing interpreters and still succeeds. This fails if an interpreter that it uses ran no test.
 
     python -m tools.test_matrix [ENVIRONMENT...]     the gate, or the given environments
     python -m tools.test_matrix --all                the whole matrix
@@ -209,15 +209,15 @@ def main() -> int:
         found = present[version].release if version in present else "missing on this machine"
         print(f"Python {dotted(version)}: {found}")
     checks = CHECKS if everything else GATE_CHECKS
-    if not everything and not chosen:  # versions between the two rarely fail alone
-        interpreters = interpreters[:1] + interpreters[1:][-1:]
-    tests = plan(interpreters, everything=everything)
+    # The gate uses the oldest and the newest: versions between the two rarely fail alone.
+    used = interpreters if everything or chosen else interpreters[:1] + interpreters[1:][-1:]
+    tests = plan(used, everything=everything)
     environments = chosen or ([*checks, *tests] if everything else [*reversed(tests), *checks])  # the longest first
     print(f"Environments: {' '.join(environments)}", flush=True)
 
     REPORTS.mkdir(parents=True, exist_ok=True)
     with waiting("making environments"):
-        tox = Tox(interpreters, installer_options())
+        tox = Tox(used, installer_options())
         make_environments(tox, environments)
 
     results = []
@@ -230,7 +230,7 @@ def main() -> int:
         print(f"==> {name} ({number} of {len(alone)})", flush=True)
         results.append(tox.run(name))
 
-    faults = [] if chosen else summary_faults(results, interpreters, everything=everything)
+    faults = [] if chosen else summary_faults(results, used, everything=everything)
     return print_summary(results, faults, interpreters)
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tools import test_matrix
 from tools.interpreters import Interpreter
 from tools.matrix_report import Result, print_summary, read_result, summary_faults
 from tools.test_matrix import CHECKS, GATE_CHECKS, ROOT, how_far, plan
@@ -67,6 +68,22 @@ def test_last_line_is_the_sum(capsys: pytest.CaptureFixture[str]) -> None:
     assert "  3 x needs root" in lines
     assert "Python ran: 3.10, 3.12" in lines
     assert "Python missing on this machine: 3.13, 3.14" in lines
+
+
+def test_the_gate_calls_no_installed_python_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """It leaves out the versions between the oldest and the newest, and says so."""
+    monkeypatch.setattr("sys.argv", ["test_matrix"])
+    monkeypatch.setattr(test_matrix, "REPORTS", tmp_path)
+    monkeypatch.setattr(test_matrix, "find_interpreters", lambda _environ: PYTHONS)
+    monkeypatch.setattr(test_matrix, "installer_options", list)
+    monkeypatch.setattr(test_matrix, "make_environments", lambda _tox, _environments: None)
+    monkeypatch.setattr(test_matrix.Tox, "run", lambda _tox, name, _log=None: Result(name, True, 1, passed=1))
+    assert test_matrix.main() == 0
+    assert (
+        "Python ran: 3.10, 3.12\nPython installed, but not run: 3.11\nPython missing on this machine: 3.13, 3.14\n"
+    ) in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("faults", [[], ["no environment of the matrix runs c"]])
