@@ -36,12 +36,12 @@ from tools.needs import PLUGINS
 class Up:
     """`raftkv up` as a process."""
 
-    def __init__(self, root: Path, *options: str) -> None:
+    def __init__(self, root: Path, *options: str, stdout: int | None = None) -> None:
         self.root = root
         self.output = root.with_suffix(".out")
         command = [sys.executable, "-m", "raftkv_core.cli", "up", "--data-dir", str(root), *options]
         with self.output.open("ab") as output:
-            self.process = subprocess.Popen(command, stdout=output)
+            self.process = subprocess.Popen(command, stdout=stdout or output)
 
     def said(self, pattern: str) -> re.Match[str]:
         """Wait for a line that matches."""
@@ -74,8 +74,8 @@ class Up:
 def up(tmp_path: Path) -> Iterator[Callable[..., Up]]:
     started: list[Up] = []
 
-    def start(*options: str) -> Up:
-        started.append(Up(tmp_path / "up", *options))
+    def start(*options: str, stdout: int | None = None) -> Up:
+        started.append(Up(tmp_path / "up", *options, stdout=stdout))
         return started[-1]
 
     yield start
@@ -137,6 +137,30 @@ def test_restart_brings_a_dead_node_back(up: Callable[..., Up]) -> None:
     ready = running.said(r"(?s)node1: restarting.*node1: ready .*pid (\d+)$")
     assert int(ready[1]) != killed
     assert running.end() == 0
+
+
+@pytest.mark.usefixtures("core_alone")
+@pytest.mark.parametrize("connect", [os.pipe, pytest.param(os.openpty, marks=pytest.mark.long)])
+def test_a_dead_node_comes_back_while_nobody_reads_the_output(
+    up: Callable[..., Up], connect: Callable[[], tuple[int, int]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither a full pipe nor a stopped terminal holds up the restart, or the stop."""
+    monkeypatch.setenv("TERM", "xterm")
+    unread, output = connect()
+    try:
+        if os.isatty(output):
+            termios.tcflow(output, termios.TCOOFF)  # as Ctrl-S does
+        else:
+            os.write(output, bytes(fcntl.fcntl(output, fcntl.F_GETPIPE_SZ)))
+        running = up("--storage", "memory", "--restart", stdout=output)
+        log = running.root / "node1" / "node.log"
+        wait_for(lambda: log.exists() and "node ready" in log.read_text(), "the node's start")
+        running.kill_node()
+        wait_for(lambda: log.read_text().count("node ready") == 2, "the node's restart")
+        assert running.end() == 0
+    finally:
+        os.close(unread)
+        os.close(output)
 
 
 @pytest.mark.usefixtures("core_alone")

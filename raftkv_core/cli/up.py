@@ -31,6 +31,7 @@ from raftkv_core.directories.datadir import DirectoryLock, Layout
 from raftkv_core.directories.temporary import temporary_places
 from raftkv_core.errors import DataDirectoryError
 from raftkv_core.processes.signals import Signals
+from raftkv_core.processes.unread import keep_writing
 from raftkv_core.python_build import this_python
 from raftkv_core.registry import Registry
 
@@ -218,6 +219,7 @@ def _why_one(member: Member, registry: Registry) -> str:
 
 def _run(members: Sequence[Member], introduction: Sequence[str]) -> int:
     """Run all nodes until they have ended; return the exit status."""
+    keep_writing(lambda event, lines: typer.echo(f"{lines} {event}"), "stdout")
     with Signals() as signals:
         for member in members:
             member.start()
@@ -246,7 +248,7 @@ def _watch(members: Sequence[Member], view: Plain | Table, signals: Signals) -> 
         answering = [member for member, row in zip(members, rows, strict=True) if row.applied is not None]
         rows = compare(rows, {member.node.name: member.samples.digests for member in answering})
         hints = hints or to_paste(rows)
-        with suppress(OSError):  # nodes need a clean stop even after the terminal or pipe has closed
+        with suppress(OSError):  # nodes need a clean stop even if the output goes to a full disk
             view.show(rows, hints)
             for member in members:
                 while member.failures:

@@ -1,4 +1,4 @@
-"""Keeps a process running when nobody reads its standard error: a full pipe or a stopped terminal would block it.
+"""Keeps a process running when nobody reads its output: a full pipe or a stopped terminal would block it.
 
     keep_writing(partial(say, "warning"))       # once, first thing; then print and log to sys.stderr as usual
 
@@ -19,7 +19,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
 from threading import Event, Thread
-from typing import Final
+from typing import Final, Literal
 
 __all__ = ["Unread", "keep_writing"]
 
@@ -29,12 +29,12 @@ END_S: Final = 1.0
 """Seconds to write the last lines when the process ends."""
 
 
-def keep_writing(tell: Callable[..., object]) -> None:
-    """Replace `sys.stderr`, unless another object has already replaced it. `tell(event, lines=7)` logs how many lines
-    were dropped."""
-    own = sys.__stderr__
-    if own is not None and sys.stderr is own and not stat.S_ISREG(os.fstat(own.fileno()).st_mode):
-        sys.stderr = Unread(own.fileno(), tell)
+def keep_writing(tell: Callable[..., object], stream: Literal["stderr", "stdout"] = "stderr") -> None:
+    """Replace that stream of `sys`, unless another object has already replaced it. `tell(event, lines=7)` logs how
+    many lines were dropped."""
+    own = getattr(sys, f"__{stream}__")
+    if own is not None and getattr(sys, stream) is own and not stat.S_ISREG(os.fstat(own.fileno()).st_mode):
+        setattr(sys, stream, Unread(own.fileno(), tell))
 
 
 class Unread(io.TextIOBase):
@@ -65,7 +65,7 @@ class Unread(io.TextIOBase):
             return len(text)
         self._waiting.put(text)
         if self._thread is None:
-            self._thread = Thread(target=self._write_on, name="standard error", daemon=True)
+            self._thread = Thread(target=self._write_on, name="output", daemon=True)
             self._thread.start()
         return len(text)
 
