@@ -24,7 +24,7 @@ from raftkv_core.node.copies import restore as make_restore
 from raftkv_core.node.revisions import moment
 from raftkv_core.registry import Registry
 
-__all__ = ["MinRevision", "backup", "restore", "show_progress"]
+__all__ = ["MinRevision", "ShortRevisions", "backup", "restore", "show_progress"]
 
 ConfigPath = Annotated[
     Path, typer.Option("--config", "-c", help="The node's configuration file.", show_default=False)
@@ -38,6 +38,16 @@ MinRevision = Annotated[
         min=0,
         max=(1 << 53) - 1,  # larger numbers lose digits in programs that read JSON numbers as floats
         show_default=False,
+    ),
+]
+
+ShortRevisions = Annotated[
+    bool,
+    typer.Option(
+        "--short-revisions",
+        help="Keep revisions below 10^14, for clients in Lua such as APISIX. Fencing tokens stay safe only if no "
+        "cluster with this data was restored or recovered without this option, or averaged over 16,384 writes a "
+        "second.",
     ),
 ]
 
@@ -82,21 +92,23 @@ def restore(
     file: Annotated[Path, typer.Argument(help="A backup.", show_default=False)],
     config: ConfigPath,
     min_revision: MinRevision = None,
+    short_revisions: ShortRevisions = False,
 ) -> None:
     """Create a data directory from a backup; then start the node with `raftkv serve` and the same configuration.
 
     The data directory must be empty. If the members of a cluster start together (`cluster.members`), run this on each
-    of them, with the same file and the same --min-revision, if any. New revisions start far above those in the
+    of them, with the same file and the same options. New revisions start far above those in the
     backup, so older revisions cannot be read, and nodes that still hold the old data cannot join. The new revisions
     are derived from the clock: if it is behind the backup's, --min-revision is required.
     """
     resolved, registry = _resolve(config)
     with show_progress("restore") as progress:
-        meta = make_restore(resolved, registry, file, progress, min_revision=min_revision)
+        meta = make_restore(resolved, registry, file, progress, min_revision=min_revision, short=short_revisions)
     typer.echo(f"{resolved.node.data_dir}: {meta.state.keys:,} keys as of revision {meta.state.revision}")
     _say_age(read_backup(file))
     if others := [node_id for node_id in resolved.cluster.members if node_id != resolved.node.id]:
-        typer.echo(f"Restore the same file on {', '.join(others)} too before you start the nodes.")
+        how = ", with the same options," if short_revisions or min_revision is not None else ""
+        typer.echo(f"Restore the same file on {', '.join(others)} too{how} before you start the nodes.")
     if not resolved.node.bootstrap:
         unless = " If another member has it, change nothing here." if others else ""
         typer.echo(f"For the first start, one node needs node.bootstrap = true, or BOOTSTRAP=true.{unless}")

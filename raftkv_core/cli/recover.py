@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from raftkv_core.cli._confirming import confirm_by_name
-from raftkv_core.cli.backup import MinRevision
+from raftkv_core.cli.backup import MinRevision, ShortRevisions
 from raftkv_core.config import load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.observability import configure_logging, get_logger
@@ -29,6 +29,7 @@ def recover(
         bool, typer.Option("--force-new-cluster", help="Create the cluster. Without it, only show the node's data.")
     ] = False,
     min_revision: MinRevision = None,
+    short_revisions: ShortRevisions = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Make a stopped node the only member of a new cluster, with its data.
@@ -53,7 +54,9 @@ def recover(
             )
         confirm_by_name(found.cluster_name, yes=yes)
 
-    found = make_cluster(resolved, registry, get_logger("raftkv.recover"), confirm, min_revision=min_revision)
+    found = make_cluster(
+        resolved, registry, get_logger("raftkv.recover"), confirm, min_revision=min_revision, short=short_revisions
+    )
     what = "completed an interrupted recovery" if found is None else f"{found.keys:,} keys as of {found.revision:,}"
     typer.echo(
         f"{resolved.node.data_dir}: {what}; start the node with `raftkv serve {config}`, then add others with new "

@@ -28,18 +28,47 @@ from raftkv_core.machine.meta import (
 )
 from raftkv_core.machine.records import ROW_OVERHEAD, row_hash
 
-__all__ = ["REVISIONS_A_SECOND", "REVISIONS_SKIPPED", "begin_new_history", "continue_after_seal"]
+__all__ = [
+    "REVISIONS_A_SECOND",
+    "REVISIONS_SKIPPED",
+    "SHORT_BASE_MAX",
+    "SHORT_REVISIONS_A_SECOND",
+    "base_revision",
+    "begin_new_history",
+    "continue_after_seal",
+]
 
 REVISIONS_A_SECOND: Final = 1 << 20
 """A new history on existing data begins at this revision times the seconds since 1970."""
 REVISIONS_SKIPPED: Final = 1 << 32
 """Distance of the new revisions from those of the data, if the clock is wrong."""
+SHORT_REVISIONS_A_SECOND: Final = 1 << 14
+"""The rate for clients that keep only 14 digits of a number. It reaches `SHORT_BASE_MAX` in the year 2144."""
+SHORT_BASE_MAX: Final = 9 * 10**13
+"""Short revisions begin here at the latest, which leaves 10^13 writes with 14 digits."""
 
 
-def begin_new_history(txn: WriteTransaction, min_revision: int = 0) -> None:
+def base_revision(revision: int, identity: HistoryIdentity, now_s: float) -> int:
+    """Return the base for the `genesis` of a store at `revision`: above all revisions that were ever used.
+
+    A store with data but no history was restored, or its cluster was abandoned. The same data may have been restored
+    before, so the new revisions begin by the clock, with more revisions per second than a cluster can write. Short
+    revisions allow for fewer writes.
+    """
+    if not revision:
+        return 0
+    if identity.base_revision:
+        by_now = min(int(now_s) * SHORT_REVISIONS_A_SECOND, identity.base_revision)
+    else:
+        by_now = int(now_s) * REVISIONS_A_SECOND
+    return by_now if by_now > revision else revision + REVISIONS_SKIPPED
+
+
+def begin_new_history(txn: WriteTransaction, min_revision: int = 0, *, short: bool = False) -> None:
     """Rewrite `meta` and drop `members` in `txn`, which the caller commits.
 
-    The new history begins above `min_revision`, which must be the same on every member.
+    The new history begins above `min_revision`, which must be the same on every member. With `short`, it begins at
+    `SHORT_BASE_MAX` at the latest, if this member proposes its `genesis`.
     """
     meta = read_meta(txn)
     state = meta.state
@@ -51,7 +80,10 @@ def begin_new_history(txn: WriteTransaction, min_revision: int = 0) -> None:
     state.index = state.term = state.sealed_index = state.sealed_term = 0
     state.compacted = state.revision = max(state.revision, min_revision)
     txn.put("meta", STATE_KEY, state.encode())
-    txn.delete("meta", IDENTITY_KEY)
+    if short:
+        txn.put("meta", IDENTITY_KEY, HistoryIdentity(base_revision=SHORT_BASE_MAX).encode())
+    else:
+        txn.delete("meta", IDENTITY_KEY)
     txn.delete("meta", ENGINE_KEY)
     txn.delete("meta", SEAL_KEY)
     txn.delete("meta", LABEL_KEY)

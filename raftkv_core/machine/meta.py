@@ -127,6 +127,7 @@ class HistoryIdentity:
     cluster_id: bytes = b""
     history_id: bytes = b""
     base_revision: int = 0
+    """Before genesis: the highest base that it may choose, or 0 for any (see `histories`)."""
 
     def encode(self) -> bytes:
         packed: bytes = msgpack.packb([self.cluster_id, self.history_id, self.base_revision])

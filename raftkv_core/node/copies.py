@@ -24,7 +24,7 @@ from raftkv_core.machine.histories import begin_new_history
 from raftkv_core.machine.labels import LABEL_BYTES_MAX, Label, Labelling, read_label
 from raftkv_core.machine.meta import Meta, read_meta
 from raftkv_core.machine.stream import StreamHeader, install, read_header
-from raftkv_core.node.revisions import check_clock
+from raftkv_core.node.revisions import check_revisions
 from raftkv_core.node.stream_file import chunks_of, make_storage
 from raftkv_core.node_socket.calls import NoArguments
 from raftkv_core.node_socket.client import NodeClient
@@ -113,11 +113,10 @@ async def _confirm(client: NodeClient, node_id: str, *, stale: bool) -> Label:
     return Label(now_s, None if behind_s is None else int(now_s - behind_s))
 
 
-def check_backup(source: Path, min_revision: int | None = None) -> None:
+def check_backup(source: Path, min_revision: int | None = None, *, short: bool = False) -> None:
     """Raise the errors that `restore` would raise before it reads the data: StreamInvalid, OSError or ConfigError."""
     header, label = read_backup(source)
-    if min_revision is None:
-        check_clock(header.revision, 0 if label is None else label.made_s)
+    check_revisions(header.revision, 0 if label is None else label.made_s, min_revision=min_revision, short=short)
 
 
 def read_backup(source: Path) -> Backup:
@@ -134,13 +133,19 @@ def read_backup(source: Path) -> Backup:
 
 
 def restore(
-    config: Config, registry: Registry, source: Path, progress: Progress, *, min_revision: int | None = None
+    config: Config,
+    registry: Registry,
+    source: Path,
+    progress: Progress,
+    *,
+    min_revision: int | None = None,
+    short: bool = False,
 ) -> Meta:
     """Fill the data directory of `config` from a backup and return its metadata. The next start of the node serves
     it.
 
     New revisions begin above `min_revision` and above those of the backup. Without `min_revision` they follow the
-    clock; a clock that is behind the backup's is refused with ConfigError.
+    clock; a clock that is behind the backup's is refused with ConfigError. `short` keeps them below 10^14.
 
     A directory that holds data is refused. A member that was started before it was restored holds none: it keeps its
     log and its identity, by which the other members know it. After any error (StreamInvalid, StorageError, OSError)
@@ -150,10 +155,10 @@ def restore(
     was_empty = not layout.holds_data()
     if not was_empty and not layout.unrestored_file.exists():
         raise _holds_data(layout)
-    check_backup(source, min_revision)
+    check_backup(source, min_revision, short=short)
     with DataDirectory.open(config, restoring=was_empty) as data:  # if killed from here on, it begins no cluster
         try:
-            return _fill(data, config, registry, source, progress, min_revision=min_revision or 0)
+            return _fill(data, config, registry, source, progress, min_revision=min_revision or 0, short=short)
         except BaseException:
             if was_empty:
                 data.forget()
@@ -161,7 +166,14 @@ def restore(
 
 
 def _fill(
-    data: DataDirectory, config: Config, registry: Registry, source: Path, progress: Progress, *, min_revision: int
+    data: DataDirectory,
+    config: Config,
+    registry: Registry,
+    source: Path,
+    progress: Progress,
+    *,
+    min_revision: int,
+    short: bool,
 ) -> Meta:
     storage, keeper = make_storage(config, registry, data)
     try:
@@ -174,7 +186,7 @@ def _fill(
         try:
             meta = install(chunks_of(source), target, progress, with_changes=False)
             with target.write() as txn:
-                begin_new_history(txn, min_revision)
+                begin_new_history(txn, min_revision, short=short)
                 txn.commit()
         except BaseException:
             target.discard()

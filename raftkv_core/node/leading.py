@@ -13,7 +13,7 @@ from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.consensus import Clock
 from raftkv_core.machine import commands
 from raftkv_core.machine.commands import Outcome
-from raftkv_core.machine.histories import REVISIONS_A_SECOND, REVISIONS_SKIPPED
+from raftkv_core.machine.histories import base_revision
 from raftkv_core.machine.settings import DEFAULTS, check_settings
 from raftkv_core.machine.state import StateMachine
 
@@ -77,22 +77,10 @@ class Genesis:
             self._cluster_id or self._draw_id(),
             history_id,
             {**DEFAULTS, **self._machine.settings, **self._settings},
-            base_revision=self._base_revision(state.revision),
+            base_revision=base_revision(state.revision, self._machine.identity, self._now_s()),
             base=state.base,
         )
         self._begin_history(command, history_id, TIMEOUT_S).add_done_callback(self._ended)
-
-    def _base_revision(self, revision: int) -> int:
-        """Return a revision above all that were ever used.
-
-        A store with data but no history was restored, or its cluster was abandoned. The same data may have been
-        restored before, so the new revisions begin by the clock, with more revisions per second than a cluster can
-        write.
-        """
-        if not revision:
-            return 0
-        by_now = int(self._now_s()) * REVISIONS_A_SECOND
-        return by_now if by_now > revision else revision + REVISIONS_SKIPPED
 
     def _ended(self, outcome: asyncio.Future[Outcome]) -> None:
         """A failed proposal is repeated at the next poll. If both are applied, the second is refused."""

@@ -25,7 +25,7 @@ from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_core.machine.histories import begin_new_history
 from raftkv_core.machine.meta import read_meta
 from raftkv_core.node.assembly import Assembly, Surroundings
-from raftkv_core.node.revisions import check_clock
+from raftkv_core.node.revisions import check_revisions
 from raftkv_core.offline.parts import OfflineParts, begin_engine, change_store
 from raftkv_core.progress import progress
 from raftkv_core.registry import Registry
@@ -54,13 +54,14 @@ def recover(
     confirm: Callable[[Survivor], None],
     *,
     min_revision: int | None = None,
+    short: bool = False,
 ) -> Survivor | None:
     """Make the stopped node of `config` the only member of a new cluster with its data.
 
     `confirm` is called before anything changes, and raises an exception to refuse. Returns the recovered data, or
     None if this completed an interrupted recovery, which was confirmed before. New revisions start above
-    `min_revision`. Without it, they are derived from the clock, which must not be behind the data. Raises
-    ConfigError, DataDirectoryError or StorageError.
+    `min_revision`. Without it, they are derived from the clock, which must not be behind the data. `short` keeps them
+    below 10^14. Raises ConfigError, DataDirectoryError or StorageError.
     """
     if "replicated" not in capabilities(config, registry):
         raise ConfigError(
@@ -74,12 +75,11 @@ def recover(
             _check_trusted(data)
             survivor = asyncio.run(_apply_log(around, confirm))
             _check_trusted(data)  # applying the log may have revealed a difference
-            if min_revision is None:
-                check_clock(survivor.revision)
+            check_revisions(survivor.revision, min_revision=min_revision, short=short)
             data.begin_recovery()
         logger.warning("a new cluster is made of what this node has; what only others had is lost")
         with progress("beginning a new history"):
-            change_store(config, registry, data, partial(_begin_history, min_revision or 0))
+            change_store(config, registry, data, partial(_begin_history, min_revision or 0, short=short))
             data.clear_engine()
             node = config.node
             asyncio.run(begin_engine(around, [Member(node.id, node.raft_advertise or node.raft_bind)]))
@@ -151,6 +151,6 @@ def _survivor(around: Surroundings, parts: Assembly, last: Position) -> Survivor
     )
 
 
-def _begin_history(min_revision: int, txn: WriteTransaction) -> None:
+def _begin_history(min_revision: int, txn: WriteTransaction, *, short: bool) -> None:
     if read_meta(txn).identity.history_id:
-        begin_new_history(txn, min_revision)
+        begin_new_history(txn, min_revision, short=short)

@@ -112,5 +112,5 @@ def restore_from_solo(folder: Path, config: Config) -> None:
     restore(config, Registry.discover(), file, lambda _done, _all: None)
 
 
-def do_recover(config: Config, asked: list[Survivor], *, min_revision: int | None = None) -> Survivor | None:
-    return recover(config, Registry.discover(), recorded_logger([]), asked.append, min_revision=min_revision)
+def do_recover(config: Config, asked: list[Survivor], **options: Any) -> Survivor | None:
+    return recover(config, Registry.discover(), recorded_logger([]), asked.append, **options)

@@ -9,17 +9,27 @@ from unittest.mock import ANY
 
 import pytest
 
+from raftkv_core.builtin.memory import MemoryStorage
 from raftkv_core.config import Config
 from raftkv_core.errors import ConfigError, Unavailable
 from raftkv_core.interfaces.consensus import Member
 from raftkv_core.machine import commands
-from raftkv_core.machine.histories import REVISIONS_A_SECOND
+from raftkv_core.machine.histories import (
+    REVISIONS_A_SECOND,
+    SHORT_REVISIONS_A_SECOND,
+    base_revision,
+    begin_new_history,
+)
+from raftkv_core.machine.meta import read_meta
 from raftkv_core.node import copies, revisions
 from raftkv_core.node.copies import backup, restore
 from raftkv_core.registry import Registry
 from tests.integration.recovering import add, do_recover, make_config, running
 
 pytestmark = pytest.mark.timeout(120)
+
+SHORT = 10**14
+"""Lua writes numbers from here on with an exponent."""
 
 
 def quiet(_done: int, _total: int) -> None:
@@ -30,6 +40,19 @@ async def write(config: Config) -> int:
     """Put a key, and return its revision, which a lock would hand out as a token."""
     async with running(config) as node:
         return (await node.store.propose(commands.put(b"key", b"value"))).revision
+
+
+def saved(folder: Path) -> Path:
+    """Return the backup of a store with one key."""
+    config, file = make_config(folder / "saved", "solo"), folder / "backup"
+
+    async def save() -> None:
+        async with running(config) as node:
+            await node.store.propose(commands.put(b"key", b"value"))
+            await backup(config, file, quiet)
+
+    asyncio.run(save())
+    return file
 
 
 @pytest.mark.parametrize(
@@ -73,14 +96,7 @@ def test_a_backup_that_is_restored_twice_gives_no_token_twice(
 ) -> None:
     """A clock that is behind is refused before anything is written. Giving the revision that the first store
     reached works, whatever the clock says."""
-    config, file = make_config(tmp_path / "old", "solo"), tmp_path / "backup"
-
-    async def save() -> None:
-        async with running(config) as node:
-            await node.store.propose(commands.put(b"key", b"value"))
-            await backup(config, file, quiet)
-
-    asyncio.run(save())
+    file = saved(tmp_path)
     first, second = make_config(tmp_path / "first", "solo"), make_config(tmp_path / "second", "solo")
     restore(first, Registry.discover(), file, quiet)
     token = asyncio.run(write(first))
@@ -113,3 +129,53 @@ def test_a_recovery_by_a_clock_that_is_behind_is_refused(tmp_path: Path) -> None
     assert asyncio.run(write(config)) == reached + 1
     assert do_recover(config, [], min_revision=2 * reached) is not None
     assert asyncio.run(write(config)) > 2 * reached
+
+
+@pytest.mark.parametrize(
+    "engine",
+    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+)
+def test_short_revisions_stay_short_and_rise(tmp_path: Path, engine: str) -> None:
+    """They follow the clock through a restore, a restart and a recovery. Without the option they become long, and
+    then cannot be made short again."""
+    config, began_s = make_config(tmp_path / "data", engine), int(time.time())
+    restore(config, Registry.discover(), saved(tmp_path), quiet, short=True)
+    restored = asyncio.run(write(config))
+    assert began_s * SHORT_REVISIONS_A_SECOND < restored < SHORT
+    do_recover(config, [], short=True)
+    recovered = asyncio.run(write(config))
+    assert restored + 1 < recovered < SHORT
+    do_recover(config, [])
+    long = asyncio.run(write(config))
+    assert long > began_s * REVISIONS_A_SECOND
+    with pytest.raises(ConfigError, match=rf"above {long}, .*Leave out --short-revisions"):
+        do_recover(config, [], short=True)
+    assert asyncio.run(write(config)) == long + 1
+
+
+def test_short_revisions_respect_the_minimum(tmp_path: Path) -> None:
+    """One that is too high for them is refused before anything is written."""
+    config, file = make_config(tmp_path / "data", "solo"), saved(tmp_path)
+    with pytest.raises(ConfigError, match=r"cannot stay below 10\^14"):
+        restore(config, Registry.discover(), file, quiet, min_revision=SHORT - 1, short=True)
+    assert not Path(config.node.data_dir).exists()
+    restore(config, Registry.discover(), file, quiet, min_revision=8 * 10**13, short=True)
+    assert 8 * 10**13 < asyncio.run(write(config)) < SHORT
+
+
+def test_short_revisions_of_a_later_restore_are_higher_whatever_the_year(tmp_path: Path) -> None:
+    """The same backup gives no token twice, and a clock that is centuries ahead does not make them long."""
+    with MemoryStorage(tmp_path, None).write() as txn:
+        begin_new_history(txn, short=True)
+        identity = read_meta(txn).identity
+    first, second, last = (base_revision(7, identity, now_s) for now_s in (1.8e9, 1.8e9 + 60, 1e11))
+    assert second - first == 60 * 16_384
+    assert second < last <= SHORT - 10**13
+
+
+def test_short_revisions_that_are_ahead_of_the_clock_are_refused() -> None:
+    """The cluster wrote faster than they allow for, so an earlier restore of this data may have got further."""
+    ahead = int(time.time() + 3_600) * SHORT_REVISIONS_A_SECOND
+    with pytest.raises(ConfigError, match="--min-revision"):
+        revisions.check_revisions(ahead, min_revision=None, short=True)
+    revisions.check_revisions(ahead, min_revision=None, short=False)
