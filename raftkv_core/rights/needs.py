@@ -56,7 +56,8 @@ def check_command(caller: Caller, command: bytes) -> None:
         for right, start, end, place in _needs(op, arguments, ""):
             if right == "admin":
                 raise caller.lacks(right)
-            if not (caller.readable if right == "read" else caller.writable).cover(start, end):
+            rules = caller.readable if right == "read" else caller.writable
+            if not rules.cover(start, end) or not (right == "read" or rules.bounds):  # even for an empty range
                 raise caller.lacks_keys(right, start, end, place and f" ({place.lstrip('.')} of the transaction)")
     except (ValueError, TypeError, IndexError, RecursionError, msgpack.exceptions.UnpackException) as error:
         raise InvalidRequest("malformed command", code="malformed") from error
