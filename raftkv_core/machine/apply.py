@@ -22,7 +22,7 @@ from raftkv_core.machine.comparing import holds
 from raftkv_core.machine.counting import added
 from raftkv_core.machine.decode import BadCommand, decode_in_turn
 from raftkv_core.machine.history import HistoryBound
-from raftkv_core.machine.leases import Leases
+from raftkv_core.machine.leases import LEASE_RULES_FORM, Leases
 from raftkv_core.machine.meta import (
     IDENTITY_KEY,
     SEAL_KEY,
@@ -34,7 +34,7 @@ from raftkv_core.machine.meta import (
     encode_settings,
 )
 from raftkv_core.machine.names import Author, Names
-from raftkv_core.machine.operations import NO_BASE, Base, Op, format_of
+from raftkv_core.machine.operations import NO_BASE, Base, Op, count_parts, format_of
 from raftkv_core.machine.puts import put_run, unbury
 from raftkv_core.machine.records import (
     CHANGE_DELETE,
@@ -57,7 +57,7 @@ from raftkv_core.machine.released import amend
 from raftkv_core.machine.remembered import Remembered
 from raftkv_core.machine.side_rows import SideRows
 from raftkv_core.machine.together import put_together
-from raftkv_core.machine.wide import Steps, Wide
+from raftkv_core.machine.wide import ROW_BYTES, Steps, Wide
 from raftkv_core.values import WRITER, Outcome, Position, Status
 
 __all__ = ["SEALED", "Applier", "Check", "MemberReport"]
@@ -66,6 +66,10 @@ SEALED: Final = (
     "the store is sealed: nothing changes any more until its nodes were stopped and migrated (raftkv migrate)"
 )
 """The error for commands after the seal."""
+
+PAUSE_ROWS: Final = 2_500
+"""Rows after which apply pauses between two commands, or within the end of a lease. A pause wakes all watchers, so
+one transaction of the usual kind stays below it."""
 
 _MASK: Final = (1 << 64) - 1
 
@@ -127,6 +131,8 @@ class Applier:
         self._compared_bytes = 0
         self._touched_max = self._touched_bytes_max = 0
         self._form = 0
+        self._work = 0
+        """Rows handled since the last pause, except within wide transactions, which count their own."""
 
     def _know_history(self) -> None:
         """Update the fields that follow from `identity` and the seal, which every command reads."""
@@ -146,7 +152,7 @@ class Applier:
         self, commands: Sequence[bytes], at: Position, form: int, outcomes: list[Outcome]
     ) -> Steps[Outcome] | None:
         """Execute the encoded commands of the entry at `at` that have no outcome yet, by the rules of its format, and
-        append their outcomes. Stops at a wide transaction and returns its steps, which the caller must run."""
+        append their outcomes. Stops at a command that may pause, and returns its steps, which the caller must run."""
         self._form = form
         remembered = self.remembered if form >= _FORM_OF_TURNS else None
         authors = self.names.authors if form >= _FORM_OF_NAMES else {}
@@ -164,22 +170,27 @@ class Applier:
                     authors,
                 )
             if (done := len(outcomes)) < len(commands):
+                if self._work >= PAUSE_ROWS:
+                    return self._pause_and_execute(commands[done], at)
                 outcome = self.execute(commands[done], at)
                 if not isinstance(outcome, Outcome):
                     return outcome
                 outcomes.append(outcome)
+                self._work += self._touched + (self._touched_bytes + self._compared_bytes) // ROW_BYTES
         return None
 
     def execute(self, data: bytes, at: Position) -> Outcome | Steps[Outcome]:  # noqa: PLR0911 - one for each ending
         """Execute one encoded command of the entry at `at`."""
         state = self.state
         self.remembered.write_turns()
+        self._sub = self._touched = self._touched_bytes = self._compared_bytes = 0
         author, data = split_author(data) if self._form >= _FORM_OF_NAMES else (b"", data)
         try:
             command, data, turn, form = decode_in_turn(data, self._amend if self._released else None)
         except BadCommand as error:
             return Outcome(Status.INVALID, state.revision, str(error))
         op = command[0]
+        self._work += (len(self.names.authors) if op in _OF_NAMES else count_parts(command)) + len(data) // ROW_BYTES
         if not self.history_id and op != Op.GENESIS:
             return Outcome(Status.NO_GENESIS, state.revision, "the store has no history yet")
         self._by = self.leases.by = by = self.names.authors.get(author)
@@ -202,13 +213,12 @@ class Applier:
         saved = state.copy() if op in _MANY_STEPS or idempotency_key is not None else None
         self._at = at
         self._revision = state.revision + 1
-        self._sub = self._touched = self._touched_bytes = self._compared_bytes = 0
         self._touched_max, self._touched_bytes_max = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
         try:
             if form > max(2, self._form):
                 raise Refusal(Status.UNSUPPORTED, f"an entry of format {self._form} has no {Op(op).name}")
-            if op == Op.TXN_WIDE:
-                return self._execute_wide(command, data, turn)
+            if op in _IN_STEPS:
+                return self._execute_in_steps(command, data, turn, form)
             payload = _CARRY_OUT[op](self, *command[2:])
         except Refusal as refusal:
             self._buffer.roll_back()
@@ -217,16 +227,24 @@ class Applier:
             return Outcome(refusal.status, self.state.revision, str(refusal))
         return self._succeed(command, data, turn, form, payload)
 
-    def _execute_wide(self, command: Sequence[Any], data: bytes, turn: int) -> Steps[Outcome]:
+    def _execute_in_steps(self, command: Sequence[Any], data: bytes, turn: int, form: int) -> Steps[Outcome]:
         saved = self.state.copy()
-        self._touched_max, self._touched_bytes_max = WIDE_KEYS_MAX, WIDE_BYTES_MAX
         try:
-            payload = yield from self._wide.execute(self, *command[2:])
+            payload = yield from _IN_STEPS[command[0]](self, *command[2:])
         except Refusal as refusal:
             yield from self._wide.roll_back()
             self.state.become(saved)
             return Outcome(refusal.status, saved.revision, str(refusal))
-        return self._succeed(command, data, turn, format_of(Op.TXN_WIDE), payload)
+        return self._succeed(command, data, turn, form, payload)
+
+    def _pause(self) -> Steps[None]:
+        self._work = 0
+        yield
+
+    def _pause_and_execute(self, data: bytes, at: Position) -> Steps[Outcome]:
+        yield from self._pause()
+        outcome = self.execute(data, at)
+        return outcome if isinstance(outcome, Outcome) else (yield from outcome)
 
     def _succeed(self, command: Sequence[Any], data: bytes, turn: int, form: int, payload: Any) -> Outcome:
         """Finish a command that was not refused."""
@@ -399,6 +417,10 @@ class Applier:
             return [succeeded, [None] * len(operations)]
         return [succeeded, [_CARRY_OUT[op](self, *arguments) for op, *arguments in operations]]
 
+    def _txn_wide(self, *transaction: Sequence[Any]) -> Steps[Any]:
+        self._touched_max, self._touched_bytes_max = WIDE_KEYS_MAX, WIDE_BYTES_MAX
+        return self._wide.execute(self, *transaction)
+
     def _holds(self, key: bytes, target: int, operator: int, operand: Any) -> bool:
         row = self._buffer.get("kv", table_key(key))
         if row is not None:
@@ -427,33 +449,33 @@ class Applier:
     def _keep_alive(self, leases: Sequence[int]) -> list[int]:
         return self.leases.keep_alive(leases, self.settings["tick_ms"])
 
-    def _revoke(self, lease: int) -> int:
+    def _revoke(self, lease: int) -> Steps[int]:
         if not self.leases.exists(lease):
             raise Refusal(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
-        self.leases.check_rights(lease)
-        return self._end(lease)
+        self.leases.check_revoke(lease)
+        return (yield from self._end(lease))
 
-    def _expire(self, lease: int, seen_expiry_ms: int) -> int:
-        return self._end(lease) if self.leases.is_over(lease, seen_expiry_ms, self.settings["tick_ms"]) else 0
+    def _expire(self, lease: int, seen_expiry_ms: int) -> Steps[int]:
+        if not self.leases.is_over(lease, seen_expiry_ms, self.settings["tick_ms"]):
+            return 0
+        return (yield from self._end(lease))
 
-    def _end(self, lease: int) -> int:
-        """Remove the lease and its keys, or as many keys as one command may remove."""
-        doomed: list[tuple[bytes, bytes]] = []
-        size = 0
-        for key in self.leases.keys(lease):
-            tkey = table_key(key)
-            row = self._buffer.get("kv", tkey)
-            assert row is not None, "a lease names the keys that name it"
-            size += len(row)
-            if len(doomed) == COMMAND_KEYS_MAX or size > COMMAND_REPLACED_BYTES_MAX:
+    def _end(self, lease: int) -> Steps[int]:
+        """Remove the lease and its keys, or as many keys as one command may remove. Returns their number."""
+        keys_max, bytes_left = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
+        if self.state.form >= LEASE_RULES_FORM:
+            keys_max, bytes_left = WIDE_KEYS_MAX, WIDE_BYTES_MAX
+        for removed, (tkey, row) in enumerate(self.leases.records(lease)):
+            bytes_left -= len(row)
+            if removed == keys_max or bytes_left < 0:
                 self.leases.end(lease)
-                break
-            doomed.append((tkey, row))
-        else:
-            self.leases.drop(lease)
-        for tkey, row in doomed:
+                return removed
             self.remove(tkey, row)
-        return len(doomed)
+            self._work += 1 + len(row) // ROW_BYTES
+            if self._work >= PAUSE_ROWS:
+                yield from self._pause()
+        self.leases.drop(lease)
+        return self._sub
 
     # ---------------------------------------------------------------- the store itself
 
@@ -589,8 +611,6 @@ _CARRY_OUT: Final[Mapping[int, Callable[..., Any]]] = {
     Op.NAMES_SEEN: Applier._see_names,
     Op.LEASE_GRANT: Applier._grant,
     Op.LEASE_KEEPALIVE: Applier._keep_alive,
-    Op.LEASE_REVOKE: Applier._revoke,
-    Op.EXPIRE: Applier._expire,
     Op.ADD: Applier._add,
     Op.PUT_LEASED: Applier._put_leased,
     Op.TXN_LEASED: Applier._txn,
@@ -598,6 +618,14 @@ _CARRY_OUT: Final[Mapping[int, Callable[..., Any]]] = {
     Op.ADVERTISE: Applier._advertise,
     Op.FORMAT_5: lambda _applier: None,  # `_succeed` raises the format
 }
+
+_IN_STEPS: Final[Mapping[int, Callable[..., Steps[Any]]]] = {
+    Op.TXN_WIDE: Applier._txn_wide,
+    Op.LEASE_REVOKE: Applier._revoke,
+    Op.EXPIRE: Applier._expire,
+}
+_OF_NAMES: Final = frozenset((Op.NAME_ADD, Op.NAME_REMOVE))
+"""Operations that encode all names again."""
 
 _FORM_OF_TURNS: Final = format_of(Op.IN_TURN)
 _FORM_OF_NAMES: Final = format_of(Op.BY)

@@ -31,6 +31,7 @@ __all__ = [
     "COMMAND_OVERHEAD_BYTES",
     "COMMAND_WEIGHT_MAX",
     "ENTRY_WEIGHT_MAX",
+    "WIDE_WEIGHT_MAX",
     "DecodedEntry",
     "ProposalId",
     "check_entry",
@@ -151,10 +152,10 @@ def decode_entry(data: bytes) -> DecodedEntry:
 
 def command_weight(command: Sequence[Any]) -> int:
     """Return an upper limit for the records that a decoded command may replace or compare, in units of the largest
-    value (1 to 16; up to 48 for a wide transaction)."""
+    value (1 to 16; up to 48 for a wide transaction or the end of a lease)."""
     op = command[0]
     if op in (Op.LEASE_REVOKE, Op.EXPIRE):
-        return COMMAND_WEIGHT_MAX
+        return WIDE_WEIGHT_MAX
     if op == Op.DELETE:
         return 1 if command[3] is None else COMMAND_WEIGHT_MAX
     if op in (Op.TXN, Op.TXN_LEASED):
@@ -169,7 +170,7 @@ def command_weight(command: Sequence[Any]) -> int:
 
 
 def _wide_weight(operation: Sequence[Any]) -> int:
-    """Weigh only what stays in memory. The time for compares and counts needs no limit, because apply pauses."""
+    """Weigh only what stays in memory. `node/costly.py` weighs the time for compares and counts."""
     op = operation[0]
     if op == Op.TXN_WIDE:
         return 0

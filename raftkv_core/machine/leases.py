@@ -6,11 +6,13 @@
 | lease_keys | id, key | - |
 | lease_expiry | expiry, id | - |
 
-A lease may have more keys than one command may remove. It then has expiry 0 while it ends: no client can use it any
-more, and further `expire` commands remove the rest.
+A lease ends with its keys in one revision, up to the limits of a wide transaction; in a store below format 5, those
+of an ordinary one. A larger lease has expiry 0 while it ends: no client can use it any more, and further `expire`
+commands remove the rest.
 
 A lease belongs to the name that made it. Its row keeps that author (`authors.py`) with the epoch in which its keys
-were last found writable, so renewals look at the keys again only after the name has lost a right.
+were last found writable, so renewals look at the keys again only after the name has lost a right. A revoke
+always does from format 5 on, because an admin may have attached any key.
 """
 
 from __future__ import annotations
@@ -20,21 +22,24 @@ from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple
 
-from raftkv_core.limits import FORMAT
+from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
 from raftkv_core.machine.authors import name_of
 from raftkv_core.machine.buffer import Refusal, WriteBuffer
-from raftkv_core.machine.entries import COMMAND_WEIGHT_MAX
+from raftkv_core.machine.entries import WIDE_WEIGHT_MAX
 from raftkv_core.machine.meta import State
 from raftkv_core.machine.names import Author
-from raftkv_core.machine.records import check_head
+from raftkv_core.machine.operations import Op, format_of
+from raftkv_core.machine.records import check_head, table_key
 from raftkv_core.machine.side_rows import Expiries, SideRows, expiry_ms
 from raftkv_core.values import Status
 
-__all__ = ["LeaseRow", "Leases", "decode_lease", "lease_key"]
+__all__ = ["LEASE_RULES_FORM", "LeaseRow", "Leases", "decode_lease", "lease_key"]
 
 _ROW: Final = Struct(">BBQQB")
 _NOTHING: Final = bytes((FORMAT, 0))
 ID_BYTES: Final = 8
+LEASE_RULES_FORM: Final = format_of(Op.FORMAT_5)
+_PAGE_KEYS: Final = 256
 
 
 class LeaseRow(NamedTuple):
@@ -98,7 +103,7 @@ class Leases:
             return [self._keep_alive(lease, tick_ms) for lease in leases]
         lost = {lease for lease in dict.fromkeys(leases) if self._has_lost(lease)}
         if lost and len(leases) == 1:
-            self.check_rights(*leases)
+            self._check_rights(*leases)
         return [0 if lease in lost else self._keep_alive(lease, tick_ms) for lease in leases]
 
     def _keep_alive(self, lease: int, tick_ms: int) -> int:
@@ -110,8 +115,34 @@ class Leases:
         self._move(lease, row, expiry_ms(self._state, given_ms(row.ttl_ms), tick_ms))
         return row.ttl_ms
 
-    def check_rights(self, lease: int) -> None:
-        """Raise Refusal if the current name may not renew or end the lease."""
+    def check_revoke(self, lease: int) -> None:
+        """Raise Refusal if the current name may not end the lease."""
+        self._check_rights(lease)
+        if self.by and self._state.form >= LEASE_RULES_FORM and self._has_foreign_key(lease, self.by):
+            raise Refusal(
+                Status.FORBIDDEN,
+                f"lease {lease:x} has a key that {self.by.name} may not write; let it expire, or ask an admin to "
+                "revoke it",
+            )
+
+    def needs_format_5(self, lease: int, by: Author | None = None) -> bool:
+        """Return whether ending the lease now, in the name of `by`, has another result from format 5 on."""
+        row = self._row(lease)
+        if row is None or not row.expiry_ms:
+            return False
+        if by is not None and not by.is_admin:
+            if name_of(row.author) != by.name:
+                return False
+            if self._has_foreign_key(lease, by):
+                return row.author == by.encoded
+        size = 0
+        for count, (_tkey, record) in enumerate(self.records(lease), 1):
+            size += len(record)
+            if count > COMMAND_KEYS_MAX or size > COMMAND_REPLACED_BYTES_MAX:
+                return True
+        return False
+
+    def _check_rights(self, lease: int) -> None:
         if self.by is not None and self._has_lost(lease):
             raise Refusal(Status.FORBIDDEN, f"{self.by.name} may no longer write all keys of lease {lease:x}")
 
@@ -122,7 +153,10 @@ class Leases:
         if by is None or by.is_admin or row is None or row.author == by.encoded:
             return False
         self._check_owner(lease, row)
-        at: bytes | None = b""
+        return self._has_foreign_key(lease, by)
+
+    def _has_foreign_key(self, lease: int, by: Author) -> bool:
+        at = None if by.is_admin else b""
         while at is not None and (key := next(self.keys(lease, at), None)) is not None:
             if key not in by.writable:
                 return True
@@ -160,6 +194,20 @@ class Leases:
         begin = lease_key(lease) + start
         return (key[ID_BYTES:] for key, _row in self._buffer.scan("lease_keys", begin, lease_key(lease + 1)))
 
+    def records(self, lease: int) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the table keys and records of the lease's keys. The caller may remove those that it has seen,
+        and may pause."""
+        start = b""
+        while True:
+            page = [*islice(self.keys(lease, start), _PAGE_KEYS)]
+            for tkey in map(table_key, page):
+                record = self._buffer.get("kv", tkey)
+                assert record is not None, "a lease names the keys that name it"
+                yield tkey, record
+            if len(page) < _PAGE_KEYS:
+                return
+            start = page[-1] + b"\0"
+
     def weight(self, lease: int) -> int:
         """Return the weight of a command that ends the lease, like `entries.command_weight`: one for each key, up to
         the maximum.
@@ -169,7 +217,7 @@ class Leases:
         row = self._row(lease)
         if row is not None and row.own:
             return 1
-        return max(1, sum(1 for _key in islice(self.keys(lease), COMMAND_WEIGHT_MAX)))
+        return max(1, sum(1 for _key in islice(self.keys(lease), WIDE_WEIGHT_MAX)))
 
     def drop(self, lease: int) -> None:
         """Remove a lease that has no keys left."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftkv_core.errors import InvalidRequest
 
-__all__ = ["NO_BASE", "Base", "Op", "Operator", "Target", "format_of", "transactions"]
+__all__ = ["NO_BASE", "Base", "Op", "Operator", "Target", "count_parts", "format_of", "transactions"]
 
 
 class Op(IntEnum):
@@ -55,6 +55,8 @@ class Op(IntEnum):
     """Only raises the store's format, which changes the rules of some older operations: see `node/formats.py`."""
 
 
+_MADE_OF_LISTS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.LEASE_KEEPALIVE))
+
 _LAST_OPERATIONS: Final = (Op.CHECK, Op.IN_TURN, Op.NAMES_SEEN)
 """The last operation of each released format, from 2 on. A released format never gains an operation."""
 
@@ -73,6 +75,15 @@ def transactions(
     for operation in operations:
         if operation[0] == Op.TXN_WIDE:
             yield from transactions(*operation[1:])
+
+
+def count_parts(command: Sequence[Any]) -> int:
+    """Return the number of compares, operations or leases in a checked command, at least 1. The time to check and to
+    apply it grows with them."""
+    op = command[0]
+    if op == Op.TXN_WIDE:
+        return 1 + sum(len(compares) + len(operations) for compares, operations in transactions(*command[2:]))
+    return 1 + sum(map(len, command[2:])) if op in _MADE_OF_LISTS else 1
 
 
 class Base(NamedTuple):

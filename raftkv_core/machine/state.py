@@ -10,8 +10,9 @@ It tracks three positions: *applied* (the outcome is known) >= *visible* (commit
 processes can read it) >= *durable* (survives a power loss in storage). Entries at or below *applied* are skipped, so
 each entry is applied exactly once however often the log is replayed.
 
-A wide transaction may take long. With `may_pause`, `apply` returns in the middle of such an entry, and `resume`
-continues it. Nothing is committed until it is complete.
+An entry may take long: it may hold a wide transaction, end a large lease, or have many large commands. With
+`may_pause`, `apply` returns in the middle of such an entry, and `resume` continues it. Nothing is committed until it
+is complete.
 
 Use the machine only on the event loop's thread. Only `write_commit` runs in another thread, on the layer from
 `begin_commit`.
@@ -20,8 +21,10 @@ Use the machine only on the event loop's thread. Only `write_commit` runs in ano
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import count
+from operator import itemgetter
+from typing import Any, NamedTuple, NoReturn
 
 from raftkv_core.errors import MachineFault, RaftkvError
 from raftkv_core.interfaces.storage import Storage
@@ -37,9 +40,8 @@ from raftkv_core.machine.history import (
     without_forgotten_preimages,
 )
 from raftkv_core.machine.meta import ENGINE_KEY, STATE_KEY, Meta, State, read_meta
-from raftkv_core.machine.operations import format_of
 from raftkv_core.machine.reads import change_of
-from raftkv_core.machine.records import CHANGE_KEY, change_key, changed_key, decode_change
+from raftkv_core.machine.records import CHANGE_KEY, CHANGE_PUT, change_key, changed_key, decode_change
 from raftkv_core.machine.wide import Steps
 from raftkv_core.values import Change, Entry, EntryKind, Position, new
 
@@ -48,9 +50,10 @@ __all__ = ["Applied", "StateMachine"]
 DIGEST_EVERY_INDEXES = 1_024
 DIGESTS_KEPT = 64
 _GENESIS = bytes((Op.GENESIS,))
-_FORM_WIDE = format_of(Op.TXN_WIDE)
-
-ChangeT = TypeVar("ChangeT")
+_KIND = itemgetter(slice(1, 4, 2))
+_PUTS = frozenset(map(bytes, ((Op.PUT, 0xC4), (Op.PUT, 0xC5), (Op.IN_TURN, Op.PUT))))
+"""The `_KIND` of plain puts: the operation, then the head of the key or the inner operation. Their entries never
+pause, which saves a copy of the state."""
 
 
 class Applied(NamedTuple):
@@ -77,8 +80,9 @@ class StateMachine(Applier):
         """History may be left to remove after the last commit."""
         self._torn = False
         """A fault interrupted an entry."""
-        self.on_executed: Callable[[int, DecodedEntry, Sequence[Outcome], int], None] | None = None
-        """Called after the commands of each entry, with its index, their outcomes and the revision before them."""
+        self.on_executed: Callable[[int, DecodedEntry, Sequence[Outcome], int], Steps[None]] | None = None
+        """Called after the commands of each entry, with its index, their outcomes and the revision before them. Its
+        steps are part of the entry."""
         self._buffer = WriteBuffer(storage)
         self._load()
         self.durable = Position(0, 0)
@@ -172,18 +176,22 @@ class StateMachine(Applier):
     def changed_since(self, revision: int) -> list[tuple[int, bytes]]:
         """Return revision and key of each change above `revision`, in order. Call this before a commit begins,
         because that takes the changes."""
-        return self.changes_since(revision, changed_key)
-
-    def changes_since(self, revision: int, read: Callable[[bytes], ChangeT]) -> list[tuple[int, ChangeT]]:
-        """Like `changed_since`, but pass each encoded change through `read`."""
         changes = []
         for at, row in self._buffer.newest("changes"):
             changed_at, _sub = CHANGE_KEY.unpack(at)
             if changed_at <= revision:
                 break
             assert row is not None
-            changes.append((changed_at, read(row)))
+            changes.append((changed_at, changed_key(row)))
         return changes[::-1]
+
+    def changes_at(self, revision: int) -> Iterator[tuple[bytes, bool]]:
+        """Iterate over the keys that a revision of the current entry changed, with True for a put."""
+        for sub in count():
+            if (row := self._buffer.get("changes", change_key(revision, sub))) is None:
+                return
+            change = decode_change(row)
+            yield change.key, change.op == CHANGE_PUT
 
     def change(self, revision: int, sub: int) -> Change:
         """Return one of the changes of `changed_since`, with its records."""
@@ -233,7 +241,7 @@ class StateMachine(Applier):
         and pass the remaining entries again.
         """
         assert self.steps is None, "an entry is paused"
-        self._wide.work = 0
+        self._work = self._wide.work = 0
         done = self.applied.index
         if prev_index > done:
             raise MachineFault(f"entries after {prev_index} were handed over, but only {done} is applied: a gap")
@@ -250,7 +258,7 @@ class StateMachine(Applier):
                 form, history_id, proposal, commands = decoded = decode_entry(entry.data)
                 if history_id != self.history_id:
                     self._check_history(history_id, commands)
-                if form >= _FORM_WIDE:
+                if self.on_executed is not None or not _PUTS.issuperset(map(_KIND, commands)):
                     self.steps = self._in_steps(decoded, at)
                     while (applied := self.resume()) is None:
                         if may_pause:
@@ -259,10 +267,8 @@ class StateMachine(Applier):
                     done = at.index
                     continue
                 try:
-                    revision = self.state.revision
-                    self.execute_all(commands, at, form, outcomes)
-                    if self.on_executed is not None:
-                        self.on_executed(at.index, decoded, outcomes, revision)
+                    while (steps := self.execute_all(commands, at, form, outcomes)) is not None:
+                        outcomes.append(_finish(steps))
                 except Exception as error:  # noqa: BLE001 - raised again
                     self._tear(at, error)
             elif entry.kind not in (EntryKind.CONFIG, EntryKind.NOOP):
@@ -294,7 +300,7 @@ class StateMachine(Applier):
                 outcome = yield from steps
                 outcomes.append(outcome)
             if self.on_executed is not None:
-                self.on_executed(at.index, entry, outcomes, self._whole.revision)
+                yield from self.on_executed(at.index, entry, outcomes, self._whole.revision)
         except Exception as error:  # noqa: BLE001 - raised again
             self._tear(at, error)
         self._whole = self.state
@@ -433,3 +439,13 @@ class StateMachine(Applier):
     def close(self) -> None:
         """Close apply's read transaction. The caller closes the storage."""
         self._buffer.close()
+
+
+def _finish(steps: Steps[Outcome]) -> Outcome:
+    """Run steps without pausing."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as ended:
+            outcome: Outcome = ended.value
+            return outcome

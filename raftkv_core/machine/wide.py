@@ -29,11 +29,11 @@ from raftkv_core.machine.records import (
 )
 from raftkv_core.values import Status
 
-__all__ = ["Steps", "Wide"]
+__all__ = ["ROW_BYTES", "Steps", "Wide"]
 
 STEP_ROWS: Final = 500
 """Rows handled between two pauses, which takes a few milliseconds."""
-_ROW_BYTES: Final = 8 << 10
+ROW_BYTES: Final = 8 << 10
 """This many bytes take about as long as one more row."""
 
 ResultT = TypeVar("ResultT")
@@ -81,7 +81,7 @@ class Wide:
 
     def _is_due(self, size: int = 0) -> bool:
         """Count the work for a row of `size` bytes, and return whether to pause now."""
-        self.work += 1 + size // _ROW_BYTES
+        self.work += 1 + size // ROW_BYTES
         if self.work < STEP_ROWS:
             return False
         self.work = 0

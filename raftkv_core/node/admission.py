@@ -7,7 +7,10 @@ case, costs a few C calls; any other batch is checked command by command.
 
 from __future__ import annotations
 
+import asyncio
+from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import starmap
 from typing import Any, Final
 
@@ -18,12 +21,14 @@ from raftkv_core.machine.apply import SEALED
 from raftkv_core.machine.authors import split_author
 from raftkv_core.machine.decode import BadCommand, decode_in_turn
 from raftkv_core.machine.entries import command_weight, operation_of
-from raftkv_core.machine.operations import Op, format_of, transactions
+from raftkv_core.machine.operations import Op, count_parts, format_of, transactions
 from raftkv_core.machine.state import StateMachine
 from raftkv_core.machine.turns import INNER
 from raftkv_core.node.batches import Batch, Sink
+from raftkv_core.node.costly import cost_of
 from raftkv_core.node.digest_check import DigestCheck
 from raftkv_core.node.proposer import Proposer
+from raftkv_core.node.revokes import Revokes
 from raftkv_core.node.space import SpaceWatch
 
 __all__ = ["Admission"]
@@ -48,7 +53,13 @@ _CLIENTS: Final = frozenset(
 )
 """Operations that clients may propose; only nodes propose the others."""
 
-_PUTS: Final = (Op.PUT, Op.PUT_LEASED)
+TURN_PARTS: Final = 8_192
+"""Compares and operations that are checked before the event loop gets a turn, which takes about 15 milliseconds."""
+PART_BYTES: Final = 256
+"""This many bytes of a command count as one more part: attributes take long to check."""
+
+_PUTS: Final = frozenset((Op.PUT, Op.PUT_LEASED, Op.PUT_KEEPING, Op.ADD))
+_ADD: Final = int(Op.ADD)
 _IN_TURN: Final = int(Op.IN_TURN)
 _BY: Final = int(Op.BY)
 _FORM_OF_NAMES: Final = format_of(Op.BY)
@@ -65,6 +76,7 @@ class Admission:
         machine: StateMachine,
         space: SpaceWatch,
         digest_check: DigestCheck,
+        revokes: Revokes,
         *,
         value_bytes: int,
         check_format: Callable[[int], None],
@@ -77,6 +89,9 @@ class Admission:
         self._digest_check = digest_check
         self._value_bytes = value_bytes
         self._check_format = check_format
+        self._revokes = revokes
+        self._checked_parts = 0
+        self._unchecked: deque[Callable[[], None]] = deque()
 
     def propose(self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float) -> None:
         """Queue the commands or fail them. `sink` gets one result for each, numbered from `token`."""
@@ -116,35 +131,68 @@ class Admission:
         """Queue runs of valid commands as batches of their own, and refuse the commands between them."""
         run: list[bytes] = []
         weights: list[int] = []
-        start = 0
-        for place, command in enumerate(commands):
-            try:
-                weight = self._weigh(command)
-            except RequestError as error:
-                if run:
-                    self._proposer.add(Batch(sink, token + start, run, deadline, weights))
-                    run, weights = [], []
-                sink.failed(Batch(sink, token + place, [command], deadline), error)
-                continue
-            if not run:
-                start = place
-            run.append(command)
-            weights.append(weight)
-        if run:
-            self._proposer.add(Batch(sink, token + start, run, deadline, weights))
 
-    def _weigh(self, command: bytes) -> int:
-        """Return the weight of a command that may be proposed now; raise the client's error otherwise."""
+        def end_run(end: int) -> None:
+            if run:
+                self._proposer.add(Batch(sink, end - len(run), [*run], deadline, [*weights]))
+                run.clear()
+                weights.clear()
+
+        for number, command in enumerate(commands, token):
+            if self._checked_parts >= TURN_PARTS:
+                end_run(number)
+                self._put_off(partial(self._one_by_one, sink, number, commands[number - token :], deadline))
+                return
+            try:
+                author, decoded = self._check(command)
+            except RequestError as error:
+                end_run(number)
+                sink.failed(Batch(sink, number, [command], deadline), error)
+                continue
+            weight, cost = command_weight(decoded), cost_of(decoded, self._machine.state)
+            is_revoke = decoded[0] == Op.LEASE_REVOKE
+            if not cost and not is_revoke:
+                run.append(command)
+                weights.append(weight)
+                continue
+            end_run(number)
+            alone = Batch(sink, number, [command], deadline, [weight])
+            alone.cost = cost
+            if is_revoke:
+                self._revokes.add(alone, decoded[2], author)
+            else:
+                self._proposer.add(alone)
+        end_run(token + len(commands))
+
+    def _put_off(self, check: Callable[[], None]) -> None:
+        """Let the event loop run before more commands are checked. Batches that wait then take turns."""
+        if not self._unchecked:
+            asyncio.get_running_loop().call_soon(self._check_more)
+        self._unchecked.append(check)
+
+    def _check_more(self) -> None:
+        self._checked_parts = 0
+        while self._unchecked and self._checked_parts < TURN_PARTS:
+            self._unchecked[0]()
+            self._unchecked.popleft()  # only now, so that `_put_off` schedules no second call
+        if self._unchecked:
+            asyncio.get_running_loop().call_soon(self._check_more)
+
+    def _check(self, command: bytes) -> tuple[bytes, list[Any]]:
+        """Return the author and the decoded form of a command that may be proposed now; raise the client's error
+        otherwise."""
         author, command = split_author(command)
         if len(command) > limits.COMMAND_BYTES_MAX:
             raise InvalidRequest(
                 f"the command has {len(command)} bytes; the largest allowed has {limits.COMMAND_BYTES_MAX}",
                 code="command_too_large",
             )
+        self._checked_parts += len(command) // PART_BYTES
         try:
             decoded, command, turn, form = decode_in_turn(command)
         except BadCommand as error:
             raise InvalidRequest(f"malformed command: {error}", code="malformed") from error
+        self._checked_parts += count_parts(decoded)
         op = decoded[0]
         if command[1] != op:  # members check this byte to see whether they know the command
             raise InvalidRequest("malformed command: its operation must be encoded as one byte", code="malformed")
@@ -167,26 +215,25 @@ class Admission:
         if author and key is not None and (by := self._machine.names.authors.get(author)):
             key = by.scope + key
         if (
-            (puts or op in (Op.LEASE_GRANT, Op.ADD))
+            (puts or op == Op.LEASE_GRANT)
             and (reason := self._space.growth_refused())
             and (key is None or not self._machine.remembers(key, turn))
-            and not (puts and all(starmap(is_claim, puts)) and self._space.takes_claims())
+            and not (all(starmap(is_claim, puts)) and self._space.takes_claims())
         ):
             raise NoSpace(f"{reason}, then retry")
-        return command_weight(decoded)
+        return author, decoded
 
 
 def _puts(decoded: Any) -> list[tuple[bytes, bytes, int]]:
     """Return key, value and lease of each key that the command would set."""
-    if decoded[0] in _PUTS:
-        return [decoded[2:5]]
     if decoded[0] in (Op.TXN, Op.TXN_LEASED):
-        return [operation[1:4] for branch in decoded[3:5] for operation in branch if operation[0] in _PUTS]
-    if decoded[0] == Op.TXN_WIDE:
-        return [
-            (operation[1], operation[2] or b"", operation[3] or 0)
-            for _compares, operations in transactions(*decoded[2:])
-            for operation in operations
-            if operation[0] in (*_PUTS, Op.PUT_KEEPING)
-        ]
-    return []
+        operations = (*decoded[3], *decoded[4])
+    elif decoded[0] == Op.TXN_WIDE:
+        operations = tuple(each for _compares, branches in transactions(*decoded[2:]) for each in branches)
+    else:
+        operations = ((decoded[0], *decoded[2:]),)
+    return [
+        (each[1], b"", 0) if each[0] == _ADD else (each[1], each[2] or b"", each[3] or 0)
+        for each in operations
+        if each[0] in _PUTS
+    ]

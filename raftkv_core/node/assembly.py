@@ -37,6 +37,7 @@ from raftkv_core.interfaces.consensus import (
 )
 from raftkv_core.interfaces.storage import ReadTransaction, Storage
 from raftkv_core.log import Disk, DurableLog, RealDisk, SyncExecutor, ThreadExecutor
+from raftkv_core.machine.leases import LEASE_RULES_FORM
 from raftkv_core.machine.state import StateMachine
 from raftkv_core.node.admission import Admission
 from raftkv_core.node.advertising import Advertiser
@@ -55,12 +56,13 @@ from raftkv_core.node.committer import Committer
 from raftkv_core.node.digest_check import DigestCheck
 from raftkv_core.node.environment import SystemClock, SystemNetwork, one_thread
 from raftkv_core.node.faults import Blame, Fatal
-from raftkv_core.node.formats import check_format
+from raftkv_core.node.formats import can_raise_format, check_format
 from raftkv_core.node.leading import Expirer, Genesis, Ticker
 from raftkv_core.node.machine import NodeMachine
 from raftkv_core.node.names import NamesWatch
 from raftkv_core.node.outgoing import OutgoingStream
 from raftkv_core.node.proposer import Proposer
+from raftkv_core.node.revokes import Revokes
 from raftkv_core.node.sealing import Sealing
 from raftkv_core.node.server import NodeServer, Services
 from raftkv_core.node.space import Reserves, SpaceWatch, buffered, low_bytes_of, queued
@@ -133,6 +135,7 @@ class Assembly:
         self._spawn = spawn
         self._begins_log = begins_log
         self._log: DurableLog | None = None
+        self._has_replayed = False
         self._trimmed_index = 0
         self._trimmed_at_bytes = 0
         """`committer.logged_bytes` at the last trim."""
@@ -235,7 +238,7 @@ class Assembly:
         )
         self.space.measure()
         self.ticker = Ticker(machine, self.around.clock, self.proposer.propose)
-        self.expirer = Expirer(machine, self.proposer.propose)
+        self.expirer = Expirer(machine, self.proposer.propose, self._can_raise_format)
         self.genesis = Genesis(
             machine,
             self.proposer.begin_history,
@@ -264,6 +267,13 @@ class Assembly:
             machine,
             self.space,
             self.digest_check,
+            Revokes(
+                machine,
+                self.proposer,
+                self.barrier,
+                can_raise_format=self._can_raise_format,
+                now=self.around.clock.boottime,
+            ),
             value_bytes=config.limits.value_bytes,
             check_format=partial(check_format, machine, self._member_ids),
         )
@@ -452,8 +462,9 @@ class Assembly:
 
     def _names_confirmed_at(self) -> float | None:
         """A node that has not applied its own log, or whose data is faulty, cannot vouch for its names."""
-        has_replayed = self.started and self._replays and self.machine.applied >= self.node_machine.applied
-        return self.catching_up.complete_at if has_replayed and not self.digest_check.faulty else None
+        if self.started and self._replays and self.machine.applied >= self.node_machine.applied:
+            self._has_replayed = True  # later backlogs hold only entries that `complete_at` allows for
+        return self.catching_up.complete_at if self._has_replayed and not self.digest_check.faulty else None
 
     def _fail(self, reason: str) -> None:
         self.node_machine.fatal(reason)
@@ -565,6 +576,9 @@ class Assembly:
 
     def _member_ids(self) -> list[str]:
         return [member.node_id for member in self.engine.members()]
+
+    def _can_raise_format(self) -> bool:
+        return can_raise_format(self.machine, self._member_ids, LEASE_RULES_FORM)
 
     def _away_ids(self) -> list[str]:
         return [member.node_id for member in self.engine.member_statuses() if member.reachable is False]

@@ -12,7 +12,8 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
-from typing import Any, Final
+from itertools import islice
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -21,15 +22,17 @@ from raftkv_core.errors import ConfigError, InvalidRequest
 from raftkv_core.machine.authors import name_of, split_author
 from raftkv_core.machine.entries import DecodedEntry
 from raftkv_core.machine.operations import Op
-from raftkv_core.machine.records import CHANGE_PUT, decode_change
 from raftkv_core.machine.rules import TOKEN_ID_BYTES, Rules, check_rules
 from raftkv_core.machine.state import StateMachine
+from raftkv_core.machine.wide import Steps
 from raftkv_core.values import Outcome
 
 __all__ = ["AuditLog"]
 
 TAIL_BYTES: Final = 1 << 20
 """How much of the file's end is searched for the last entry that was logged."""
+PART_EVENTS: Final = 1_100
+"""Changes logged between two pauses, which takes about ten milliseconds. An ordinary transaction has fewer."""
 
 _FIELDS: Final[dict[int, tuple[str, ...]]] = {
     Op.NAME_ADD: ("target", "read", "write", "admin", "metrics", "subject", "token_id"),
@@ -41,6 +44,15 @@ _FIELDS: Final[dict[int, tuple[str, ...]]] = {
 """The operations that are logged, and the names of their arguments."""
 
 Event = Mapping[str, Any]
+
+
+class _Logged(NamedTuple):
+    """The last entry that was logged, which a replay must not repeat."""
+
+    history: str = ""
+    index: int = 0  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    last_event: Event | None = None
+    """Its last line in the file, if an earlier process wrote it."""
 
 
 class AuditLog:
@@ -57,8 +69,7 @@ class AuditLog:
         rules = [prefix.removesuffix("*") + "*" for prefix in settings.audit_prefixes]
         try:
             check_rules(rules)
-            self._logged = _last_entry(self._path) if self._path else ("", 0)
-            """History and index of the last entry that was logged, which a replay must not repeat."""
+            self._logged = _last_entry(self._path) if self._path else _Logged()
         except InvalidRequest as error:
             raise ConfigError(f"security.audit_prefixes: {error}") from error
         except OSError as error:
@@ -88,38 +99,51 @@ class AuditLog:
         else:
             self._is_failing = False
 
-    def executed(self, index: int, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> None:
-        """Implement `StateMachine.on_executed`."""
+    def executed(self, index: int, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Steps[None]:
+        """Implement `StateMachine.on_executed`. It writes a large entry in parts, and pauses between them."""
         history = entry.history_id.hex()
-        if history == self._logged[0] and index <= self._logged[1]:
-            return
-        self._logged = history, index
-        changed: dict[int, list[tuple[bytes, bool]]] = {}
-        if self._keys.bounds:
-            for changed_at, change in self._machine.changes_since(revision, decode_change):
-                if change.key in self._keys:
-                    changed.setdefault(changed_at, []).append((change.key, change.op == CHANGE_PUT))
-        events: list[Event] = []
+        logged, self._logged = self._logged, _Logged(history, index)
+        events = self._events(entry, outcomes, revision)
+        if history == logged.history and index <= logged.index:
+            if index < logged.index or logged.last_event is None:
+                self._logged = logged
+                return
+            events = _after(logged.last_event, events)  # a crash may have come between two parts
+        source = {"via": entry.proposal.node_id, "history": history, "index": index}
+        while True:
+            part = [*islice(events, PART_EVENTS)]
+            self.write(*({**event, **source} for event in part if event))
+            if len(part) < PART_EVENTS:
+                return
+            yield
+
+    def _events(self, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Iterator[Event]:
+        """Describe an entry. A change that is not logged gives an empty event, so that the caller can pause."""
         for data, outcome in zip(entry.commands, outcomes, strict=True):
-            if not outcome.status and not outcome.replayed:
-                events += _events(data, outcome, changed)
-        self.write(
-            *({**event, "via": entry.proposal.node_id, "history": history, "index": index} for event in events)
-        )
+            if outcome.status or outcome.replayed:
+                continue
+            author, command = split_author(data)
+            op, name = command[1], name_of(author)
+            if outcome.revision > revision and self._keys.bounds:
+                revision = outcome.revision
+                for key, is_put in self._machine.changes_at(revision):
+                    event = "expire" if op == Op.EXPIRE else "put" if is_put else "delete"
+                    is_logged = key in self._keys
+                    yield {"event": event, "name": name, **_key(key), "revision": revision} if is_logged else {}
+            if op in _FIELDS:
+                facts = dict(zip(_FIELDS[op], msgpack.unpackb(command)[2:], strict=False))
+                if "token_id" in facts:
+                    facts["token_id"] = facts["token_id"][:TOKEN_ID_BYTES].hex()
+                yield {"event": Op(op).name.lower(), "name": name, **facts}
 
 
-def _events(data: bytes, outcome: Outcome, changed: dict[int, list[tuple[bytes, bool]]]) -> Iterator[Event]:
-    """Describe a command. It takes its changes out of `changed`: later commands may report the same revision."""
-    author, command = split_author(data)
-    op = command[1]
-    for key, is_put in changed.pop(outcome.revision, ()):
-        event = "expire" if op == Op.EXPIRE else "put" if is_put else "delete"
-        yield {"event": event, "name": name_of(author), **_key(key), "revision": outcome.revision}
-    if op in _FIELDS:
-        facts = dict(zip(_FIELDS[op], msgpack.unpackb(command)[2:], strict=False))
-        if "token_id" in facts:
-            facts["token_id"] = facts["token_id"][:TOKEN_ID_BYTES].hex()
-        yield {"event": Op(op).name.lower(), "name": name_of(author), **facts}
+def _after(line: Event, events: Iterator[Event]) -> Iterator[Event]:
+    """Blank the events up to the one that was logged as `line`."""
+    for event in events:
+        yield {}
+        if event and event.items() <= line.items():
+            break
+    yield from events
 
 
 def _key(key: bytes) -> Event:
@@ -133,8 +157,8 @@ def _private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def _last_entry(path: str) -> tuple[str, int]:
-    """Create the file if it is missing. Returns history and index of the last entry in it."""
+def _last_entry(path: str) -> _Logged:
+    """Create the file if it is missing. Returns the last entry in it."""
     with open(path, "a+b", opener=_private) as file:
         file.seek(max(0, file.tell() - TAIL_BYTES))
         tail = file.read(TAIL_BYTES)
@@ -143,5 +167,5 @@ def _last_entry(path: str) -> tuple[str, int]:
     for line in reversed(tail.splitlines()):
         with suppress(ValueError, KeyError, TypeError):
             event = json.loads(line)
-            return str(event["history"]), int(event["index"])
-    return "", 0
+            return _Logged(str(event["history"]), int(event["index"]), event)
+    return _Logged()

@@ -49,7 +49,7 @@ class FutureSink:
 class Batch:
     """Commands that one sink proposes together. `weights` is None while every command weighs 1."""
 
-    __slots__ = ("bytes", "commands", "deadline", "ended", "sink", "token", "weights")
+    __slots__ = ("bytes", "commands", "cost", "deadline", "ended", "sink", "token", "weights")
 
     def __init__(
         self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float, weights: Sequence[int] | None = None
@@ -61,6 +61,8 @@ class Batch:
         self.deadline = deadline
         self.weights = weights
         self.bytes = sum(map(len, commands)) + COMMAND_OVERHEAD_BYTES * len(commands)
+        self.cost = 0
+        """Above 0 for a batch of one command that may take long: see `costly.py`."""
         self.ended = False
         """Whether the batch has failed and its sink was informed."""
 

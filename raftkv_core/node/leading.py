@@ -13,6 +13,7 @@ from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.consensus import Clock
 from raftkv_core.machine import commands
 from raftkv_core.machine.commands import Outcome
+from raftkv_core.machine.entries import COMMAND_WEIGHT_MAX
 from raftkv_core.machine.histories import base_revision
 from raftkv_core.machine.settings import DEFAULTS, check_settings
 from raftkv_core.machine.state import StateMachine
@@ -22,6 +23,8 @@ __all__ = ["Expirer", "Genesis", "Ticker"]
 TIMEOUT_S: Final = 10.0
 EXPIRED_MOST: Final = 512
 """Limit on lease expiries in flight. More would delay clients' commands."""
+LARGE_MAX: Final = 16
+"""The same limit for leases of 16 keys or more, which take longer to look at and to end."""
 LOOKED_MOST: Final = 8 * EXPIRED_MOST
 """Limit on expired leases fetched at once."""
 INTERVAL_LEAST_MS: Final = 100
@@ -192,9 +195,14 @@ class Expirer:
     """
 
     def __init__(
-        self, machine: StateMachine, propose: Callable[[bytes, float, int], asyncio.Future[Outcome]]
+        self,
+        machine: StateMachine,
+        propose: Callable[[bytes, float, int], asyncio.Future[Outcome]],
+        can_raise_format: Callable[[], bool],
     ) -> None:
-        """`propose` also takes the command's weight in its entry: see `entries.command_weight`."""
+        """`propose` also takes the command's weight in its entry: see `entries.command_weight`. `can_raise_format`
+        returns whether the store may get format 5, in which a large lease ends in one revision."""
+        self._can_raise_format = can_raise_format
         self._machine = machine
         self._propose = propose
         self._leads = False
@@ -203,6 +211,8 @@ class Expirer:
         self._due: deque[tuple[int, int]] = deque()
         """Id and expiry time of leases found expired but not yet proposed."""
         self._under_way: set[int] = set()
+        self._large: set[int] = set()
+        """Those of them that may have many keys."""
 
     def led(self, leads: bool) -> None:
         self._leads = leads
@@ -217,16 +227,29 @@ class Expirer:
             found = machine.leases.due(LOOKED_MOST)
             self._looked_ms = machine.state.clock_ms if len(found) < LOOKED_MOST else -1
             self._due.extend(due for due in found if due[0] not in under_way)
-        while self._due and len(under_way) < EXPIRED_MOST:
+        while self._due and len(under_way) < EXPIRED_MOST and len(self._large) < LARGE_MAX:
             lease, expiry_ms = self._due.popleft()
             under_way.add(lease)
-            ended = self._propose(commands.expire(lease, expiry_ms), TIMEOUT_S, machine.leases.weight(lease))
+            weight = machine.leases.weight(lease)
+            if weight >= COMMAND_WEIGHT_MAX:
+                self._large.add(lease)
+                if self._can_raise_format() and machine.leases.needs_format_5(lease):
+                    raised = self._propose(commands.format_5(), TIMEOUT_S, 1)
+                    raised.add_done_callback(partial(self._raised, lease, expiry_ms))
+                    continue
+            ended = self._propose(commands.expire(lease, expiry_ms), TIMEOUT_S, weight)
             ended.add_done_callback(partial(self._ended, lease))
+
+    def _raised(self, lease: int, expiry_ms: int, outcome: asyncio.Future[Outcome]) -> None:
+        if self._leads and not outcome.cancelled() and outcome.exception() is None:
+            self._due.appendleft((lease, expiry_ms))
+        self._ended(lease, outcome)
 
     def _ended(self, lease: int, outcome: asyncio.Future[Outcome]) -> None:
         """Continue with further leases, or with further keys of this one. A failed expiry is retried when the clock
         advances."""
         self._under_way.discard(lease)
+        self._large.discard(lease)
         if not outcome.cancelled() and outcome.exception() is None:
             if not self._under_way and not self._due:
                 self._looked_ms = -1

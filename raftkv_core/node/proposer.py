@@ -5,6 +5,8 @@ another entry is sent when it is worth its cost: when it has at least half as ma
 commands or bytes. So groups grow with the load, which costs every member less, and a slow network still carries
 several entries at a time.
 
+Commands that may take long to apply wait apart (`costly.py`), and travel in entries of their own.
+
 Each batch has one *sink*, which gets the results of its commands in groups. A command succeeds only when it is
 applied. If it fails, the error says truthfully what that means:
 
@@ -53,6 +55,7 @@ from raftkv_core.machine.entries import (
 )
 from raftkv_core.machine.state import Applied
 from raftkv_core.node.batches import Batch, FutureSink, Proposal, take_entry
+from raftkv_core.node.costly import CostlyQueue
 
 __all__ = ["Proposer"]
 
@@ -78,6 +81,16 @@ ANSWER_S: Final = 0.02
 
 SWEEP_LEAST_S: Final = 0.01
 """Precision of deadlines."""
+
+LINGER_S: Final = 5.0
+"""How long a costly entry counts as in flight after its deadline. Members still have to apply it, so short deadlines
+must not make room for more."""
+
+SLOW_S: Final = 0.1
+REST_PART: Final = 0.5
+REST_S_MAX: Final = 1.0
+"""After a costly entry that took more than `SLOW_S`, the next waits for a part of that time, so that slower members
+do not fall ever further behind."""
 
 _LOOK: Final = "read the key, or retry with an idempotency key"
 """What to do about an unknown outcome."""
@@ -112,6 +125,9 @@ class Proposer:
         self._window = window
         self._header_bytes = entry_header_bytes(node_id)
         self._queue: deque[Batch] = deque()
+        self._costly = CostlyQueue()
+        self._resting: asyncio.TimerHandle | None = None
+        """Ends the rest between costly entries."""
         self._proposals: dict[int, Proposal] = {}
         self._adrift = 0
         """Number of proposals that do not count towards the window."""
@@ -176,7 +192,10 @@ class Proposer:
                 return
         self.waiting_commands += len(batch.commands)
         self._waiting_bytes += batch.bytes
-        self._queue.append(batch)
+        if batch.cost:
+            self._costly.add(batch)
+        else:
+            self._queue.append(batch)
         if batch.deadline < self._sweep_at:
             self._arm(batch.deadline)
         if self._alone and not (self._proposals or self._pump_scheduled or self._pump_after):
@@ -208,7 +227,7 @@ class Proposer:
     def set_history(self, history_id: bytes) -> None:
         """Set the history for new entries. Before genesis it is b"", and batches stay queued."""
         self._history_id = history_id
-        if self._queue:
+        if self._queue or self._costly.lines:
             self._wake()
 
     def _refuse(self, batch: Batch, error: RequestError) -> None:
@@ -239,6 +258,19 @@ class Proposer:
         ):  # otherwise the queue grows until an entry in flight ends
             while self._queue and len(self._proposals) - self._adrift < self._window:
                 self._launch(self._history_id, take_entry(self._queue, self._header_bytes))
+        if self._costly.lines and self._history_id and self._resting is None:
+            flying = [batch for proposal in self._proposals.values() for batch in proposal.batches]
+            taken = self._costly.take(sum(batch.cost for batch in flying))
+            while taken:  # their cost limits them; a full window would keep them waiting for ever
+                self._launch(self._history_id, take_entry(taken, self._header_bytes))
+
+    def _rest(self, seconds: float) -> None:
+        if self._resting is None:
+            self._resting = self._loop.call_later(min(REST_S_MAX, seconds * REST_PART), self._end_rest)
+
+    def _end_rest(self) -> None:
+        self._resting = None
+        self._wake()
 
     def _launch(self, history_id: bytes, proposal: Proposal) -> None:
         self._sequence += 1
@@ -301,6 +333,8 @@ class Proposer:
                 self._counts["commands"] += len(proposal.commands)
                 self._entry_s_total += seconds
                 self._entry_s_max = max(self._entry_s_max, seconds)
+                if seconds > SLOW_S and proposal.batches[0].cost:
+                    self._rest(seconds)
                 proposal.resolve(result.outcomes)
         if self._proposals:
             self._judge()
@@ -343,10 +377,11 @@ class Proposer:
     async def stop(self) -> None:
         """End all waits: queued commands are not applied, and the outcome of those in flight is unknown."""
         self._stopping = True
-        if self._sweep is not None:
-            self._sweep.cancel()
+        for timer in (self._sweep, self._resting):
+            if timer is not None:
+                timer.cancel()
         queued, self._queue = self._queue, deque()
-        self._refuse_queued(queued, node_stopping())
+        self._refuse_queued([*queued, *self._costly.take_expired(inf)], node_stopping())
         for proposal in list(self._proposals.values()):
             self._fail(proposal, OutcomeUnknown(f"the node stopped before the outcome was known; {_LOOK}"))
         for task in self._tasks:
@@ -371,8 +406,10 @@ class Proposer:
         for batch in batches:
             self.waiting_commands += len(batch.commands)
             self._waiting_bytes += batch.bytes
-        self._queue.extendleft(reversed(batches))
-        if self._queue:
+            if batch.cost:
+                self._costly.add(batch)
+        self._queue.extendleft(reversed([batch for batch in batches if not batch.cost]))
+        if batches:
             self._wake()
 
     def _fail(self, proposal: Proposal, error: RequestError) -> None:
@@ -390,7 +427,7 @@ class Proposer:
         self._flying_bytes -= size
         self.waiting_commands -= commands
         self._waiting_bytes -= size
-        if self._queue:
+        if self._queue or self._costly.lines:
             self._wake()
         elif self._drained is not None:
             self._see_drained()
@@ -438,16 +475,20 @@ class Proposer:
         if late:
             self._queue = deque([batch for batch in self._queue if batch.deadline > now])
             self._refuse_queued(late, _too_late())
-        waiting = list(self._queue)
+        if late := self._costly.take_expired(now):
+            self._refuse_queued(late, _too_late())
+            self._wake()  # another line may have the turn now
+        deadlines = [batch.deadline for batch in (*self._queue, *self._costly)]
         for proposal in list(self._proposals.values()):
             unknown = OutcomeUnknown(f"the deadline passed before the outcome was known; {_LOOK}")
             self._count(unknown, proposal.fail(unknown, now))
-            wait = [batch for batch in proposal.batches if not batch.ended]
-            waiting += wait
-            if not wait:
+            ends = [batch.deadline for batch in proposal.batches if not batch.ended]
+            ends += [end for batch in proposal.batches if batch.cost and (end := batch.deadline + LINGER_S) > now]
+            deadlines += ends
+            if not ends:
                 self._take_out(proposal)
-        if waiting:
-            self._arm(min([batch.deadline for batch in waiting]))
+        if deadlines:
+            self._arm(min(deadlines))
 
 
 def _too_late() -> Unavailable:

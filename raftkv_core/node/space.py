@@ -170,6 +170,7 @@ class SpaceWatch:
         """A member has reported low space, or this one is low: ask `growth_refused` before admitting growth."""
         self._leases_most = 0
         """Limit on leases while growth is refused."""
+        self._live_bytes_max = 0
         self.used_bytes = 0
         self.free_bytes = 0
         self._lacking_bytes = 0
@@ -192,9 +193,10 @@ class SpaceWatch:
         return None
 
     def takes_claims(self) -> bool:
-        """Return whether locks can still be acquired while growth is refused. They take space only while they are
-        held."""
-        return self._machine.state.leases < self._leases_most
+        """Return whether leases and locks can still be acquired while growth is refused. They take space only while
+        they are held. One lease may have any number of claims, so their bytes have a limit too."""
+        state = self._machine.state
+        return state.leases < self._leases_most and state.live_bytes <= self._live_bytes_max
 
     def _low_members(self) -> list[str]:
         """Current members whose last report says that they are low on space."""
@@ -231,6 +233,7 @@ class SpaceWatch:
         machine = self._machine
         if not self.may_refuse:
             self._leases_most = machine.state.leases + CLAIMS_MORE
+            self._live_bytes_max = machine.state.live_bytes + max(self._store_low_bytes, LOW_BYTES_LEAST) // 2
         self.may_refuse = self.low or any(report.low_space for report in machine.members.values())
         is_well = machine.takes_commands and not self.may_refuse and not self._reporting
         self._committer.look_at_bytes = self._measured_at_bytes + self._look_every_bytes if is_well else 0

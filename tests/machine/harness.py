@@ -14,6 +14,7 @@ from raftkv_core.interfaces.storage import Storage
 from raftkv_core.machine import apply as apply_module
 from raftkv_core.machine import arguments, commands, entries
 from raftkv_core.machine import buffer as buffer_module
+from raftkv_core.machine import leases as leases_module
 from raftkv_core.machine import remembered as remembered_module
 from raftkv_core.machine import state as state_module
 from raftkv_core.machine import together as together_module
@@ -84,6 +85,8 @@ def small_bounds(*, keys: int = 6, size: int = 700, tick_removes: int = 2, trim_
         mock.patch.object(apply_module, "WIDE_KEYS_MAX", 8),
         mock.patch.object(apply_module, "WIDE_BYTES_MAX", 1_200),
         mock.patch.object(wide_module, "WIDE_EXAMINED_ROWS_MAX", 14),
+        mock.patch.object(apply_module, "PAUSE_ROWS", 3),
+        mock.patch.object(leases_module, "_PAGE_KEYS", 2),
         mock.patch.object(wide_module, "STEP_ROWS", 2),
         mock.patch.object(arguments, "MANY_LEAST", 1),
         mock.patch.object(remembered_module, "FORGOTTEN_MOST", tick_removes),

@@ -125,6 +125,7 @@ class Model:
         self.leases: dict[int, Lease] = {}
         self.grace: int | None = None
         """The clock when a history began on old leases."""
+        self.has_format_5 = False
         self._begin()
 
     # ---------------------------------------------------------------- what a client reads
@@ -248,6 +249,9 @@ class Model:
             return self._report(*arguments)
         if op == Op.TICK:
             return self._tick(*arguments, term)
+        if op == Op.FORMAT_5:
+            self.has_format_5 = True
+            return None
         if op == Op.CHECK:
             return None  # only the nodes compare these
         if op == Op.GENESIS:
@@ -469,9 +473,11 @@ class Model:
     def _end(self, lease: int) -> int:
         """Remove as many of the lease's keys as one command may."""
         keys = self._keys_of(lease)
+        if self.has_format_5:
+            self._most = self.wide_keys_max, self.wide_bytes_max
         gone = 0
-        while keys[gone:] and gone < self.keys_max:
-            if sum(len(self._live[key].row()) for key in keys[: gone + 1]) > self.bytes_max:
+        while keys[gone:] and gone < self._most[0]:
+            if sum(len(self._live[key].row()) for key in keys[: gone + 1]) > self._most[1]:
                 break
             gone += 1
         if gone < len(keys):

@@ -80,7 +80,7 @@ def test_whatever_bytes_arrive_are_a_command_or_a_bad_one(data: bytes) -> None:
         return
     assert type(command) is list
     if command[0] in (Op.PUT, Op.DELETE, Op.TXN):
-        assert 1 <= command_weight(command) <= 16
+        assert 1 <= command_weight(command) <= 48
 
 
 PARTS = {

@@ -217,7 +217,7 @@ def test_no_command_replaces_more_than_its_weight(storages: Storages, plan: list
             if outcome.status in (Status.INVALID, Status.UNSUPPORTED, Status.SEALED):
                 continue
             weight = command_weight(decode_in_turn(command.data)[0])
-            heaviest = 48 if decode_in_turn(command.data)[0][0] == Op.TXN_WIDE else 16
+            heaviest = 48 if decode_in_turn(command.data)[0][0] in (Op.TXN_WIDE, Op.LEASE_REVOKE, Op.EXPIRE) else 16
             assert 1 <= weight <= heaviest
             new = Pending(node.machine).scan("changes", (revision + 1).to_bytes(8, "big"))
             replaced = [row for _key, row in new if decode_change(row).preimage is not None]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from itertools import pairwise
 from types import SimpleNamespace
 
 import msgpack
@@ -10,6 +12,7 @@ import pytest
 from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError, Unavailable
 from raftkv_core.machine import commands
 from raftkv_core.machine.commands import Outcome
+from raftkv_core.machine.meta import State
 from raftkv_core.machine.settings import DEFAULTS
 from raftkv_core.machine.turns import INNER
 from raftkv_core.node.admission import Admission
@@ -58,13 +61,12 @@ class Bench:
         self.check = SimpleNamespace(faulty="")
         self.admission = Admission(
             self.queue,
-            SimpleNamespace(
-                is_sealed=sealed, remembers=lambda key, turn: (key, turn) == known, state=SimpleNamespace(form=2)
-            ),
+            SimpleNamespace(is_sealed=sealed, remembers=lambda key, turn: (key, turn) == known, state=State()),
             SimpleNamespace(
                 may_refuse=low is not None, growth_refused=lambda: low, takes_claims=lambda: takes_claims
             ),
             self.check,
+            SimpleNamespace(add=lambda batch, _lease, _author: self.queue.add(batch)),
             value_bytes=value_bytes,
             check_format=self._check_format,
         )
@@ -201,7 +203,7 @@ def test_without_space_what_grows_is_refused_and_what_shrinks_passes() -> None:
 
 
 def test_without_space_locks_change_hands() -> None:
-    """Claims pass, as they are small and end with their lease. Other keys among them, or with extras, are refused."""
+    """Leases and claims pass, as they are small and end by themselves. Other keys among them are refused."""
     claim, name = commands.op_put(b"locks/job/5d1c", b"{}", lease=0x5D1C, ttl_ms=9), b"locks/job/5d1c"
     asked = [
         commands.put(name, b"{}", lease=0x5D1C, ttl_ms=9),
@@ -213,11 +215,13 @@ def test_without_space_locks_change_hands() -> None:
         commands.lease_grant(7, 9),
         commands.add(name, 1),
         commands.lease_keepalive([7]),
+        commands.txn([], [commands.op_add(name, 1)]),
+        commands.txn([], [claim, commands.op_range(b"locks/job/", b"locks/job0")]),
     ]
-    bench = Bench(low="node2 is low on space")
+    bench = Bench(low="node2 is low on space", form=4)
     bench.propose(*asked)
-    assert list(bench.queue.taken) == [100, 101, 108]
-    bench = Bench(low="node2 is low on space", takes_claims=False)
+    assert list(bench.queue.taken) == [100, 101, 106, 108, 110]
+    bench = Bench(low="node2 is low on space", takes_claims=False, form=4)
     bench.propose(*asked)
     assert list(bench.queue.taken) == [108], "there are too many"
 
@@ -248,3 +252,22 @@ def test_members_that_do_not_know_turns_get_the_command_alone() -> None:
     bench = Bench(form=2)
     bench.propose(wrapped[0], b"")  # a transport's fault keeps the first from being taken out
     assert [bench.sink.errors[token].code for token in (100, 101)] == ["upgrade_first", "malformed"]
+
+
+def test_large_commands_are_checked_over_several_turns(virtual) -> None:
+    """The event loop runs in between, and each command is queued once, under its own number."""
+    large = commands.txn([], [commands.op_delete(b"a")] * 1_024, [commands.op_delete(b"b")] * 1_024)
+
+    async def work() -> None:
+        bench = Bench()
+        bench.propose(*[large] * 20, b"", large)
+        bench.admission.propose(bench.sink, 200, [large] * 20, 5.0)
+        counts = [0, len(bench.queue.taken)]
+        for _ in range(20):
+            await asyncio.sleep(0)
+            counts.append(len(bench.queue.taken))
+        assert max(after - before for before, after in pairwise(counts)) == 4
+        assert sorted(bench.queue.taken) == [*range(100, 120), 121, *range(200, 220)]
+        assert (sum(len(batch.commands) for batch in bench.queue.batches), list(bench.sink.errors)) == (41, [120])
+
+    virtual(work())

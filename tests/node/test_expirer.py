@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
 from raftkv_core.builtin.memory import MemoryStorage
 from raftkv_core.machine import commands
 from raftkv_core.machine.commands import Outcome
@@ -31,7 +33,7 @@ def test_all_that_is_over_goes_however_much_it_is(tmp_path: Any, tape: Any, virt
             asyncio.get_running_loop().call_soon(lambda: future.set_result(apply(command)))
             return future
 
-        expirer = Expirer(machine, propose)
+        expirer = Expirer(machine, propose, lambda: False)
         for lease in range(1, 601):
             apply(commands.lease_grant(lease, 1_000), commands.put(b"%d" % lease, b"", lease=lease))
         for first in range(0, 3_000, 100):
@@ -79,12 +81,42 @@ def test_a_lease_waits_for_no_other_that_ends_slowly(tmp_path: Any, tape: Any, v
             apply(*(commands.put(b"%d" % lease, b"", ttl_ms=1_000, lease=lease) for lease in leases))
         for _ in range(3):
             apply(commands.tick(1, 1_000))
-        expirer = Expirer(machine, propose)
+        expirer = Expirer(machine, propose, lambda: False)
         expirer.led(True)
         expirer.poll()
         await asyncio.sleep(1)
         assert (machine.state.leases, machine.state.keys) == (1, 0)
-        assert [weights.pop(lease) for lease in keys] == [1, 1, 3, 16]
+        assert [weights.pop(lease) for lease in keys] == [1, 1, 3, 40]
         assert set(weights.values()) == {1}
 
     virtual(work())
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_read_by_all", "revisions", "form"), [(1_024, True, 1, 3), (2_100, True, 1, 5), (2_100, False, 3, 3)]
+)
+def test_a_large_lease_raises_the_format_to_expire_at_once(
+    machine: StateMachine, tape: Any, virtual: Any, keys: int, is_read_by_all: bool, revisions: int, form: int
+) -> None:
+    """A smaller one does not, and beside an older member it ends in parts."""
+
+    def apply(*said: bytes) -> Outcome:
+        return machine.apply(tape.index, [tape.entry(*said)])[0].outcomes[-1]
+
+    def propose(command: bytes, _timeout_s: float, _weight: int) -> asyncio.Future[Outcome]:
+        future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        asyncio.get_running_loop().call_soon(lambda: future.set_result(apply(command)))
+        return future
+
+    async def work() -> None:
+        expirer = Expirer(machine, propose, lambda: is_read_by_all and machine.state.form < 5)
+        expirer.led(True)
+        expirer.poll()
+        await asyncio.sleep(1)
+
+    apply(commands.lease_grant(7, 1))
+    for key in range(keys):
+        apply(commands.put(b"%d" % key, b"", lease=7))
+    apply(commands.tick(1, 1_000), commands.tick(1, 1_000))
+    virtual(work())
+    assert (machine.state.keys, machine.revision - keys, machine.state.form) == (0, revisions, form)

@@ -151,3 +151,37 @@ def test_it_is_there_after_a_restart(run: Run, start_node: Any, crash: bool) -> 
             assert (page.rows, page.info.revision) == ([], 2)
 
     run(work())
+
+
+def test_an_entry_of_many_ordinary_transactions_pauses_too(run: Run, tmp_path: Path, tape: Tape) -> None:
+    """It pauses between them, and so does a long row of entries."""
+
+    async def work() -> None:
+        bench = Bench(tmp_path)
+        bench.apply(tape.genesis())
+        for entries in ([tape.entry(*[LOAD] * 6)], [tape.entry(LOAD) for _ in range(6)]):
+            before = bench.state.state.revision
+            bench.apply(*entries)
+            assert bench.state.state.revision - before <= 3
+            await bench.machine.wait_for_room()
+            assert bench.state.revision - before == 6
+        await bench.close()
+
+    run(work())
+
+
+def test_names_stay_confirmed_during_a_pause(run: Run, start_node: Any, eventually: Any) -> None:
+    """Otherwise a row of large transactions would lock out every name."""
+
+    async def work() -> None:
+        async with start_node() as node:
+            await node.store.propose(LOAD)
+            trusted_until = (await node.store.names()).trusted_until
+            with pytest.MonkeyPatch.context() as slow:
+                slow.setattr(node.parts.machine, "resume", lambda: None)
+                deleted = asyncio.ensure_future(node.store.propose(DELETE))
+                await eventually(lambda: node.parts.machine.steps)
+                assert (await node.store.names()).trusted_until >= trusted_until > 0
+            await deleted
+
+    run(work())

@@ -180,6 +180,8 @@ def test_the_audit_log_says_who_changed_what(run, start_node, tmp_path):
                 red.propose(commands.put(b"red/x\n\x1b", b"secret", idempotency_key=b"once")),
                 red.propose(commands.put(b"red/other", b"")),
                 red.propose(commands.txn([], [commands.op_delete_range(b"red/", b"red0")])),
+            )
+            await asyncio.gather(
                 node.store.propose(commands.put(b"red/x\xff", b"")),
                 node.store.propose(commands.settings({"tick_ms": 500})),
             )

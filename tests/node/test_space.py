@@ -115,6 +115,9 @@ def test_while_space_is_low_so_many_more_locks_are_taken(virtual: Virtual, tape:
         assert bench.space.takes_claims()
         state.leases += 1
         assert not bench.space.takes_claims()
+        state.leases -= 1
+        state.live_bytes += 5 << 20
+        assert not bench.space.takes_claims(), "many claims on few leases"
 
     virtual(work())
 
