@@ -41,6 +41,7 @@ from raftkv_core.node_socket.calls import (
     NamesCall,
     NoArguments,
     NodeCall,
+    QueryCall,
     RangeCall,
     TransportCall,
     UnconfirmedCall,
@@ -53,6 +54,7 @@ from raftkv_core.reading.reading import Reading, copy_error
 from raftkv_core.reading.store import ReadingStore
 from raftkv_core.registry import Registry
 from raftkv_core.rights import Administration
+from raftkv_core.values import Outcome
 
 __all__ = ["administration", "connect", "resolved_config"]
 
@@ -317,6 +319,9 @@ class SocketStore(WorkerStore):
         call = RangeCall(start, end, level, revision, min_revision, max_lag_s, limit, keys_only, count, reverse)
         return await self._call("range", call, _RANGE, timeout_s)
 
+    async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        return await self._call("query", QueryCall(command), _OUTCOME, timeout_s)
+
     async def lease(
         self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None
     ) -> tuple[Lease | None, ReadInfo]:
@@ -432,4 +437,5 @@ _LEASES: Final[msgspec.msgpack.Decoder[tuple[list[Lease], ReadInfo]]] = msgspec.
     tuple[list[Lease], ReadInfo]
 )
 _RANGE: Final[msgspec.msgpack.Decoder[Range]] = msgspec.msgpack.Decoder(Range)
+_OUTCOME: Final[msgspec.msgpack.Decoder[Outcome]] = msgspec.msgpack.Decoder(Outcome)
 _CHANGES: Final[msgspec.msgpack.Decoder[ChangesPage]] = msgspec.msgpack.Decoder(ChangesPage)

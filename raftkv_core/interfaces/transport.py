@@ -102,6 +102,13 @@ class Store(Protocol):
     ) -> Range:
         """Return rows with start <= key < end. `start` b"" means the first key; `end` None means no upper bound."""
 
+    async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        """Answer a transaction without a write in any branch, as a linearizable read of one revision.
+
+        The outcome is the one that `propose` would give, but no log entry is written and no idempotency key is used
+        up. Raises InvalidRequest for any other command; `raftkv_core.machine.query.only_reads` tells them apart.
+        """
+
     async def lease(
         self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None
     ) -> tuple[Lease | None, ReadInfo]:

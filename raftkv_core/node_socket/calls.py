@@ -31,6 +31,7 @@ __all__ = [
     "NamesCall",
     "NoArguments",
     "NodeCall",
+    "QueryCall",
     "RangeCall",
     "RowStore",
     "TransportCall",
@@ -87,6 +88,10 @@ class RangeCall(Struct, array_like=True, frozen=True):
     keys_only: bool
     count: bool
     reverse: bool
+
+
+class QueryCall(Struct, array_like=True, frozen=True):
+    command: bytes
 
 
 class ChangesCall(Struct, array_like=True, frozen=True):
@@ -164,6 +169,7 @@ class Calls:
             "advertise": (decoder(AdvertiseCall), _untimed(store.advertise)),
             "client_urls": (decoder(TransportCall), _untimed(store.client_urls)),
             "range": (decoder(RangeCall), store.range),
+            "query": (decoder(QueryCall), store.query),
             "lease": (decoder(LeaseCall), store.lease),
             "leases": (decoder(LeasesCall), store.leases),
             "changes": (decoder(ChangesCall), _untimed(store.changes)),

@@ -2,14 +2,17 @@
 
 A scan cannot be stopped from outside, so its transaction checks regularly whether the result is still wanted. Reads
 of whole ranges, whose time grows with the range, have their own thread, so that pages never wait behind them.
+While that thread is busy, such a read first runs as a page, and joins the queue only if its range proves to be large.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
+from functools import partial
+from math import inf
 from typing import Any, Final, TypeVar
 
 from raftkv_core.errors import Overloaded, Unavailable, node_stopping
@@ -21,7 +24,9 @@ __all__ = ["SlowReads", "behind"]
 PAGE_THREADS: Final = 2
 RANGE_THREADS: Final = 1
 
-LOOK_EVERY_ROWS: Final = 256
+CHECK_EVERY_ROWS: Final = 256
+TRIAL_ROWS_MAX: Final = 1_024
+"""Rows that a read of a whole range may examine in a thread for pages."""
 
 ResultT = TypeVar("ResultT")
 Hold = Callable[[], AbstractContextManager[Callable[[], ReadTransaction]]]
@@ -36,6 +41,8 @@ class SlowReads:
         self._hold = hold
         self._pages = ThreadPoolExecutor(PAGE_THREADS, thread_name_prefix="raftkv-read")
         self._ranges = ThreadPoolExecutor(RANGE_THREADS, thread_name_prefix="raftkv-range")
+        self._range_reads = 0
+        """Reads that run in the thread for ranges, or wait for it."""
         self._under_way: dict[asyncio.Task[Any], _Work] = {}
 
     async def run(
@@ -52,8 +59,8 @@ class SlowReads:
         began, and Unavailable if it timed out while running.
         """
         work = _Work()
-        threads = self._ranges if whole_range else self._pages
-        task = self._loop.create_task(self._work(work, threads, function, index))
+        in_threads = partial(self._work, work, function, index)
+        task = self._loop.create_task(self._whole_range(work, in_threads) if whole_range else in_threads(self._pages))
         self._under_way[task] = work
         task.add_done_callback(self._ended)
         try:
@@ -81,15 +88,29 @@ class SlowReads:
         if not task.cancelled():
             task.exception()  # marks the exception as retrieved, in case the caller is gone
 
+    async def _whole_range(
+        self, work: _Work, in_threads: Callable[[ThreadPoolExecutor], Awaitable[ResultT]]
+    ) -> ResultT:
+        if self._range_reads >= RANGE_THREADS:
+            work.rows_left = TRIAL_ROWS_MAX
+            with suppress(_TooLong):
+                return await in_threads(self._pages)
+            work.rows_left, work.has_begun = inf, False
+        self._range_reads += 1
+        try:
+            return await in_threads(self._ranges)
+        finally:
+            self._range_reads -= 1
+
     async def _work(
-        self, work: _Work, threads: ThreadPoolExecutor, function: Callable[[ReadTransaction], ResultT], index: int
+        self, work: _Work, function: Callable[[ReadTransaction], ResultT], index: int, threads: ThreadPoolExecutor
     ) -> tuple[ResultT, State]:
         """Run the function in a thread. This task outlives its caller, because the thread may still be reading the
         held store."""
         with self._hold() as read:
 
             def in_thread() -> tuple[ResultT, State]:
-                work.look()
+                work.check(0)
                 work.has_begun = True
                 with read() as txn:
                     state = read_state(txn)
@@ -100,20 +121,28 @@ class SlowReads:
             return await self._loop.run_in_executor(threads, in_thread)
 
 
+class _TooLong(Exception):
+    """Ends the trial of a read that has examined too many rows."""
+
+
 class _Work:
     """State that the event loop and a thread share about one read."""
 
-    __slots__ = ("has_begun", "is_wanted")
+    __slots__ = ("has_begun", "is_wanted", "rows_left")
 
     def __init__(self) -> None:
         self.has_begun = False
         self.is_wanted = True
+        self.rows_left = inf
 
-    def look(self) -> None:
-        """Raise if the result is no longer wanted. A caller that still waits sees this only when the node is
-        stopping."""
+    def check(self, rows: int) -> None:
+        """Count examined rows. Raise if they are too many, or if the result is no longer wanted; a caller that still
+        waits sees that only when the node is stopping."""
         if not self.is_wanted:
             raise node_stopping()
+        self.rows_left -= rows
+        if self.rows_left < 0:
+            raise _TooLong
 
 
 class _Watched(ReadTransaction):
@@ -124,13 +153,14 @@ class _Watched(ReadTransaction):
         self._work = work
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        self._work.look()
+        self._work.check(1)
         return self._txn.get(table, key)
 
     def scan(self, *table_and_range: Any, **options: Any) -> Iterator[tuple[bytes, bytes]]:
-        for number, row in enumerate(self._txn.scan(*table_and_range, **options)):
-            if number % LOOK_EVERY_ROWS == 0:
-                self._work.look()
+        self._work.check(1)
+        for number, row in enumerate(self._txn.scan(*table_and_range, **options), 1):
+            if number % CHECK_EVERY_ROWS == 0:
+                self._work.check(CHECK_EVERY_ROWS)
             yield row
 
     def close(self) -> None:

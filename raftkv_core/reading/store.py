@@ -1,4 +1,4 @@
-"""The reading half of a `Store`: keys, ranges, leases, changes and watches.
+"""The reading half of a `Store`: keys, ranges, transactions without writes, leases, changes and watches.
 
 Subclasses add commands and everything else that the node must do: the node's own store (`raftkv_core.node.store`),
 and that of a worker that reads storage itself (`raftkv_core.worker`).
@@ -6,6 +6,7 @@ and that of a worker that reads storage itself (`raftkv_core.worker`).
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Final
@@ -17,8 +18,10 @@ from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo
 from raftkv_core.machine import reads
 from raftkv_core.machine.arguments import check_bound, check_key
 from raftkv_core.machine.meta import read_state
+from raftkv_core.machine.query import Query
 from raftkv_core.reading.feed import Feed
 from raftkv_core.reading.reading import Reading
+from raftkv_core.values import Outcome
 
 __all__ = ["ReadingStore"]
 
@@ -108,6 +111,28 @@ class ReadingStore:
             whole_range=counts,
         )
         return Range(rows, more, total, info)
+
+    async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        query, loop = Query(command), asyncio.get_running_loop()
+        timeout_s = self._patience(timeout_s)
+        deadline = loop.time() + timeout_s
+        quick, info = await self._reading.run(
+            lambda txn: query.answer_if_quick(txn, QUICK_ROWS),
+            level="linearizable",
+            min_revision=None,
+            timeout_s=timeout_s,
+        )
+        if quick is not None:
+            return quick
+        outcome, _info = await self._reading.run(
+            query.answer,
+            level="stale",
+            min_revision=info.revision,
+            timeout_s=deadline - loop.time(),
+            slow=True,
+            whole_range=True,
+        )
+        return outcome
 
     async def lease(
         self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None

@@ -30,7 +30,7 @@ LOOK_S: Final = 0.005
 ResultT = TypeVar("ResultT")
 
 _FORBIDDEN: Final = int(Status.FORBIDDEN)
-_UNCHECKED: Final = ("get", "get_many", "range", "lease", "leases", "changes", "watch", "propose")
+_UNCHECKED: Final = ("get", "get_many", "range", "query", "lease", "leases", "changes", "watch", "propose")
 """The methods that an open listener takes from the plain store."""
 
 
@@ -117,6 +117,24 @@ class LimitedStore:
         with self._guard("read", start, end):
             return await self._store.range(start, end, **options)
 
+    async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        caller = self._current()
+        self._check_query(caller, command)
+        try:
+            return await self._store.query(command, timeout_s=timeout_s)
+        finally:  # errors may reveal data too
+            if (now := self._current()).head != caller.head:
+                self._check_query(now, command)
+
+    def _check_query(self, caller: Caller, command: bytes) -> None:
+        try:
+            if not caller.is_admin:
+                check_command(caller, command)
+            if not caller.readable.bounds:
+                raise caller.lacks("read", f"{caller.name} may not read any key, so it cannot send transactions")
+        except Forbidden as error:
+            raise self._refusal(error) from None
+
     async def changes(
         self, after: int, *, start: bytes = b"", end: bytes | None = None, **options: Any
     ) -> ChangesPage:
@@ -163,6 +181,8 @@ class LimitedStore:
             if not caller.is_admin and not (
                 (key := key_of_put(command)) and bisect_right(caller.writable.bounds, key) & 1
             ):
+                if not caller.writable.bounds:  # it may only read, so it never reaches the log
+                    return await self.query(command, timeout_s=timeout_s)
                 try:
                     check_command(caller, command)
                 except Forbidden as error:

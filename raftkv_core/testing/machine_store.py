@@ -26,6 +26,7 @@ from raftkv_core.machine import commands, reads
 from raftkv_core.machine.commands import Outcome, Status
 from raftkv_core.machine.entries import ProposalId, encode_entry
 from raftkv_core.machine.meta import read_state
+from raftkv_core.machine.query import Query
 from raftkv_core.machine.settings import DEFAULTS
 from raftkv_core.machine.state import StateMachine
 from raftkv_core.machine.stream import StreamSource
@@ -297,6 +298,12 @@ class MachineStore:
                 txn, start, end, revision=revision, limit=limit, keys_only=keys_only, count=count, reverse=reverse
             )
             return Range(rows, more, total, self._info(level, state.revision, state.index))
+
+    async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        query = Query(command)
+        await self._enter("query", timeout_s=timeout_s)
+        with self._storage.read() as txn:
+            return query.answer(txn)
 
     def _info(self, level: Level, revision: int, index: int) -> ReadInfo:
         return self.info if self.info is not None else ReadInfo(level, revision, index)

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -19,8 +20,10 @@ from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
 from raftkv_core.machine import commands, reads
 from raftkv_core.machine.state import StateMachine
+from raftkv_core.node.admission import Admission
 from raftkv_core.node_socket.calls import Calls
 from raftkv_core.reading import reading as reading_module
+from raftkv_core.reading import slow_reads
 from raftkv_core.reading.reading import Reading
 from raftkv_core.reading.watch import RevisionNews
 from raftkv_core.worker import SharedReader, SharedStore, SocketStore
@@ -520,11 +523,12 @@ class Endless:
 
 
 def test_a_long_read_ends_when_nobody_waits_for_it(
-    run: Run, bench_of: Callable[[], Bench], eventually: Callable[..., Any]
+    run: Run, bench_of: Callable[[], Bench], eventually: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The read ends when its caller is gone, or at its deadline with an error. A read that never started reports
     that.
     """
+    monkeypatch.setattr(slow_reads, "TRIAL_ROWS_MAX", -1)
 
     async def work() -> None:
         bench = bench_of()
@@ -558,6 +562,55 @@ def test_a_long_read_ends_when_nobody_waits_for_it(
         await bench.reading.close()
         with pytest.raises(Unavailable, match="stopping"):
             await waiting
+
+    run(work())
+
+
+def test_a_small_range_does_not_wait_for_a_large_one(
+    run: Run, bench_of: Callable[[], Bench], eventually: Callable[..., Any]
+) -> None:
+    """While the thread for ranges is busy, a short read overtakes; a long one starts again when it has its turn."""
+
+    def long(txn: ReadTransaction) -> int:
+        starts.append(threading.current_thread().name.split("_")[0])
+        return sum(len(list(txn.scan("kv"))) for _ in range(2 * slow_reads.TRIAL_ROWS_MAX))
+
+    starts: list[str] = []
+
+    async def work() -> None:
+        bench, endless = bench_of(), Endless()
+        read = partial(
+            bench.reading.run, level="stale", min_revision=None, timeout_s=100, slow=True, whole_range=True
+        )
+        first = asyncio.ensure_future(read(endless))
+        await eventually(endless.began.is_set)
+        second = asyncio.ensure_future(read(long))
+        assert (await read(lambda txn: len(list(txn.scan("kv")))))[0] == 1
+        first.cancel()
+        assert (await second)[0] == 2 * slow_reads.TRIAL_ROWS_MAX
+        assert starts == ["raftkv-read", "raftkv-range"]
+        await bench.reading.close()
+
+    run(work())
+
+
+def test_a_query_writes_no_entry(run: Run, start_node: Any, config_of: Any, tmp_path: Path) -> None:
+    """Short and long ones see the newest write, in the node's process and through its socket."""
+
+    async def work() -> None:
+        async with start_node() as node:
+            remote = SocketStore(config_of(tmp_path / "data"), Layout(tmp_path / "data"))
+            await remote.start()
+            keys = [b"%04d" % number for number in range(1_000)]
+            for store in (node.store, remote):
+                written = await store.propose(commands.txn([], commands.op_puts(keys, keys)))
+                with mock.patch.object(Admission, "propose", side_effect=AssertionError("a query was proposed")):
+                    for end, count in ((b"0002", 2), (b"", 1_000)):
+                        outcome = await store.query(
+                            commands.txn([], [commands.op_range(b"", end, limit=0, count=True)])
+                        )
+                        assert outcome[:3] == (0, written.revision, [True, [[[], True, count]]])
+            await remote.close()
 
     run(work())
 

@@ -11,7 +11,7 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_core.machine import commands as c
 from raftkv_core.machine.commands import Operator, Status, Target
 from raftkv_core.machine.drawing import Drawing
-from raftkv_core.rights import Administration, Forbidden
+from raftkv_core.rights import Administration, Forbidden, Unauthorized
 
 
 def is_one(key):
@@ -22,6 +22,7 @@ REFUSED = {
     "get": lambda store: store.get(b"blue/a"),
     "get_many": lambda store: store.get_many([b"red/a", b"blue/a"]),
     "range": lambda store: store.range(b"red/", b"red1"),
+    "query": lambda store: store.query(c.txn([], [c.op_get(b"red/a")], [c.op_get(b"blue/a")])),
     "changes": lambda store: store.changes(0),
     "watch": lambda store: anext(store.watch(0, start=b"red/")),
     "propose": lambda store: store.propose(c.put(b"blue/a", b"")),
@@ -102,6 +103,33 @@ async def test_refusals_say_what_is_missing(teams):
         await teams.red.propose(c.txn([], [], [c.op_get(b"red/a"), c.op_delete(b"a\n")]))
     with pytest.raises(Forbidden, match=r"not read all of '\*'; it may read 'config/\*', 'locks/red\*', 'red/\*'$"):
         await teams.red.range(b"", None)
+
+
+async def test_a_name_that_cannot_write_never_reaches_the_log(teams):
+    """Its transactions are reads, also the empty one that settles a call. Without a key to read it is refused."""
+    reader, scraper = await teams.add("reader", read=["config/*"]), await teams.add("scraper", metrics=True)
+    teams.store.put(b"config/a", b"1")
+    teams.store.calm()
+    assert (await reader.propose(c.txn([is_one(b"config/a")], []))).payload == [True, []]
+    assert (await reader.propose(c.txn([], [], idempotency_key=b"me;turn=1"))).status == Status.OK
+    for send in (scraper.propose, scraper.query):
+        with pytest.raises(Forbidden, match="may not read any key"):
+            await send(c.txn([], []))
+    assert teams.store.commands == []
+
+
+async def test_a_query_is_checked_again_before_it_returns(teams):
+    """A name that lost its rights while the query waited gets no data."""
+    teams.store.hold()
+    reading = asyncio.ensure_future(teams.red.query(c.txn([], [c.op_get(b"config/a")])))
+    await teams.until(lambda: teams.store.held)
+    (waiter,) = teams.store.held
+    teams.store.held.clear()
+    teams.store.release()
+    await teams.names.remove("red")
+    waiter.set_result(None)
+    with pytest.raises(Unauthorized):
+        await reading
 
 
 async def test_a_name_works_within_its_rules(teams):

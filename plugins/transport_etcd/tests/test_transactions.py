@@ -97,3 +97,12 @@ def test_what_etcd_refuses_is_not_proposed(server, etcd):
     assert etcd(
         "KV/Txn", success=[nested(success=[put(b"a")], failure=[put(b"a")]), delete(b"b"), delete(b"b")]
     ).succeeded
+
+
+def test_a_transaction_without_writes_is_a_read(server, etcd):
+    """It is not proposed, whatever it compares and however it is nested."""
+    server.put(b"a", b"b")
+    every = Compare(key=b"a", range_end=b"z", target="VERSION", result="GREATER", version=0)
+    answer = etcd("KV/Txn", compare=[every], success=[nested(success=[get(b"a", range_end=b"z")])])
+    assert answer.responses[0].response_txn.responses[0].response_range.count == 2
+    assert (answer.header.revision, server.store.commands) == (2, [])

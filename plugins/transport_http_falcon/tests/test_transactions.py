@@ -185,3 +185,15 @@ def test_a_text_may_hold_any_brackets(served: Any) -> None:
     value = '\\"[{' * 100_000
     assert send(served, {"then": [{"op": "put", "key": "a", "value": value}]}).status == 200
     assert served.get("/v1/kv/a").body == value.encode()
+
+
+def test_a_transaction_without_writes_is_a_read(served: Any) -> None:
+    """It is not proposed, and a retry reads again. Only an empty one uses up its idempotency key."""
+    reading = {"then": [{"op": "get", "key": "a"}]}
+    assert send(served, reading, Idempotency_Key="k").json()["results"] == [{"op": "get", "rows": []}]
+    assert served.store.commands == []
+    served.request("PUT", "/v1/kv/a", b"1")
+    assert send(served, reading, Idempotency_Key="k").json()["results"][0]["rows"][0]["value"] == "1"
+    assert send(served, {}, Idempotency_Key="k").status == 200
+    late = served.request("PUT", "/v1/kv/a", b"late", {"Idempotency-Key": "k"})
+    assert late.json()["code"] == "idempotency_mismatch"

@@ -8,6 +8,7 @@ from raftkv_core.errors import Compacted, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.machine import commands
+from raftkv_core.machine.query import only_reads
 from raftkv_core.machine.records import decode_record
 from raftkv_core.rights import LimitedStore
 from raftkv_core.values import carried_out
@@ -105,7 +106,7 @@ class Keys:
         command = transactions.command_of(request)
         if not self._node.newest_told:  # Go's locks wait for ever if their key has revision 1
             await self._node.revision()
-        outcome = carried_out(await store.propose(command))
+        outcome = carried_out(await (store.query if only_reads(command) else store.propose)(command))
         return transactions.response_to(request, outcome.payload, self._node.header(outcome.revision))
 
     async def compact(self, store: LimitedStore, request: pb.CompactionRequest) -> pb.CompactionResponse:

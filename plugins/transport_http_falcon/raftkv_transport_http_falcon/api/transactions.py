@@ -22,7 +22,9 @@ from raftkv_core.limits import TXN_OPERATIONS_MAX
 from raftkv_core.machine import commands
 from raftkv_core.machine.commands import Compare, Operation, Operator, Target
 from raftkv_core.machine.drawing import Drawing
+from raftkv_core.machine.query import only_reads
 from raftkv_core.machine.records import decode_record
+from raftkv_core.values import carried_out
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import CONTENT_TYPE, JSON, MSGPACK, respond, row_of, wants_msgpack
 from raftkv_transport_http_falcon.api.description import document, writes
@@ -77,7 +79,10 @@ class TransactionResource(Resource):
         otherwise = _operations(table, "else", draw)
         table.close()
         command = commands.txn(compares, then, otherwise, idempotency_key=req.fields.get(b"idempotency-key"))
-        outcome = await req.propose(command, timeout_s=timeout_s)
+        if only_reads(command):
+            outcome = carried_out(await req.store.query(command, timeout_s=timeout_s))
+        else:
+            outcome = await req.propose(command, timeout_s=timeout_s)
         answer: dict[str, Any] = {"revision": outcome.revision}
         if outcome.replayed:
             answer["replayed"] = True
