@@ -17,6 +17,7 @@ __all__ = [
     "ChangesPage",
     "Entry",
     "EntryKind",
+    "LeaderState",
     "Lease",
     "NamesNews",
     "Outcome",
@@ -138,6 +139,17 @@ class Standing(NamedTuple):
     """16 bytes; b"" until it is known."""
     compacted: int = 0
     """The compacted revision that this node's storage shows."""
+
+
+class LeaderState(IntEnum):
+    """Whether a node has a leader."""
+
+    PRESENT = 0
+    """The node knows a leader, or it is starting or stopping."""
+    ELECTION = 1
+    """It has just lost its leader."""
+    CUT_OFF = 2
+    """It has had none for three seconds, which is longer than an election takes."""
 
 
 class NamesNews(NamedTuple):

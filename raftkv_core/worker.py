@@ -26,6 +26,7 @@ from raftkv_core.errors import ConfigError, Overloaded, StorageError, Unavailabl
 from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
 from raftkv_core.interfaces.transport import ChangesPage, Lease, NamesNews, Range, ReadInfo, Record, Standing, Store
+from raftkv_core.leader import Monitor
 from raftkv_core.machine.commands import check_key
 from raftkv_core.machine.records import decode_record
 from raftkv_core.node_socket.calls import (
@@ -188,6 +189,9 @@ class WorkerStore:
 
     def standing(self) -> Standing:
         return self._client.standing
+
+    def leader_monitor(self) -> Monitor:
+        return self._client.leader_monitor
 
     async def advertise(self, transport: str, urls: Sequence[str]) -> None:
         await self._call("advertise", AdvertiseCall(transport, list(urls)), _NOTHING)

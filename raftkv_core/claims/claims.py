@@ -141,7 +141,7 @@ class Claims:
             with self._changes.of(prefix, token + 1 if token else 0, revision) as waiter:
                 while True:
                     claims, revision = await self._look_together(prefix, revision)
-                    if _first_token(claims) != token or not await _in_time(until, waiter.changes(revision)):
+                    if _first_token(claims) != token or not await self._in_time(until, waiter.changes(revision)):
                         return claims
 
     # ---------------------------------------------------------------- steps
@@ -159,9 +159,18 @@ class Claims:
                 ahead = _ahead(claims, claim)
                 if not ahead:
                     return await self._say(claim, claim.who)
-                if not await _in_time(until, waiter.changes(revision, ahead), keeping):
+                if not await self._in_time(until, waiter.changes(revision, ahead), keeping):
                     raise _held(name, holding(claims))
         raise _lost()
+
+    async def _in_time(self, until: float, *awaited: asyncio.Future[None]) -> bool:
+        """Wait until `until` for any of the futures. Returns whether one is done. Raises Unavailable if the node is
+        cut off, because it would not see a release."""
+        left_s = until - asyncio.get_running_loop().time()
+        if left_s > 0:
+            with self._store.leader_monitor().guard():
+                await asyncio.wait(awaited, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+        return any(each.done() for each in awaited)
 
     async def _say(self, claim: Claim, who: Who) -> Claim:
         """Record the holder, and the time. This also proves that the claim still exists and belongs to this
@@ -244,14 +253,6 @@ class Claims:
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-
-
-async def _in_time(until: float, *awaited: asyncio.Future[None]) -> bool:
-    """Wait until `until` for any of the futures. Returns whether one is done."""
-    left_s = until - asyncio.get_running_loop().time()
-    if left_s > 0:
-        await asyncio.wait(awaited, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
-    return any(each.done() for each in awaited)
 
 
 def _end(prefix: bytes) -> bytes:

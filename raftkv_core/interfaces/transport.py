@@ -21,15 +21,18 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
 from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapshot
-from raftkv_core.values import Change, ChangesPage, Lease, NamesNews, Outcome, Record, Standing
+from raftkv_core.values import Change, ChangesPage, LeaderState, Lease, NamesNews, Outcome, Record, Standing
 
 __all__ = [
     "Change",
     "ChangesPage",
     "InProcessTransport",
+    "LeaderMonitor",
+    "LeaderState",
     "Lease",
     "NamesNews",
     "Range",
@@ -58,6 +61,21 @@ class Range(NamedTuple):
     more: bool
     count: int | None  # type: ignore[assignment]  # hides tuple.count
     info: ReadInfo
+
+
+class LeaderMonitor(Protocol):
+    """Knows whether the node has a leader, without asking it. Use it only on the event loop's thread."""
+
+    state: LeaderState
+
+    def require_leader(self) -> None:
+        """Raise Unavailable (`no_leader`) if the node has no leader at this moment, even during an election."""
+
+    def raise_if_cut_off(self) -> None:
+        """Raise Unavailable (`no_leader`) if the node has had no leader for longer than an election takes."""
+
+    def guard(self) -> AbstractContextManager[None]:
+        """Return a context that raises like `raise_if_cut_off`: on entry, on exit, and by interrupting its task."""
 
 
 class Store(Protocol):
@@ -169,6 +187,10 @@ class Store(Protocol):
     def standing(self) -> Standing:
         """Return term, history id and compacted revision, as of the node's last answer or later. It costs no more
         than reading an attribute, and never raises. The exact revision for a `Compacted` is in that error."""
+
+    def leader_monitor(self) -> LeaderMonitor:
+        """Return the monitor that knows whether the node has a leader; always the same one. A watch on a node that is
+        cut off from its peers stays silent, so wait inside the monitor's `guard` to send clients elsewhere."""
 
     async def advertise(self, transport: str, urls: Sequence[str]) -> None:
         """Publish the URLs at which clients reach this node's `transport`. Returns at once; the node proposes them

@@ -36,6 +36,7 @@ from raftkv_core.interfaces.consensus import (
     SurvivingLog,
 )
 from raftkv_core.interfaces.storage import ReadTransaction, Storage
+from raftkv_core.leader import LeaderTimer
 from raftkv_core.log import Disk, DurableLog, RealDisk, SyncExecutor, ThreadExecutor
 from raftkv_core.machine.leases import LEASE_RULES_FORM
 from raftkv_core.machine.state import StateMachine
@@ -74,7 +75,7 @@ from raftkv_core.node_socket.calls import Calls
 from raftkv_core.reading.watch import RevisionNews
 from raftkv_core.registry import Registry
 from raftkv_core.standstill import Standstill
-from raftkv_core.values import Standing
+from raftkv_core.values import LeaderState, Standing
 
 __all__ = ["Assembly", "Surroundings"]
 
@@ -139,6 +140,7 @@ class Assembly:
         self._trimmed_index = 0
         self._trimmed_at_bytes = 0
         """`committer.logged_bytes` at the last trim."""
+        self._leader_timer = LeaderTimer(self._publish_leader_state)
         self.maintenance_due = False
         """A reader process ended, and may have left stale readers in storage."""
         self.storage: Storage
@@ -521,11 +523,16 @@ class Assembly:
     def _on_role(self, role: Role, term: int, leader: str | None) -> None:
         leads = term if role == "leader" else None
         self._stand()
+        self._leader_timer.on_role(role, leader)
         self.ticker.led(leads)
         self.space.led(leads is not None)
         self.expirer.led(leads is not None)
         self.genesis.led(leads)
         self.around.logger.info("role", role=role, term=term, leader=leader)
+
+    def _publish_leader_state(self, state: LeaderState) -> None:
+        self.store.leader_monitor().update(state)
+        self.server.publish_leader_state(state)
 
     def _on_worker_gone(self) -> None:
         self.maintenance_due = True

@@ -68,7 +68,7 @@ from raftkv_core.node_socket.messages import (
 from raftkv_core.reading.ranges import Range, Stretch
 from raftkv_core.reading.watch import RevisionNews
 from raftkv_core.standstill import boottime
-from raftkv_core.values import ChangesPage, Standing
+from raftkv_core.values import ChangesPage, LeaderState, Standing
 
 __all__ = ["NodeServer", "Services"]
 
@@ -119,6 +119,7 @@ class NodeServer:
         self._acknowledged: Acknowledged | None = None
         self.connections: set[_Connection] = set()
         self.standing = Standing()
+        self.leader_state = LeaderState.PRESENT
         self.shown = (0, 0, 0)
         """Index and term that storage shows, and its generation. Every frame carries them."""
 
@@ -203,6 +204,13 @@ class NodeServer:
                 for connection in self.connections:
                     connection.push_news()
 
+    def publish_leader_state(self, state: LeaderState) -> None:
+        """Tell all workers at once if the state has changed."""
+        if state is not self.leader_state:
+            self.leader_state = state
+            for connection in self.connections:
+                connection.push_news()
+
     def _accept(self) -> _Connection:
         assert self._acknowledged is not None
         return _Connection(self, self._services, self._acknowledged)
@@ -243,9 +251,9 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
     def frame_of(self, messages: list[NodeMessage]) -> NodeFrame:
         server = self._server
         if server.standing is self._standing:
-            return NodeFrame(*server.shown, messages)
+            return NodeFrame(*server.shown, messages, None, server.leader_state)
         self._standing = server.standing
-        return NodeFrame(*server.shown, messages, server.standing)
+        return NodeFrame(*server.shown, messages, server.standing, server.leader_state)
 
     def frame_dropped(self) -> None:
         self._standing = None

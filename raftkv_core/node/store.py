@@ -11,6 +11,7 @@ from typing import Any, Final
 from raftkv_core.interfaces.consensus import Consensus, Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, Storage
 from raftkv_core.interfaces.transport import ReadInfo, Standing
+from raftkv_core.leader import Monitor
 from raftkv_core.machine import reads
 from raftkv_core.machine.commands import Outcome, check_key
 from raftkv_core.node.admission import Admission
@@ -86,6 +87,7 @@ class LocalStore(ReadingStore):
         self.names_unconfirmed = names.unconfirmed
         self._audit = audit
         self._standstill = standstill
+        self._leader_monitor = Monitor()
         self._transports: dict[str, Mapping[str, float]] = {}
         """The figures that each transport reported."""
 
@@ -111,6 +113,9 @@ class LocalStore(ReadingStore):
     async def status(self) -> dict[str, Any]:
         status = self._status()
         return {**status, "figures": {**status["figures"], "transports": dict(self._transports)}}
+
+    def leader_monitor(self) -> Monitor:
+        return self._leader_monitor
 
     async def advertise(self, transport: str, urls: Sequence[str]) -> None:
         self._advertiser.advertise(transport, urls)

@@ -23,6 +23,7 @@ from raftkv_core import __version__
 from raftkv_core.deadlines import Deadlines
 from raftkv_core.errors import OutcomeUnknown, Overloaded, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level, Position
+from raftkv_core.leader import Monitor
 from raftkv_core.machine.commands import Outcome
 from raftkv_core.node_socket.acknowledged import Seen
 from raftkv_core.node_socket.calls import CHANGES
@@ -59,7 +60,7 @@ from raftkv_core.reading.feed import Feed
 from raftkv_core.reading.ranges import Range, Stretch
 from raftkv_core.reading.watch import RevisionNews
 from raftkv_core.standstill import LOOK_S, Standstill
-from raftkv_core.values import Standing
+from raftkv_core.values import LeaderState, Standing
 
 __all__ = ["NodeClient"]
 
@@ -123,6 +124,7 @@ class NodeClient:
         self.feed = Feed(self._watch, self.news.hurry, check=self._check_connected)
         self.node_pid = 0
         self.standing = Standing()
+        self.leader_monitor = Monitor()
 
     # ---------------------------------------------------------------- life
 
@@ -196,6 +198,7 @@ class NodeClient:
         self._protocol = None
         self._why_not = reason
         self.seen.end()
+        self.leader_monitor.update(LeaderState.PRESENT)  # requests now fail with `node_away`
         gathered, self._gathered = self._gathered, []
         for _command, _timeout_ms, future in gathered:
             _fail(future, self.unavailable())
@@ -336,6 +339,8 @@ class NodeClient:
 
     def received(self, frame: NodeFrame) -> None:
         self.standing = frame.standing or self.standing
+        if frame.leader_state is not self.leader_monitor.state:
+            self.leader_monitor.update(frame.leader_state)
         if frame.generation != self._generation:
             self._generation = frame.generation
             self.on_other_store()

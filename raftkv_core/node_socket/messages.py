@@ -5,7 +5,7 @@ messages. A frame to a worker begins with the position of the node's store, so t
 it must open a new generation:
 
     worker → node   [message, …]
-    node → worker   [index, term, generation, [message, …], standing if it has changed]
+    node → worker   [index, term, generation, [message, …], standing if it has changed, leader state]
 
 The first frame of a connection is a single `Hello`, whose shape never changes. Everything else may change with
 `PROTOCOL`. The worker chooses the ids; a batch of commands takes consecutive ones.
@@ -23,7 +23,7 @@ from msgspec import Struct
 
 from raftkv_core import errors
 from raftkv_core.errors import Compacted, RequestError, Unavailable
-from raftkv_core.values import ChangesPage, Outcome, Standing
+from raftkv_core.values import ChangesPage, LeaderState, Outcome, Standing
 
 __all__ = [
     "CALLS_PROTOCOL",
@@ -238,6 +238,7 @@ class NodeFrame(Struct, array_like=True, frozen=True):
     messages: list[NodeMessage]
     standing: Standing | None = None
     """None if it is the same as in the connection's previous frames."""
+    leader_state: LeaderState = LeaderState.PRESENT
 
 
 _KINDS: Final[dict[str, type[RequestError]]] = {

@@ -11,10 +11,10 @@ from math import inf
 from typing import Any, Final
 
 from raftkv_core.errors import RequestError, Unavailable
+from raftkv_core.guards import Guard
 from raftkv_core.interfaces.transport import NamesNews, Store
 from raftkv_core.machine.names import Name, decode_names
 from raftkv_core.rights.callers import TOKEN_PREFIX, Caller, Trust, Unauthorized, digest_of
-from raftkv_core.rights.guards import Guard
 from raftkv_core.standstill import boottime
 
 __all__ = ["UNKNOWN_TOKEN", "Follower"]

@@ -12,11 +12,21 @@ from typing import Any, Final, TypeVar, cast
 
 from raftkv_core.claims import Claims
 from raftkv_core.errors import RequestError, Unavailable
+from raftkv_core.guards import Guard
 from raftkv_core.interfaces.consensus import Member, MemberStatus, Snapshot
-from raftkv_core.interfaces.transport import ChangesPage, Lease, NamesNews, Range, ReadInfo, Record, Standing, Store
+from raftkv_core.interfaces.transport import (
+    ChangesPage,
+    LeaderMonitor,
+    Lease,
+    NamesNews,
+    Range,
+    ReadInfo,
+    Record,
+    Standing,
+    Store,
+)
 from raftkv_core.rights.callers import Caller, Forbidden, Right
 from raftkv_core.rights.following import Follower
-from raftkv_core.rights.guards import Guard
 from raftkv_core.rights.needs import check_command, key_of_put
 from raftkv_core.standstill import boottime
 from raftkv_core.values import Outcome, Status
@@ -217,6 +227,9 @@ class LimitedStore:
 
     def standing(self) -> Standing:
         return self._store.standing()
+
+    def leader_monitor(self) -> LeaderMonitor:
+        return self._store.leader_monitor()
 
     async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
         self._current()

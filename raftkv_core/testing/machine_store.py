@@ -22,6 +22,7 @@ from raftkv_core.builtin.memory import MemoryStorage
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.transport import Change, ChangesPage, Lease, Range, ReadInfo, Record, Standing
+from raftkv_core.leader import Monitor
 from raftkv_core.machine import commands, reads
 from raftkv_core.machine.commands import Outcome, Status
 from raftkv_core.machine.entries import ProposalId, encode_entry
@@ -32,6 +33,7 @@ from raftkv_core.machine.state import StateMachine
 from raftkv_core.machine.stream import StreamSource
 from raftkv_core.node.names import NamesWatch
 from raftkv_core.standstill import boottime
+from raftkv_core.values import LeaderState
 
 __all__ = ["MachineStore"]
 
@@ -86,9 +88,10 @@ class MachineStore:
         self.urls: dict[str, dict[str, Sequence[str]]] = {}
         """Advertised URLs by transport and node id."""
         self.on_moved: list[Callable[[], object]] = []
-        """Called when the revision may have changed."""
+        """Called when the revision or the leader state may have changed."""
         self.audited: list[Mapping[str, Any]] = []
         """The events that were sent to the audit log."""
+        self._leader_monitor = Monitor()
         self._is_cut_off = False
         self._names = NamesWatch(
             self._machine,
@@ -119,6 +122,12 @@ class MachineStore:
     def is_cut_off(self, is_cut_off: bool) -> None:
         self._is_cut_off = is_cut_off
         self._names.answer_now()
+
+    def set_leader_state(self, state: LeaderState) -> None:
+        """Act like a node that has lost its leader, or found one."""
+        self._leader_monitor.update(state)
+        for callback in self.on_moved:
+            callback()
 
     def put(self, key: bytes, value: bytes) -> None:
         """Set a key directly, without recording a request."""
@@ -342,6 +351,9 @@ class MachineStore:
 
     def standing(self) -> Standing:
         return Standing(_TERM, _HISTORY, self._machine.compacted)
+
+    def leader_monitor(self) -> Monitor:
+        return self._leader_monitor
 
     async def advertise(self, transport: str, urls: Sequence[str]) -> None:
         commands.advertise("node1", transport, urls)

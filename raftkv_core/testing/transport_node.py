@@ -88,6 +88,7 @@ class StandInNode:
         store.on_moved.append(lambda: self._server.show(store.index, 1, 1))
         self._server.stand(store.standing())
         store.on_moved.append(lambda: self._server.stand(store.standing()))
+        store.on_moved.append(lambda: self._server.publish_leader_state(store.leader_monitor().state))
         store.on_moved.append(lambda: news.announce(store.revision))
         store.on_moved.append(lambda: watched.shown(store.revision, is_other_store=True))  # changed keys are unknown
         self._before_death = 0

@@ -24,13 +24,7 @@ CALLS = 20
 def members(tmp_path: Path) -> Iterator[list[Node]]:
     nodes = Nodes(tmp_path, "pysyncobj")
     try:
-        made = nodes.make("one", "two", "three")
-        for node in made:
-            node.configure(nodes.addresses(), bootstrap=node is made[0])
-            node.start(wait=False)
-        for node in made:
-            node.wait_ready(PATIENCE_S)
-        yield made
+        yield nodes.start_cluster("one", "two", "three")
     finally:
         nodes.close()
 

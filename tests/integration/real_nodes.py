@@ -134,6 +134,16 @@ class Nodes:
             self.all[node_id] = Node(self._root / node_id, node_id, self._engine, storage)
         return [self.all[node_id] for node_id in node_ids]
 
+    def start_cluster(self, *node_ids: str) -> list[Node]:
+        """Make the nodes of a new cluster, and return when all are ready."""
+        made = self.make(*node_ids)
+        for node in made:
+            node.configure(self.addresses(), bootstrap=node is made[0])
+            node.start(wait=False)
+        for node in made:
+            node.wait_ready(PATIENCE_S)
+        return made
+
     def addresses(self) -> dict[str, str]:
         return {node.node_id: node.raft for node in self.all.values()}
 

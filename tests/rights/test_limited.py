@@ -35,7 +35,17 @@ REFUSED = {
     "advertise": lambda store: store.advertise("etcd", ["http://127.0.0.1:1"]),
     "tell_figures": lambda store: store.tell_figures("http", {}),
 }
-FOR_EVERY_NAME = {"lease", "leases", "status", "members", "standing", "client_urls", "names_unconfirmed", "close"}
+FOR_EVERY_NAME = {
+    "lease",
+    "leases",
+    "status",
+    "members",
+    "standing",
+    "leader_monitor",
+    "client_urls",
+    "names_unconfirmed",
+    "close",
+}
 
 
 def test_every_method_of_a_store_has_a_decision():

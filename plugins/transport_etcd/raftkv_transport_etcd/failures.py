@@ -87,19 +87,18 @@ class Failure(NamedTuple):
     """The headers with our code, outcome and sentence."""
 
 
-def failure_of(error: Exception, *, needs_leader: bool = False) -> Failure:
+def failure_of(error: Exception) -> Failure:
     """Describe any exception, and log one that is a defect.
 
-    Only a client that `needs_leader` gets the error "no leader": Go's client gives a watch up after that text, and
-    resumes it after any other.
+    Only the code `no_leader` becomes etcd's "no leader": clients give a watch up after that text, and resume it after
+    any other.
     """
     if not isinstance(error, errors.RequestError):
         _logger.error("a request failed", exc_info=error)
     known = told(error)
-    code = "no_leader" if needs_leader and known.code == errors.Unavailable.code else known.code
     detail = str(known)[:TEXT_CHARACTERS_MAX]
     otherwise = GrpcStatus.UNAVAILABLE if known.retryable else GrpcStatus.FAILED_PRECONDITION, ""
-    status, text = _BY_CODE.get(code) or _BY_KIND.get(type(known), otherwise)
+    status, text = _BY_CODE.get(known.code) or _BY_KIND.get(type(known), otherwise)
     ours = {b"raftkv-code": known.code, b"raftkv-outcome": known.outcome, b"raftkv-detail": detail}
     return Failure(status, text or f"raftkv: {detail}", tuple((name, printable(each)) for name, each in ours.items()))
 

@@ -5,12 +5,13 @@ from collections import defaultdict
 from itertools import islice
 
 import pytest
-from raftkv_transport_etcd.services import events, node
+from raftkv_transport_etcd.services import events
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core.errors import Unavailable
 from raftkv_core.machine import commands
 from raftkv_core.testing.transport_kit import eventually
+from raftkv_core.values import LeaderState
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 
@@ -195,15 +196,14 @@ def test_a_slow_client_holds_little_and_loses_nothing(server, stream):
     assert [revisions(found) for found in gather(stream, 64).values()] == [[*range(2, 10)]] * 8
 
 
-def test_only_a_stream_that_needs_a_leader_ends_without_one(serve, monkeypatch):
+def test_only_a_stream_that_needs_a_leader_ends_without_one(serve):
     """Go's client gives a watch up after this text."""
-    monkeypatch.setattr(node, "LOOK_S", 0.01)
     server = serve()
     etcd = server.grpc()
     needing, patient = etcd.stream("Watch/Watch", ("hasleader", "true")), etcd.stream("Watch/Watch")
     for each in (needing, patient):
         create(each, key=b"a")
-    server.store.facts["leader"] = None
+    server.call(lambda: server.store.set_leader_state(LeaderState.CUT_OFF))
     with pytest.raises(Failed, match="14: etcdserver: no leader"):
         next(needing)
     server.put(b"a")

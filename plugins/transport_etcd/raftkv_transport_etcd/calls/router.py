@@ -28,11 +28,9 @@ class Router:
         grpc, gateway = Grpc(), Gateway()
 
         def route(coding: Coding, method: Method) -> Route:
-            return (
-                UnaryRoute(coding, door, method)
-                if isinstance(method, Unary)
-                else StreamRoute(coding, door, method, node)
-            )
+            if isinstance(method, Unary):
+                return UnaryRoute(coding, door, method, node.store.leader_monitor())
+            return StreamRoute(coding, door, method, node.store.leader_monitor())
 
         self._routes: dict[tuple[bytes, bytes, bool], Route] = {}
         for method in methods:

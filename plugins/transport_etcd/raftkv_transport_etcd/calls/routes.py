@@ -7,18 +7,22 @@ from contextlib import nullcontext
 from typing import Any, Final, Generic
 
 from raftkv_core.errors import InvalidRequest
+from raftkv_core.interfaces.transport import LeaderMonitor
 from raftkv_core.rights import Door, LimitedStore, Unauthorized
+from raftkv_core.values import LeaderState
 from raftkv_transport_etcd.calls.coding import Coding
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.heads import Head
 from raftkv_transport_etcd.failures import failure_of
 from raftkv_transport_etcd.services.kinds import RequestT, Streaming, Unary
-from raftkv_transport_etcd.services.node import Node
 
 __all__ = ["CodedRoute", "StreamRoute", "UnaryRoute"]
 
 RECEIVED_MAX: Final = 256
 """Requests of a stream that are handled before other clients get their turn."""
+ELECTION_WAIT_S: Final = 0.5
+"""How long a new stream that needs a leader waits during an election. The clients of a leader that stops arrive at
+just that time, and would give their watches up."""
 
 
 class CodedRoute:
@@ -49,20 +53,28 @@ class CodedRoute:
 
     def refuse(self, exchange: Exchange, error: Exception) -> None:
         exchange.worker.figures["failures_total"] += 1
-        self.coding.refuse(exchange, failure_of(error, needs_leader=exchange.head.needs_leader))
+        self.coding.refuse(exchange, failure_of(error))
 
 
 class UnaryRoute(CodedRoute):
-    def __init__(self, coding: Coding, door: Door, method: Unary[Any]) -> None:
+    def __init__(self, coding: Coding, door: Door, method: Unary[Any], leader: LeaderMonitor) -> None:
         super().__init__(coding, door)
+        self._leader = leader
         self._method = method
         self.is_write, self.waits = method.kind == "write", method.kind == "wait"
 
     async def run(self, exchange: Exchange) -> None:
         method, coding = self._method, self.coding
         try:
+            if needs_leader := exchange.head.needs_leader:
+                self._leader.require_leader()
             if method.answer is not None and (method.answer_stranger is None or self._is_known(exchange)):
-                response = await method.answer(self.admit(exchange), coding.request(exchange, method.request))
+                store, request = self.admit(exchange), coding.request(exchange, method.request)
+                if needs_leader and self.waits:
+                    with self._leader.guard():
+                        response = await method.answer(store, request)
+                else:
+                    response = await method.answer(store, request)
             else:
                 assert method.answer_stranger is not None
                 self._check_origin(exchange.head)
@@ -86,14 +98,18 @@ class UnaryRoute(CodedRoute):
 class StreamRoute(CodedRoute):
     is_stream = waits = True
 
-    def __init__(self, coding: Coding, door: Door, method: Streaming[Any], node: Node) -> None:
+    def __init__(self, coding: Coding, door: Door, method: Streaming[Any], leader: LeaderMonitor) -> None:
         super().__init__(coding, door)
         self._method = method
-        self._node = node
+        self._leader = leader
 
     async def run(self, exchange: Exchange) -> None:
         try:
-            with self._node.needing_leader(exchange.fail) if exchange.head.needs_leader else nullcontext():
+            if needs_leader := exchange.head.needs_leader:
+                if self._leader.state is LeaderState.ELECTION:
+                    await asyncio.sleep(ELECTION_WAIT_S)
+                self._leader.require_leader()
+            with self._leader.guard() if needs_leader else nullcontext():
                 await self._method.serve(self.admit(exchange), _Call(exchange, self.coding, self._method))
             self.coding.end(exchange)
         except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged

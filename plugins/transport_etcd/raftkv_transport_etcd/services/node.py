@@ -1,15 +1,11 @@
-"""Facts about the node that all services need: the header of responses, the current revision, and the leader."""
+"""Facts about the node that all services need: the header of responses, and the current revision."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from typing import Final
 
 import xxhash
 
-from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.machine import commands
 from raftkv_core.serving.shared import Figures
@@ -20,9 +16,6 @@ __all__ = ["FIRST_KEY", "Node", "id_of"]
 
 FIRST_KEY: Final = b"\0etcd"
 """Put and deleted in one transaction, to give an empty store its first revision."""
-LOOK_S: Final = 1.0
-LEADERLESS_LOOKS: Final = 3
-"""Streams that need a leader end after this many looks without one, so that they outlast an election."""
 
 
 def id_of(node_id: str) -> int:
@@ -41,7 +34,6 @@ class Node:
         """The newest revision in this worker's responses."""
         self._history_id = b""
         self._cluster_id = 0
-        self._need_leader: set[Callable[[Exception], None]] = set()
 
     @property
     def newest_told(self) -> int:
@@ -77,28 +69,3 @@ class Node:
         """Return a recent revision, which needs no quorum."""
         _record, info = await self.store.get(FIRST_KEY, level="stale", min_revision=self.newest_told)
         return info.revision or await self.revision()
-
-    @contextmanager
-    def needing_leader(self, fail: Callable[[Exception], None]) -> Iterator[None]:
-        """Within the block, call `fail` if the node has no leader for some seconds."""
-        self._need_leader.add(fail)
-        try:
-            yield
-        finally:
-            self._need_leader.discard(fail)
-
-    async def watch_leader(self) -> None:
-        """Serve `needing_leader`, until cancelled."""
-        missed = 0
-        while True:
-            await asyncio.sleep(LOOK_S)
-            missed = missed + 1 if self._need_leader and not await self._has_leader() else 0
-            if missed >= LEADERLESS_LOOKS:
-                for fail in [*self._need_leader]:
-                    fail(Unavailable("this node has no leader; use another node", code="no_leader"))
-
-    async def _has_leader(self) -> bool:
-        try:
-            return (await self.store.status())["leader"] is not None
-        except RequestError:
-            return False

@@ -56,7 +56,7 @@ class EtcdTransport(InProcessTransport):
         connect = partial(ClientSocket, self._worker, partial(Http1, router.route), partial(Http2, router.route))
         self.figures["connections"] = self.figures["watches"] = 0  # a killed worker left its own
         await self._access.start()
-        chores = Acceptor(self._worker, connect).run(self.listener), self._look(), self._tell(), node.watch_leader()
+        chores = Acceptor(self._worker, connect).run(self.listener), self._look(), self._tell()
         self._tasks = [*map(asyncio.ensure_future, chores)]
 
     async def stop(self, deadline_s: float) -> None:

@@ -1,6 +1,7 @@
 """Changes as they happen: `/v1/watch` as server-sent events, `/v1/changes` page by page.
 
-Both resume after a revision. If changes after it have been compacted, the answer is 410, never a silent gap.
+Both resume after a revision. If changes after it have been compacted, the answer is 410, never a silent gap. A node
+that is cut off from its peers sends the error `no_leader` instead of waiting, so that the client goes to another.
 
     id: 8
     event: put
@@ -20,7 +21,7 @@ from falcon.asgi import Response
 
 from raftkv_core.errors import InvalidRequest, NotApplied, RequestError
 from raftkv_core.interfaces.consensus import Level
-from raftkv_core.interfaces.transport import ChangesPage, Store
+from raftkv_core.interfaces.transport import ChangesPage, LeaderMonitor, Store
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import EVENTS, change_row, respond, wants_msgpack
 from raftkv_transport_http_falcon.api.description import Answer, document, reads
@@ -74,6 +75,8 @@ class WatchResource(Resource):
             after = await _present(req.store, start, end)
         # Read the first page now, while an error can still become a status.
         first = await store.changes(after, start=start, end=end, limit=_CHANGES_LIMIT)
+        if first.revision <= after:
+            store.leader_monitor().raise_if_cut_off()
         await _check_reached(req.store, start, end, after, first)
         resp.content_type = EVENTS
         resp.set_header("x-accel-buffering", "no")  # otherwise nginx buffers events
@@ -81,6 +84,7 @@ class WatchResource(Resource):
             first,
             self._events,
             store.watch(first.revision, start=start, end=end, heartbeat_s=self._service.settings.heartbeat_s),
+            store.leader_monitor(),
             with_previous=query.flag("previous"),
         )
 
@@ -103,6 +107,8 @@ class ChangesResource(Resource):
             after = await _present(req.store, start, end)
         store = req.store
         page = await store.changes(after, start=start, end=end, limit=limit)
+        if wait_s is not None and page.revision <= after:
+            store.leader_monitor().raise_if_cut_off()
         await _check_reached(req.store, start, end, after, page)
         if not page.changes and page.revision > after:  # there may be changes after this page
             present = await _present(req.store, start, end, "stale")
@@ -112,7 +118,8 @@ class ChangesResource(Resource):
                 page = await store.changes(page.revision, start=start, end=end, limit=limit)
         if wait_s is not None and not page.changes:
             pages = store.watch(page.revision, start=start, end=end, is_patient=False, heartbeat_s=wait_s)
-            page = await _wait(page, pages, wait_s)
+            with store.leader_monitor().guard():
+                page = await _wait(page, pages, wait_s)
         binary = wants_msgpack(req)
         with_previous = query.flag("previous")
         rows = [change_row(change, binary=binary, with_previous=with_previous) for change in page.changes]
@@ -174,6 +181,7 @@ async def _events(
     page: ChangesPage,
     events: Events,
     pages: AsyncIterator[ChangesPage],
+    leader: LeaderMonitor,
     *,
     with_previous: bool,
 ) -> AsyncGenerator[bytes, None]:
@@ -184,7 +192,10 @@ async def _events(
         part = [_RETRY + events.of(page, with_previous=with_previous) + resume_point(page)]
         del page
         yield part.pop()
-        async for following in pages:
+        guard = leader.guard()
+        while True:
+            with guard:
+                following = await anext(pages)
             part.append(events.of(following, with_previous=with_previous) or resume_point(following))
             del following
             yield part.pop()

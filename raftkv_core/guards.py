@@ -1,4 +1,4 @@
-"""Ends watches and waits as soon as their right is withdrawn, since silence would look like "no change"."""
+"""Ends watches and waits as soon as they lose their right or their leader: silence would look like "no change"."""
 
 from __future__ import annotations
 
