@@ -3,6 +3,6 @@
 The core runs without any other plugin: it includes a memory storage and consensus for a single node.
 """
 
-__version__ = "0.1.2"
+__version__ = "0.1.3"
 
 __all__ = ["__version__"]

@@ -8,6 +8,6 @@ services/      etcd's methods, on a `Store`
 failures.py    errors as etcd's clients expect them
 """
 
-__version__ = "0.1.2"
+__version__ = "0.1.3"
 
 __all__ = ["__version__"]
