@@ -222,6 +222,58 @@ def test_certificates_of_an_engine_stand_for_the_secret() -> None:
     assert load_config(None, environ={}, options=options, registry=registry_of(raft)).warnings == []
 
 
+HTTP_TOKEN, ETCD_TOKEN = {"transport.http.token_file": "tokens"}, {"transport.etcd.token_file": "tokens"}
+ETCD_TLS = {"transport.etcd.tls_cert_file": "cert", "transport.etcd.tls_key_file": "key"}
+ETCD_CERTIFICATES = {**ETCD_TLS, "transport.etcd.tls_client_ca_file": "ca"}
+TCP = {"consensus.use": "sidecar", "consensus.sidecar.tcp": True}
+
+
+@pytest.mark.http
+@pytest.mark.etcd
+@pytest.mark.sidecar
+@pytest.mark.parametrize(
+    ("options", "open_tables"),
+    [
+        ({}, []),
+        (HTTP_TOKEN, ["transport.etcd"]),
+        (ETCD_TOKEN, ["transport.http"]),
+        (HTTP_TOKEN | ETCD_TOKEN, []),
+        (HTTP_TOKEN | {"transport.etcd.access": "names"}, []),
+        (HTTP_TOKEN | {"transport.use": ["http"]}, []),
+        (ETCD_TLS, []),
+        (HTTP_TOKEN | ETCD_TLS, ["transport.etcd"]),
+        (HTTP_TOKEN | ETCD_CERTIFICATES, []),
+        (ETCD_CERTIFICATES, ["transport.http"]),
+        ({"transport.http.join_token_file": "tokens"}, []),
+        (ETCD_TOKEN | {"transport.http.join_token_file": "tokens"}, ["transport.http"]),
+        (HTTP_TOKEN | TCP, ["transport.etcd", "consensus.sidecar"]),
+        (HTTP_TOKEN | ETCD_TOKEN | TCP | {"consensus.sidecar.token_file": "tokens"}, []),
+    ],
+)
+def test_a_way_around_a_credential_is_warned_of(options: Mapping[str, Any], open_tables: list[str]) -> None:
+    """Each table that lets everybody in while another asks for a credential is named, with the key to set."""
+    options = {"transport.use": ["http", "etcd"], **options}
+    warnings = load_config(None, environ={}, options=options, registry=Registry.discover([])).warnings
+    for table, warning in zip(open_tables, warnings, strict=True):
+        assert re.fullmatch(rf"{table} lets EVERYBODY in as an admin at 127.*; set {table}.token_file, .*", warning)
+
+
+def test_a_transport_with_settings_of_its_own_is_judged_by_its_listeners() -> None:
+    """A plugin need not have `access` or `token_file`."""
+
+    def transport(name: str, bind: str, *, protected: bool) -> TransportPlugin:
+        return TransportPlugin(
+            name, command=lambda _: ["true"], listeners=lambda _: [Listener("main", bind, protected)]
+        )
+
+    known = registry_of(transport("a", "127.0.0.1:1", protected=True), transport("b", "127.0.0.1:2", protected=False))
+    options = {"transport.use": ["a", "b"], "storage.use": "memory"}
+    assert load_config(None, environ={}, options=options, registry=known).warnings == [
+        "transport.b lets EVERYBODY in as an admin at 127.0.0.1:2, although transport.a asks for a credential; "
+        "protect it too, or turn it off"
+    ]
+
+
 def test_open_listeners_are_listed() -> None:
     """The status shows them."""
     bound = (Listener("main", "0.0.0.0:80", insecure=True), Listener("admin", "127.0.0.1:81"))

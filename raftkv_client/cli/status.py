@@ -52,6 +52,8 @@ def _facts(document: dict[str, Any]) -> list[tuple[str, str]]:
         facts.append(("python", f"{python['version']}, {'' if python['optimised'] else 'un'}optimised build"))
     if alarms := document.get("alarms"):
         facts.append(("alarms", "; ".join(alarms)))
-    if insecure := document.get("insecure_listeners"):
+    if warnings := document.get("warnings"):  # they include the insecure listeners
+        facts += [("WARNING", warning) for warning in warnings]
+    elif insecure := document.get("insecure_listeners"):
         facts.append(("open to the network", ", ".join(insecure)))
     return facts

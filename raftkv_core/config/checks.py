@@ -6,9 +6,9 @@ Each check returns an error message, or "". `where("log.sync")` returns the plac
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import combinations
-from typing import Final
+from typing import Any, Final
 
 from raftkv_core.addresses import Address
 from raftkv_core.cluster_secret import read_secret
@@ -21,7 +21,15 @@ from raftkv_core.machine.settings import check_settings
 from raftkv_core.registry import Registry
 from raftkv_core.suggest import did_you_mean
 
-__all__ = ["capabilities", "check_config", "check_machine", "insecure_listeners", "listeners", "load_selected"]
+__all__ = [
+    "capabilities",
+    "check_config",
+    "check_machine",
+    "config_warnings",
+    "insecure_listeners",
+    "listeners",
+    "load_selected",
+]
 
 Where = Callable[[str], str]
 
@@ -94,7 +102,7 @@ def check_config(config: Config, registry: Registry, where: Where) -> list[str]:
     for fault in _faults(config, registry, where):
         if fault:
             raise ConfigError(fault)
-    return list(_warnings(config, registry))
+    return list(config_warnings(config, registry))
 
 
 def _faults(config: Config, registry: Registry, where: Where) -> Iterator[str]:
@@ -305,7 +313,37 @@ def _is_nowhere(config: Config) -> bool:
     return Address.parse(config.node.raft_advertise or config.node.raft_bind).is_wildcard
 
 
-def _warnings(config: Config, registry: Registry) -> Iterator[str]:
+def _ways_around_credentials(config: Config, registry: Registry) -> Iterator[str]:
+    """Warn of each transport, and of the engine, if it lets everybody in while another asks for a credential."""
+    bound = listeners(config, registry)
+    tables = {
+        f"transport.{selected.name}": (selected.settings, [each for name, each in bound if name == selected.name])
+        for selected in config.transports
+    }
+    tables[f"consensus.{config.consensus.name}"] = config.consensus.settings, [*_engine_listeners(config, registry)]
+    open_at = {table: _open_addresses(settings, own) for table, (settings, own) in tables.items() if own}
+    closed = [table for table, addresses in open_at.items() if not addresses]
+    for table, addresses in open_at.items():
+        if closed and addresses:
+            remedy = f"set {table}.token_file" if "token_file" in tables[table][0] else "protect it too"
+            yield (
+                f"{table} lets EVERYBODY in as an admin at {' and '.join(addresses)}, although {closed[0]} asks for "
+                f"a credential; {remedy}, or turn it off"
+            )
+
+
+def _open_addresses(settings: Mapping[str, Any], bound: Sequence[Listener]) -> list[str]:
+    """Return the addresses at which clients need no credential. A listener with TLS alone is `protected`, but admits
+    everybody. A token for the management listener alone protects no keys."""
+    if "access" not in settings:
+        return [listener.bind for listener in bound if not listener.protected]
+    asks = settings["access"] == "names" or settings.get("token_file") or settings.get("tls_client_ca_file")
+    return [] if asks else [bound[0].bind]
+
+
+def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
+    """Yield a sentence for each risk of a valid configuration."""
+    yield from _ways_around_credentials(config, registry)
     for listener in insecure_listeners(config, registry):
         yield f"listener {listener} is open to the network without a credential (insecure = true)"
     node, members = config.node, config.cluster.members

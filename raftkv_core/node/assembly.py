@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from raftkv_core.cluster_secret import read_secret
 from raftkv_core.config import Config
-from raftkv_core.config.checks import capabilities, insecure_listeners
+from raftkv_core.config.checks import capabilities, config_warnings, insecure_listeners
 from raftkv_core.directories.datadir import DataDirectory
 from raftkv_core.errors import DataDirectoryError, IdentityMismatch, InvalidRequest
 from raftkv_core.files import free_bytes
@@ -314,6 +314,7 @@ class Assembly:
             digest_check=self.digest_check,
             capabilities=sorted(offered),
             insecure_listeners=insecure_listeners(config, self.around.registry),
+            warnings=[*config_warnings(config, self.around.registry)],
             figures={
                 "proposer": self.proposer.figures,
                 "storage": lambda: {**self.storage.figures(), **self.committer.figures()},

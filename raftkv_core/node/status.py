@@ -35,6 +35,8 @@ class NodeStatus:
     digest_check: DigestCheck
     capabilities: Sequence[str]
     insecure_listeners: Sequence[str]
+    warnings: Sequence[str]
+    """Risks of the configuration."""
     figures: Mapping[str, Callable[[], Mapping[str, int | float]]]
     """Figures by part of the node."""
     replaying: Callable[[], bool]
@@ -125,6 +127,7 @@ class NodeStatus:
             "reasons": reasons,
             "sealed": self._sealed(),
             "alarms": self._alarms(),
+            "warnings": list(self.warnings),
             "members": msgspec.to_builtins(self.engine.member_statuses()),
             "space": {
                 "used_bytes": self.space.used_bytes,

@@ -217,13 +217,14 @@ class LimitedStore:
     # ---------------------------------------------------------------- the node and the cluster
 
     async def status(self) -> dict[str, Any]:
-        """Return the status. Only admins get the digest, as it would let a caller test guesses at other values."""
+        """Return the status. Only admins get the digest, as it would let a caller test guesses at other values,
+        and the warnings, which name ports that ask for no token."""
         self._current()
         status = await self._store.status()
         caller = self._current()
         if caller.is_admin:
             return status
-        return {**status, "digest": "", **({} if caller.sees_figures else {"figures": {}})}
+        return {**status, "digest": "", "warnings": [], **({} if caller.sees_figures else {"figures": {}})}
 
     def standing(self) -> Standing:
         return self._store.standing()

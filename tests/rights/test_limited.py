@@ -245,11 +245,12 @@ async def test_one_name_cannot_use_up_the_idempotency_keys(teams):
 
 
 async def test_figures_and_the_digest_need_their_rights(teams):
-    """Figures need `metrics`, the digest needs `admin`, and `metrics` gives no access to keys."""
-    teams.store.facts["digest"] = "abc"
+    """Figures need `metrics`, digest and warnings need `admin`, and `metrics` gives no access to keys."""
+    teams.store.facts |= {"digest": "abc", "warnings": ["a port is open"]}
     watcher, boss = await teams.add("watcher", metrics=True), await teams.add("boss", admin=True)
     seen = await asyncio.gather(*(store.status() for store in (teams.red, watcher, boss)))
     assert [(bool(each["figures"]), each["digest"]) for each in seen] == [(False, ""), (True, ""), (True, "abc")]
+    assert [each["warnings"] for each in seen] == [[], [], ["a port is open"]]
     watcher.require("metrics")
     for store, right in ((teams.red, "metrics"), (watcher, "admin"), (watcher, "read")):
         with pytest.raises(Forbidden):

@@ -1,0 +1,28 @@
+"""A node with one port that asks for a token, and one that does not."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.commands import said_here
+from tests.released.release import Node
+
+pytestmark = [pytest.mark.http, pytest.mark.etcd]
+
+
+def test_it_starts_and_warns_everywhere(tmp_path: Path) -> None:
+    """The check, the log and the status name the open port and the remedy."""
+    node = Node(tmp_path, storage="memory")
+    warning = (
+        f"transport.http lets EVERYBODY in as an admin at 127.0.0.1:{node.port}, although transport.etcd asks for a "
+        "credential; set transport.http.token_file, or turn it off"
+    )
+    checked = said_here("config", "check", node.config)
+    assert (checked.returncode, checked.stderr) == (0, f"warning: {warning}\n")
+    with node.started():
+        assert f"[warning] {warning}" in node.output()
+        assert node.status()["warnings"] == [warning]
+        shown = said_here("status", "--url", f"http://127.0.0.1:{node.port}").stdout
+        assert f"WARNING {warning}" in " ".join(shown.split())
