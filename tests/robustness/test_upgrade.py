@@ -1,11 +1,11 @@
 """A cluster of a release is upgraded node by node, while clients write, read and watch.
 
-`tests/released/code-3.tar.xz` is the last release's code, because a clone may lack the commit. It was made so:
+`tests/released/code-4.tar.xz` is the last release's code, because a clone may lack the commit. It was made so:
 
-    git archive 1ef6be5 pyproject.toml raftkv_core 'plugins/*/raftkv_*' plugins/consensus_sidecar_grpc/sidecar \\
-        ':!raftkv_core/testing' ':!*_test.go' ':!*/THIRD-PARTY-LICENSES.txt' | xz -9e > tests/released/code-3.tar.xz
+    git archive 35d2be9 pyproject.toml raftkv_core 'plugins/*/raftkv_*' plugins/consensus_sidecar_grpc/sidecar \\
+        ':!raftkv_core/testing' ':!*_test.go' ':!*/THIRD-PARTY-LICENSES.txt' | xz -9e > tests/released/code-4.tar.xz
 
-`code-2.tar.xz` is of 4610ecd.
+`code-3.tar.xz` is of 1ef6be5, and `code-2.tar.xz` of 4610ecd.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ from typing import Any
 
 import pytest
 
-from raftkv_core.testing.deployment import Deployment, wait_for
+from raftkv_core.testing.deployment import Answer, Deployment, wait_for
 from tests.released.archives import unpack
-from tests.robustness.cluster import PATIENCE_S
+from tests.released.release import JSON, for_gateway
+from tests.robustness.cluster import PATIENCE_S, Node
 from tests.robustness.faults import Run
 from tests.robustness.run import Outcome, run
 from tools.go_programs import build
@@ -37,7 +38,7 @@ if sys.version_info >= (3, 11):
 else:
     import tomli as tomllib
 
-pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb, pytest.mark.timeout(900)]
 Report = Callable[[Outcome], None]
 
 RELEASED = Path(__file__).parent.parent / "released"
@@ -52,6 +53,7 @@ NEW: Mapping[str, New] = {
         ("POST", "/v1/counters/visits", b""),
     ),
     "code-3": (),
+    "code-4": (),
 }
 """Method, path and body of requests that only later releases support."""
 
@@ -61,6 +63,8 @@ def ask_for_what_is_new(run: Run, new: New) -> None:
     there are none, they work. After that, no node can be downgraded.
     """
     behind = [node.node_id for node in run.cluster.nodes.values() if node.enter]
+    if behind:
+        ask_for_what_is_corrected(run)
     for node in run.cluster.nodes.values():
         for request in () if node.enter else new:
             wait_for(partial(_as_it_should, node, request, behind), f"the right answer to {request}", PATIENCE_S)
@@ -72,6 +76,61 @@ def _as_it_should(node: Deployment, request: tuple[str, str, bytes], behind: Seq
         return answer.status < 300
     assert answer.status >= 400, f"{request} was carried out while {behind} are behind"
     return all(node_id in answer.json()["detail"] for node_id in behind)
+
+
+LEASED_KEYS = 2_048
+"""More than one command deletes before format 5."""
+
+
+def ask_for_what_is_corrected(run: Run) -> None:
+    """While the cluster is mixed, every node takes the requests whose results format 5 changes. Releases without
+    etcd's port are not asked."""
+    running = [node for node in run.cluster.nodes.values() if node.process is not None and node.etcd_address]
+    for node in running:
+        assert revoke_many_keys(node) > 1, "the new rule was used while a member lacks it"
+        assert node.served("PUT", "/v1/kv/large", bytes(1 << 20)).status == 204
+        put, read = {"request_put": {"key": b"written"}}, {"request_range": {"key": b"large"}}
+        answer = call(node, "kv/txn", {"success": [put, *[read] * 8]})
+        assert answer.status == 200, answer
+        answer = call(node, "kv/txn", {"success": [put, *[read] * 17]})
+        assert answer.status == 200 or answer.headers["raftkv-code"] == "too_large", answer
+
+
+def call(node: Node, method: str, message: Any) -> Answer:
+    """Call etcd's gateway, again for as long as the node is unavailable."""
+    answers: list[Answer] = []
+
+    def is_served() -> bool:
+        with suppress(ConnectionRefusedError):
+            port = int(node.etcd_address.rpartition(":")[2])
+            answers.append(node.request("POST", f"/v3/{method}", for_gateway(message), port=port))
+        assert not answers or answers[-1].headers.get("raftkv-code") not in ("upgrade_first", "release_unknown")
+        return bool(answers) and answers[-1].status not in (503, 504)
+
+    wait_for(is_served, method, PATIENCE_S)
+    return answers[-1]
+
+
+def revoke_many_keys(node: Node) -> int:
+    """Revoke a new lease with thousands of keys; return the number of revisions that deleted them."""
+    lease = node.served("POST", "/v1/leases?ttl_s=3600").json()["lease"]
+    prefix = f"revoked/{lease}/"
+    for first in range(0, LEASED_KEYS, 1_024):
+        puts = [{"op": "put", "key": f"{prefix}{first + key}", "value": "", "lease": lease} for key in range(1_024)]
+        answer = node.served("POST", "/v1/txn", json.dumps({"then": puts}).encode(), JSON)
+        assert answer.status == 200, answer
+    written = answer.json()["revision"]
+    answer = node.served("DELETE", f"/v1/leases/{lease}", headers={"Idempotency-Key": lease})
+    assert answer.status < 300, answer
+
+    def last_revision() -> int:
+        page = node.served("GET", f"/v1/kv?prefix={prefix}&limit=1").json()
+        return 0 if page["rows"] else int(page["revision"])
+
+    until = wait_for(last_revision, "the end of the lease's keys", PATIENCE_S)
+    deleted = [each["revision"] for each in changes(node, until, written) if each["key"].startswith(prefix)]
+    assert len(deleted) == LEASED_KEYS
+    return len(set(deleted))
 
 
 def released(code: str, folder: Path, engine: str) -> tuple[str, ...]:
@@ -158,10 +217,10 @@ class Watcher(threading.Thread):
             connection.close()
 
 
-def changes(node: Deployment, until: int) -> list[Any]:
+def changes(node: Deployment, until: int, after: int = 0) -> list[Any]:
     """Return all changes up to a revision."""
     found: list[Any] = []
-    revision = 0
+    revision = after
     while revision < until:
         page = node.served("GET", f"/v1/changes?after={revision}&limit=1000").json()
         found += page["changes"]
@@ -169,18 +228,21 @@ def changes(node: Deployment, until: int) -> list[Any]:
     return [change for change in found if change["revision"] <= until]
 
 
-@pytest.mark.pysyncobj
+@pytest.mark.parametrize(
+    "engine",
+    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+)
 @pytest.mark.long
-def test_one_node_of_today_leads_released_ones(tmp_path: Path, report: Report) -> None:
+def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, report: Report) -> None:
     """As in the middle of an upgrade: clients notice nothing, and the nodes agree."""
-    new = NEW["code-3"]
+    new = NEW["code-4"]
 
     def upgrade(run: Run) -> None:
         restart(run, run.cluster.followers()[0], (), new)
         ask_for_what_is_new(run, new)
 
-    then = released("code-3", tmp_path / "released", "pysyncobj")
-    outcome = run(tmp_path, upgrade, engine="pysyncobj", enter=then, etcd=False)
+    then = released("code-4", tmp_path / "released", engine)
+    outcome = run(tmp_path, upgrade, engine=engine, enter=then)
     report(outcome)
     assert outcome.faults == []
 
@@ -188,7 +250,8 @@ def test_one_node_of_today_leads_released_ones(tmp_path: Path, report: Report) -
 @pytest.mark.parametrize(
     ("code", "engine", "storage"),
     [
-        pytest.param("code-3", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
+        pytest.param("code-4", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
+        pytest.param("code-4", "sidecar", "lmdb", marks=pytest.mark.sidecar),
         pytest.param("code-2", "pysyncobj", "memory", marks=pytest.mark.pysyncobj),
         pytest.param("code-3", "sidecar", "lmdb", marks=pytest.mark.sidecar),
     ],
@@ -198,7 +261,7 @@ def test_a_cluster_is_upgraded_node_by_node(
     tmp_path: Path, code: str, engine: str, storage: str, report: Report
 ) -> None:
     """Nothing acknowledged is lost, reads are linearizable, watches miss nothing, the nodes agree; as long as nothing
-    new was used, a node can go back."""
+    new was used, a node can go back. At the end, the rules of the newest format hold."""
     then, new = released(code, tmp_path / "released", engine), NEW[code]
 
     def upgrade(run: Run) -> None:
@@ -215,7 +278,8 @@ def test_a_cluster_is_upgraded_node_by_node(
         assert [each for each in watcher.seen if each["revision"] <= last] == changes(first, last)
         restart(run, first, (), new)
         ask_for_what_is_new(run, new)
+        wait_for(lambda: revoke_many_keys(first) == 1, "a revoke in one revision", PATIENCE_S)
 
-    outcome = run(tmp_path, upgrade, engine=engine, storage=storage, enter=then, etcd=False)
+    outcome = run(tmp_path, upgrade, engine=engine, storage=storage, enter=then, etcd=code == "code-4")
     report(outcome)
     assert outcome.faults == []
