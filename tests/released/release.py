@@ -163,7 +163,7 @@ def revoke_many(node: Node) -> None:
 
 
 def compact_at_deletes(node: Node) -> None:
-    """The compacted revision is one that deleted keys, of which this release keeps no trace."""
+    """The compacted revision is one that deleted keys, which a watch from there misses in this release."""
     deleted = node.called("kv/deleterange", {"key": b"key5", "range_end": b"key7"})
     assert deleted["deleted"] == "2"
     node.called("kv/compaction", {"revision": deleted["header"]["revision"]})
