@@ -200,6 +200,20 @@ async def test_a_reader_has_no_leases(teams):
         await reader.propose(c.lease_grant(1, 1))
 
 
+@pytest.mark.parametrize("rights", [{"read": ["*"]}, {"metrics": True}])
+async def test_a_name_without_write_rules_proposes_no_change(teams, rights):
+    """Not even one that could have no effect reaches the log."""
+    name = await teams.add("idle", **rights)
+    index = teams.store.index
+    nothing = c.txn([], [], [c.op_delete_range(b"b", b"a")])
+    for command in (c.lease_grant(1, 1), c.lease_keepalive([1]), c.lease_revoke(1), c.compact(0), nothing):
+        with pytest.raises(Forbidden):
+            await name.propose(command)
+    with pytest.raises(Forbidden):
+        await name.claims(b"locks").claim("job", Who(), ttl_ms=9_000)
+    assert teams.store.index == index
+
+
 async def test_locks_need_their_keys(teams):
     """Taking, releasing, inspecting and watching a lock all need a right on its keys."""
     mine = await teams.red.claims(b"locks").claim("red-job", Who(), ttl_ms=9_000)

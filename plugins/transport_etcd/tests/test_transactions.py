@@ -106,3 +106,17 @@ def test_a_transaction_without_writes_is_a_read(server, etcd):
     answer = etcd("KV/Txn", compare=[every], success=[nested(success=[get(b"a", range_end=b"z")])])
     assert answer.responses[0].response_txn.responses[0].response_range.count == 2
     assert (answer.header.revision, server.store.commands) == (2, [])
+
+
+def test_a_plain_transaction_has_the_limits_of_a_wide_one(server, etcd):
+    """It may compare, read and delete more than 16 MiB, in one revision; beyond 48 MiB it is refused."""
+    keys = [b"%02d" % number for number in range(51)]
+    server.put(*keys, value=bytes(1_000_000))
+    with pytest.raises(Failed, match="more than 50331648 bytes"):
+        etcd("KV/Txn", success=[*map(delete, keys)])
+    compares = [Compare(key=key, version=1) for key in keys[:20]]
+    counted = etcd("KV/Txn", compare=compares, success=[get(key, count_only=True) for key in keys[:20]])
+    assert [each.response_range.count for each in counted.responses] == [1] * 20
+    deleted = etcd("KV/Txn", compare=compares, success=[*map(delete, keys[:20])])
+    assert [each.response_delete_range.deleted for each in deleted.responses] == [1] * 20
+    assert deleted.header.revision == 52

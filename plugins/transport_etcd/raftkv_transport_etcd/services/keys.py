@@ -106,7 +106,7 @@ class Keys:
         command = transactions.command_of(request)
         if not self._node.newest_told:  # Go's locks wait for ever if their key has revision 1
             await self._node.revision()
-        outcome = carried_out(await (store.query if only_reads(command) else store.propose)(command))
+        outcome = await transactions.execute(store.query if only_reads(command) else store.propose, command)
         return transactions.response_to(request, outcome.payload, self._node.header(outcome.revision))
 
     async def compact(self, store: LimitedStore, request: pb.CompactionRequest) -> pb.CompactionResponse:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.limits import WIDE_PARTS_MAX
 from raftkv_core.machine import commands
-from raftkv_core.machine.commands import Compare, Operation, Operator, Target
+from raftkv_core.machine.commands import Compare, Op, Operation, Operator, Target
 from raftkv_core.machine.records import decode_record
+from raftkv_core.values import Outcome, Status, carried_out
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.rows import (
     add_rows,
@@ -21,7 +22,7 @@ from raftkv_transport_etcd.services.rows import (
     span_of,
 )
 
-__all__ = ["command_of", "delete", "put", "response_to"]
+__all__ = ["command_of", "delete", "execute", "put", "response_to"]
 
 OPERATIONS_MAX: Final = 128
 """etcd's default. Nested transactions get what the enclosing ones leave."""
@@ -50,6 +51,18 @@ def command_of(request: pb.TxnRequest) -> bytes:
     _check_writes(request.success)
     _check_writes(request.failure)
     return commands.txn(*parts)
+
+
+async def execute(send: Callable[[bytes], Awaitable[Outcome]], command: bytes) -> Outcome:
+    """Send a transaction and return its outcome. Raises RequestError.
+
+    An ordinary transaction is quicker, but has lower limits than a wide one. Only the data decides whether it exceeds
+    them. A refusal changes nothing, so it is then sent again as a wide one.
+    """
+    outcome = await send(command)
+    if outcome.status == Status.TOO_LARGE and command[1] != Op.TXN_WIDE:
+        outcome = await send(command[:1] + bytes((Op.TXN_WIDE,)) + command[2:])
+    return carried_out(outcome)
 
 
 def _count(request: pb.TxnRequest, most: int) -> int:
