@@ -219,9 +219,19 @@ class Admission:
             and (reason := self._space.growth_refused())
             and (key is None or not self._machine.remembers(key, turn))
             and not (all(starmap(is_claim, puts)) and self._space.takes_claims())
+            and (self._machine.state.revision or not _leaves_nothing(decoded))
         ):
             raise NoSpace(f"{reason}, then retry")
         return author, decoded
+
+
+def _leaves_nothing(decoded: Any) -> bool:
+    """Return whether the command only puts an empty key and deletes it again. etcd's transport begins an empty store
+    so, before it serves locks or reads."""
+    match decoded:
+        case (Op.TXN, _, (), ((Op.PUT, key, b"", *_), (Op.DELETE, deleted, None, _)), ()):
+            return bool(key == deleted)
+    return False
 
 
 def _puts(decoded: Any) -> list[tuple[bytes, bytes, int]]:

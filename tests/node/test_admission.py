@@ -226,6 +226,14 @@ def test_without_space_locks_change_hands() -> None:
     assert list(bench.queue.taken) == [108], "there are too many"
 
 
+def test_without_space_an_empty_store_gets_its_first_revision() -> None:
+    """etcd's clients need one for their locks. A key that would stay is refused."""
+    bench = Bench(low="node2 is low on space")
+    put = commands.op_put(b"a", b"")
+    bench.propose(*(commands.txn([], [put, commands.op_delete(key)]) for key in (b"a", b"b")))
+    assert (list(bench.queue.taken), list(bench.sink.errors)) == ([100], [101])
+
+
 def test_without_space_what_was_done_is_still_answered() -> None:
     """A retry of an applied command stores nothing, and must not get "not applied"."""
     bench = Bench(low="node2 is low on space", known=(b"done", 0))
