@@ -277,6 +277,8 @@ class SocketStore(WorkerStore):
     def __init__(self, config: Config, layout: Layout) -> None:
         super().__init__(config, layout)
         self._client.feed.changes = self.changes
+        self.progress = self._client.feed.progress
+        self.quiet_until = self._client.feed.quiet_until
         self._gets = _Gets(self._get_rows, config.limits.queue_commands)
 
     async def _get_rows(
@@ -343,9 +345,15 @@ class SocketStore(WorkerStore):
         return await self._call("leases", LeasesCall(first, limit, level, owner), _LEASES, timeout_s)
 
     async def changes(
-        self, after: int, *, start: bytes = b"", end: bytes | None = None, limit: int = 1_000
+        self,
+        after: int,
+        *,
+        start: bytes = b"",
+        end: bytes | None = None,
+        limit: int = 1_000,
+        from_compacted: bool = False,
     ) -> ChangesPage:
-        return await self._call("changes", ChangesCall(after, start, end, limit), _CHANGES)
+        return await self._call("changes", ChangesCall(after, start, end, limit, from_compacted), _CHANGES)
 
     def watch(
         self,

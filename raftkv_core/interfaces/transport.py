@@ -146,12 +146,23 @@ class Store(Protocol):
         only those that this name made."""
 
     async def changes(
-        self, after: int, *, start: bytes = b"", end: bytes | None = None, limit: int = 1_000
+        self,
+        after: int,
+        *,
+        start: bytes = b"",
+        end: bytes | None = None,
+        limit: int = 1_000,
+        from_compacted: bool = False,
     ) -> ChangesPage:
         """Return events with revision > `after` in the key range, straight from storage.
 
         A page is limited in more ways than `limit`, and may be empty although more changes follow. Continue at its
         revision.
+
+        Raises Compacted if `after` is below the compacted revision. With `from_compacted` it may be one below: the
+        page then has the changes of the compacted revision without their previous records, and without puts that the
+        same revision replaced. If this node lacks them, as after it installed a snapshot, the error's `compacted` is
+        that revision.
         """
 
     def watch(
@@ -164,7 +175,7 @@ class Store(Protocol):
         heartbeat_s: float = 15.0,
         is_early: bool = False,
     ) -> AsyncIterator[ChangesPage]:
-        """Yield pages of changes as they happen. Raises Compacted if the watch fell too far behind.
+        """Yield pages of changes as they happen. Raises Compacted if it may have missed a compacted change.
 
         A page may have no changes in the range; its revision is still the place to resume. At least one page arrives
         every `heartbeat_s`. If the node process is down, a patient watch waits and continues; otherwise it raises
@@ -173,6 +184,14 @@ class Store(Protocol):
         Changes arrive after a storage commit, so stale reads on this node see them. With `is_early` they may arrive
         some milliseconds before that; a stale read that must see them then needs `min_revision`.
         """
+
+    async def progress(self) -> int:
+        """Return the newest revision that this node has applied, once this process has queued the changes up to it
+        for its watches. It needs no quorum. A watch has reached that revision when `quiet_until` says so."""
+
+    def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:
+        """Return a revision up to which the range of a running watch has no change above `after`; `after` itself if
+        none is known. It reads nothing, and never raises."""
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         """Propose an encoded command (`raftkv_core.machine.commands`) and wait for its outcome.

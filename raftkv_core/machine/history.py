@@ -3,10 +3,15 @@
 The compacted revision C is part of apply, so it depends only on the commands and the replicated settings. Storage
 commits remove the rows at or below C later, a limited number each time. Nothing that apply computes depends on
 whether those rows still exist.
+
+Each change of C itself leaves a stub, with its key and without a value, until C moves on. From these, a watch that
+starts exactly at C learns its deletes. Stubs are local: they are in no digest, no stream and no count of history
+bytes.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable
 from typing import Final
 
@@ -15,6 +20,7 @@ from raftkv_core.machine.meta import State
 from raftkv_core.machine.records import (
     CHANGE_DELETE,
     CHANGE_KEY,
+    NO_CHANGE,
     change_key,
     decode_change,
     decode_pointer,
@@ -29,6 +35,9 @@ Get = Callable[[str, bytes], bytes | None]
 TRIM_ROWS_LEAST: Final = 2_500
 """Least number of rows that a commit removes, if there are as many. If it wrote more than half of that, it removes
 twice as many as it wrote, so that trimming keeps up with writing."""
+
+_STUB: Final = (1 << 64) - 1
+"""Takes the place of `total_before` in a stub."""
 
 
 def total_before(get: Get, state: State, revision: int) -> int:
@@ -96,17 +105,39 @@ def _without_preimage(row: bytes) -> bytes:
 
 
 def trim_rows(txn: WriteTransaction, compacted: int, rows_most: int) -> bool:
-    """Remove changes at or below `compacted`, with the rows that belong to them. Returns whether more may be left."""
-    changes: list[bytes] = []
+    """Remove changes below `compacted` and turn its own into stubs. Remove the rows that belong to both. Returns
+    whether more may be left."""
+    kept = change_key(compacted, 0)
+    rows = [*txn.scan("changes", b"", kept, limit=rows_most)]
+    if len(rows) < rows_most:
+        first = change_key(compacted, _count_stubs(txn, compacted))
+        rows += txn.scan("changes", first, change_key(compacted + 1, 0), limit=rows_most - len(rows))
+    stubs: list[tuple[bytes, bytes]] = []
     tombstones: list[bytes] = []
-    for key, row in txn.scan("changes", b"", change_key(compacted + 1, 0), limit=rows_most):
-        changes.append(key)
+    for key, row in rows:
         change = decode_change(row)
+        if key >= kept:
+            stubs.append((key, encode_change(change.op, change.key, NO_CHANGE, _STUB, None)))
         if change.op == CHANGE_DELETE:
             tombstone = txn.get("tombstones", table_key(change.key))
             if tombstone is not None and decode_pointer(tombstone) == CHANGE_KEY.unpack(key):
                 tombstones.append(table_key(change.key))
-    txn.delete_many("changes", changes)
+    changes = [key for key, _row in rows]
+    txn.delete_many("changes", changes[: len(changes) - len(stubs)])
+    txn.put_many("changes", stubs)
     txn.delete_many("next", changes)
     txn.delete_many("tombstones", tombstones)
-    return len(changes) == rows_most
+    return len(rows) == rows_most
+
+
+def _count_stubs(txn: WriteTransaction, revision: int) -> int:
+    """Return how many changes of `revision` are stubs. These are its first ones."""
+
+    def is_no_stub(sub: int) -> bool:
+        row = txn.get("changes", change_key(revision, sub))
+        return row is None or decode_change(row).total_before != _STUB
+
+    above = 1
+    while not is_no_stub(above - 1):
+        above *= 2
+    return bisect_left(range(above), True, above // 2, key=is_no_stub)

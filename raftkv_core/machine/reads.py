@@ -29,6 +29,7 @@ from raftkv_core.machine.records import (
     RECORD_HEAD,
     ChangeRow,
     change_key,
+    changed_key,
     decode_change,
     decode_pointer,
     decode_record,
@@ -37,7 +38,7 @@ from raftkv_core.machine.records import (
 )
 from raftkv_core.values import Change, ChangesPage, Lease, Record
 
-__all__ = ["change_of", "changes", "get", "leases", "newest_rows", "range_rows"]
+__all__ = ["change_of", "changes", "get", "has_few_changes", "leases", "newest_rows", "range_rows"]
 
 _LOOKED_AT: Final = 1_000
 """Limit on changes examined for one page, unless `limit` is higher."""
@@ -124,15 +125,24 @@ def range_rows(
 
 
 def changes(
-    txn: ReadTransaction, after: int, start: bytes = b"", end: bytes | None = None, limit: int = 1_000
+    txn: ReadTransaction,
+    after: int,
+    start: bytes = b"",
+    end: bytes | None = None,
+    limit: int = 1_000,
+    *,
+    from_compacted: bool = False,
 ) -> ChangesPage:
     """Return changes with revision > `after` to keys in the range, oldest first. A page always ends with a complete
     revision.
 
     A page has about `limit` changes at most. It has fewer if they are large or far apart, so that its cost is
-    limited. The page's revision says how far it got. Raises Compacted if changes after `after` have been removed.
+    limited. The page's revision says how far it got. Raises Compacted if changes after `after` have been removed;
+    `Store.changes` explains `from_compacted`.
     """
     state = read_state(txn)
+    if from_compacted and after == state.compacted - 1:
+        return ChangesPage(_compacted_changes(txn, state.compacted, start, end), state.compacted)
     if after < state.compacted:
         raise _compacted(after, state.compacted)
     found: list[Change] = []
@@ -152,6 +162,36 @@ def changes(
     return ChangesPage(found, max(after, state.revision))
 
 
+def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> bool:
+    """Return whether the page after `after` is quick to read: few revisions follow, and none of them is wide."""
+    newest = read_state(txn).revision
+    return newest - after <= revisions_max and not any(
+        txn.get("changes", change_key(revision, _LOOKED_AT)) for revision in range(max(after, 0) + 1, newest + 1)
+    )
+
+
+def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: bytes | None) -> list[Change]:
+    """Return the changes of the compacted revision in the range, from the rows that trimming keeps.
+
+    A store that was filled from a stream lacks these rows, and older releases removed them. They began with the
+    first, so that one proves that all are there. The base revision of a history has no changes."""
+    if txn.get("changes", change_key(compacted, 0)) is None and compacted != read_meta(txn).identity.base_revision:
+        raise _compacted(compacted - 1, compacted)
+    found = []
+    for ckey, row in txn.scan("changes", change_key(compacted, 0), change_key(compacted + 1, 0)):
+        (_revision, sub), change = CHANGE_KEY.unpack(ckey), decode_change(row)
+        if change.key < start or (end is not None and change.key >= end):
+            continue
+        if change.op == CHANGE_DELETE:
+            found.append(Change(compacted, sub, change.key, None, None))
+            continue
+        tkey = table_key(change.key)
+        made = _row_at(txn, tkey, txn.get("kv", tkey), compacted, compacted)
+        if made is not None and _change_that_made(made) == (compacted, sub):
+            found.append(Change(compacted, sub, change.key, decode_record(made), None))
+    return found
+
+
 def change_of(get_row: Get, revision: int, sub: int, change: ChangeRow) -> Change:
     """Return the change with its records, given its row in the history."""
     previous = None if change.preimage is None else decode_record(change.preimage)
@@ -162,15 +202,33 @@ def change_of(get_row: Get, revision: int, sub: int, change: ChangeRow) -> Chang
 def _record_made(get_row: Get, key: bytes, revision: int, sub: int) -> Record:
     """Return the record that the change (revision, sub) wrote: the key's newest one, or the one that the key's next
     change replaced."""
-    follower = get_row("next", change_key(revision, sub))
-    if follower is None:
-        row = get_row("kv", table_key(key))
-    else:
+    if (follower := get_row("next", change_key(revision, sub))) is not None:
         following = get_row("changes", change_key(*decode_pointer(follower)))
         row = None if following is None else decode_change(following).preimage
-    if row is None:
+    elif (row := get_row("kv", table_key(key))) is None or _change_that_made(row) != (revision, sub):
+        row = _replaced_later(get_row, key, revision, sub)
+    if row is None or _change_that_made(row) != (revision, sub):
         raise StorageError(f"the store contradicts itself: the record of change {revision}.{sub} is missing")
     return decode_record(row)
+
+
+def _replaced_later(get_row: Get, key: bytes, revision: int, sub: int) -> bytes | None:
+    """Search the later changes for the key's next one, and return the row that it replaced. This is for changes that
+    were compacted before their commit, to which apply adds no `next` pointer."""
+    while True:
+        sub += 1
+        if (row := get_row("changes", change_key(revision, sub))) is None:
+            if sub == 0:
+                return None
+            revision, sub = revision + 1, -1
+        elif changed_key(row) == key:
+            return decode_change(row).preimage
+
+
+def _change_that_made(row: bytes) -> tuple[int, int]:
+    """Return the revision of an encoded record, and its number within that revision."""
+    head = RECORD_HEAD.unpack_from(row)
+    return head[3], head[6]
 
 
 def _check_revision(txn: ReadTransaction, revision: int) -> int:
@@ -195,8 +253,7 @@ def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: i
     """Return the row of a key at `revision`. `newest` is its current row, or None if it has none."""
     row = newest
     if row is not None:
-        head = RECORD_HEAD.unpack_from(row)
-        at = (head[3], head[6])
+        at = _change_that_made(row)
     else:
         tombstone = txn.get("tombstones", tkey)
         at = NO_CHANGE if tombstone is None else decode_pointer(tombstone)

@@ -481,7 +481,9 @@ class Assembly:
         self._stand()
         is_other_store = self.server.show(*self.machine.visible, self.storage.generation)
         self.news.announce(self.machine.visible_revision)
-        self.watched.shown(self.machine.visible_revision, is_other_store=is_other_store)
+        self.watched.shown(
+            self.machine.visible_revision, self.machine.visible_compacted, is_other_store=is_other_store
+        )
 
     def _on_durable(self, durable: Position) -> None:
         """Trim the log, except for a tail from which slow followers are served, if there can be any.

@@ -142,7 +142,7 @@ class NodeMachine:
             return
         self.applied = max(self.applied, machine.applied)
         if watched.ranges and machine.state.revision != revision:
-            watched.changed(machine.changed_since(revision), machine.change)
+            watched.changed(revision, machine.changed_since, machine.change)
         committer.applied(sum([len(entry.data) for entry in entries]))
         if (
             machine.others != self._others
@@ -206,8 +206,10 @@ class NodeMachine:
         if self._alone:
             self.on_acknowledged(machine.applied.index)
         self._proposer.applied((applied,), machine.applied)
-        if machine.revision != self._paused_at_revision:  # looking up each changed key would take too long
-            self._watched.changed_widely(self._paused_at_revision, machine.revision)
+        if self._watched.ranges:
+            if machine.revision != self._paused_at_revision:
+                self._watched.changed(self._paused_at_revision, machine.changed_since, machine.change)
+            self._committer.show_soon()  # a commit for earlier changes could not begin during the pause
         self._committer.applied(0)
 
     async def _backlog_done(self) -> None:

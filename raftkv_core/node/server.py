@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -65,7 +65,8 @@ from raftkv_core.node_socket.messages import (
     from_error,
     pack,
 )
-from raftkv_core.reading.ranges import Range, Stretch
+from raftkv_core.reading.ranges import Range
+from raftkv_core.reading.stretches import Stretch, Stretches
 from raftkv_core.reading.watch import RevisionNews
 from raftkv_core.standstill import boottime
 from raftkv_core.values import ChangesPage, LeaderState, Standing
@@ -88,6 +89,8 @@ OUTCOMES_AT_ONCE: Final = 4
 """From this many outcomes on, they are sent at once, so that the worker can process them while the node applies
 further entries. Fewer share a write with other messages of the same loop iteration, unless nothing else is
 waiting."""
+
+STRETCHES_PER_MESSAGE: Final = 1_000
 
 STREAM_WINDOW_BYTES: Final = 4 << 20
 """How many bytes a stream may initially be ahead of its receiver."""
@@ -241,7 +244,11 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self._standing: Standing | None = None
         """The last one sent."""
         self._news_due = False
-        self._stretch_due: Stretch | None = None
+        self._reported = 0
+        """The worker was sent all watched changes up to this revision."""
+        self._held_revision: int | None = None
+        """The revision of the newest report of changes that waits until the worker reads again."""
+        self._held_stretches = Stretches()
         self._pending = 0
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._streams: dict[int, _Window] = {}
@@ -299,7 +306,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         if self.writable and self._news_due:
             self.push_news()
         if self.writable:
-            self._send_stretch_due()
+            self._send_held_changes()
 
     def refuse(self, reason: str) -> None:
         self._services.logger.warning("a connection to the node socket was ended", reason=reason)
@@ -375,24 +382,34 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self.send(News(self._services.news.revision))
 
     def _watch(self, message: Watch) -> None:
-        self._services.watched.subscribe(self, message.begin, message.end, message.is_early)
+        self._services.watched.subscribe(self, message.begin, message.end, message.is_early, message.wants_progress)
 
-    def watching(self, revision: int) -> None:
+    def watching(self, revision: int, applied: int) -> None:
         """Implement `Watcher`. The worker concludes that it knows all changes up to `revision`, so these go first."""
-        self._send_stretch_due()
-        self.send(Watching(revision))
+        self._send_held_changes()
+        self._reported = revision
+        self.send(Watching(revision, applied))
 
-    def _send_stretch_due(self) -> None:
-        stretch, self._stretch_due = self._stretch_due, None
-        if stretch is not None:
-            self.send(Changed(*stretch))
+    def _send_held_changes(self) -> None:
+        revision, self._held_revision = self._held_revision, None
+        if revision is not None:
+            self._send_changes(revision, self._held_stretches.take(revision))
 
-    def changed(self, stretch: Stretch) -> None:
-        """Implement `Watcher`. A worker that does not read gets all its changes later, joined into one range."""
+    def _send_changes(self, revision: int, stretches: list[Stretch]) -> None:
+        """Send a report in messages that fit into a frame. Only the last one names the new revision."""
+        for first in range(0, len(stretches) or 1, STRETCHES_PER_MESSAGE):
+            if first + STRETCHES_PER_MESSAGE >= len(stretches):
+                self._reported = revision
+            self.send(Changed(self._reported, stretches[first : first + STRETCHES_PER_MESSAGE]))
+
+    def changed(self, revision: int, stretches: Sequence[Stretch]) -> None:
+        """Implement `Watcher`. A worker that does not read gets all its changes later, in one report."""
         if self.writable:
-            self.send(Changed(*stretch))
-        else:
-            self._stretch_due = stretch.joined(self._stretch_due)
+            self._send_changes(revision, [*stretches])
+            return
+        self._held_revision = revision
+        for stretch in stretches:
+            self._held_stretches.add(stretch)
 
     def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
         """Implement `Watcher`. A worker that does not read gets no early pages, and waits for the next commit."""

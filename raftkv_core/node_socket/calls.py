@@ -99,6 +99,7 @@ class ChangesCall(Struct, array_like=True, frozen=True):
     start: bytes
     end: bytes | None
     limit: int
+    from_compacted: bool = False
 
 
 class LeaseCall(Struct, array_like=True, frozen=True):

@@ -57,7 +57,7 @@ from raftkv_core.node_socket.messages import (
     to_error,
 )
 from raftkv_core.reading.feed import Feed
-from raftkv_core.reading.ranges import Range, Stretch
+from raftkv_core.reading.ranges import Range
 from raftkv_core.reading.watch import RevisionNews
 from raftkv_core.standstill import LOOK_S, Standstill
 from raftkv_core.values import LeaderState, Standing
@@ -332,8 +332,8 @@ class NodeClient:
     def _watched(self, watched: bool) -> None:
         self.send(Subscribe(watched))
 
-    def _watch(self, begin: Sequence[Range], end: Sequence[Range], is_early: bool) -> None:
-        self.send(Watch([*begin], [*end], is_early))
+    def _watch(self, begin: Sequence[Range], end: Sequence[Range], is_early: bool, wants_progress: bool) -> None:
+        self.send(Watch([*begin], [*end], is_early, wants_progress))
 
     # ---------------------------------------------------------------- in
 
@@ -361,13 +361,13 @@ class NodeClient:
         if isinstance(message, Applied):
             self.feed.applied(message.wanted, message.after, message.page)
         elif isinstance(message, Changed):
-            self.feed.changed(Stretch(message.revision, message.after, message.start, message.end))
+            self.feed.changed(message.revision, message.stretches)
         elif isinstance(message, Failed):
             self._refused(message)
         elif isinstance(message, News):
             self.news.announce(message.revision)
         elif isinstance(message, Watching):
-            self.feed.watching(message.revision)
+            self.feed.watching(message.revision, message.applied)
         elif isinstance(message, Chunk) and message.id in self._streams:
             self._streams[message.id].put(message)
 

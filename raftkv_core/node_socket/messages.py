@@ -23,6 +23,7 @@ from msgspec import Struct
 
 from raftkv_core import errors
 from raftkv_core.errors import Compacted, RequestError, Unavailable
+from raftkv_core.reading.stretches import Stretch
 from raftkv_core.values import ChangesPage, LeaderState, Outcome, Standing
 
 __all__ = [
@@ -56,7 +57,7 @@ __all__ = [
     "to_error",
 ]
 
-PROTOCOL: Final = 2
+PROTOCOL: Final = 3
 CALLS_PROTOCOL: Final = 1
 """The first release's protocol. It is enough for clients without watches, so that a newly installed command line can
 still use a node that was not restarted yet, for example to back it up."""
@@ -132,6 +133,8 @@ class Watch(Struct, array_like=True, tag=7, frozen=True):
     end: list[tuple[bytes, bytes | None]]
     is_early: bool = False
     """Also send `Applied` for the new ranges."""
+    wants_progress: bool = False
+    """Commit the newest revision soon, and send `Changed` for it."""
 
 
 WorkerMessage = Hello | Propose | BarrierRequest | Subscribe | Call | Credit | Cancel | Watch
@@ -206,16 +209,16 @@ class Watching(Struct, array_like=True, tag=8, frozen=True):
     """Confirms a `Watch`: changes to its ranges above `revision` will be reported."""
 
     revision: int
+    applied: int
+    """The newest revision, which storage may not show yet."""
 
 
 class Changed(Struct, array_like=True, tag=9, frozen=True):
-    """Announces that storage shows `revision`. This stretch contains all watched changes since the last such
+    """Announces that storage shows `revision`. The stretches contain all watched changes since the last such
     message."""
 
     revision: int
-    after: int
-    start: bytes
-    end: bytes | None
+    stretches: list[Stretch]
 
 
 class Applied(Struct, array_like=True, tag=10, frozen=True):

@@ -1,116 +1,129 @@
-"""Finds the watches of a key quickly, even among many.
+"""Finds the watched ranges that contain a key, even among many.
 
     ranges = Ranges()
-    ranges.add(b"jobs/", b"jobs0", watch)       # all keys that begin with jobs/
-    ranges.of(b"jobs/7")                        # [watch]
+    ranges.add((b"jobs/", b"jobs0"))            # all keys that begin with jobs/
+    ranges.of(b"jobs/7")                        # [(b"jobs/", b"jobs0")]
 
-A lookup costs one step for all single keys and one for each length of the prefixes. Only other ranges are compared
-one by one.
+Single keys are in a set. All other ranges, however they overlap, are in an interval tree: adding one, removing one
+and finding one take a logarithmic number of steps. The tree is a treap, balanced by hashes that clients cannot
+predict.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections import Counter
-from collections.abc import Collection, Iterator
-from typing import Generic, NamedTuple, TypeVar
+from typing import Final
 
-__all__ = ["Range", "Ranges", "Stretch", "above_prefix"]
+from raftkv_core.limits import KEY_BYTES_MAX
 
-MemberT = TypeVar("MemberT")
+__all__ = ["Range", "Ranges", "above_prefix"]
 
 Range = tuple[bytes, bytes | None]
 """Keys with start <= key < end; an end of None means no upper bound."""
 
-
-class Stretch(NamedTuple):
-    """A stretch of history that contains watched changes: revisions above `after` up to `revision`, keys with start
-    <= key < end."""
-
-    revision: int
-    after: int
-    start: bytes
-    end: bytes | None
-
-    def joined(self, other: Stretch | None) -> Stretch:
-        """Return the smallest stretch that contains both."""
-        if other is None:
-            return self
-        end = None if self.end is None or other.end is None else max(self.end, other.end)
-        return Stretch(
-            max(self.revision, other.revision), min(self.after, other.after), min(self.start, other.start), end
-        )
+_ABOVE_ALL_KEYS: Final = b"\xff" * (KEY_BYTES_MAX + 1)
 
 
-class Ranges(Generic[MemberT]):
-    """Members by the key range that each wants, in the order of arrival."""
+class _Node:
+    __slots__ = ("end", "end_max", "left", "order", "priority", "right", "start", "wanted")
+
+    def __init__(self, wanted: Range) -> None:
+        start, end = self.wanted = wanted
+        self.start = start
+        self.end = _ABOVE_ALL_KEYS if end is None else end
+        self.end_max = self.end
+        """The highest end in this subtree."""
+        self.order = start, self.end, end is None
+        self.priority = hash(self.order)
+        self.left: _Node | None = None
+        self.right: _Node | None = None
+
+    def update(self) -> _Node:
+        """Recompute `end_max` after a child has changed."""
+        end, left, right = self.end, self.left, self.right
+        if left is not None and left.end_max > end:
+            end = left.end_max
+        self.end_max = right.end_max if right is not None and right.end_max > end else end
+        return self
+
+
+class Ranges:
+    """A set of key ranges."""
 
     def __init__(self) -> None:
-        self._members: dict[Range, dict[MemberT, None]] = {}
-        self._keys: dict[bytes, dict[MemberT, None]] = {}
-        self._prefixes: dict[bytes, dict[MemberT, None]] = {}
-        self._lengths: Counter[int] = Counter()
-        """Number of prefixes by length."""
-        self._others: list[Range] = []
-        """Other ranges, ordered by start."""
+        self._keys: dict[bytes, Range] = {}
+        self._root: _Node | None = None
 
-    def __bool__(self) -> bool:
-        return bool(self._members)
+    def add(self, wanted: Range) -> None:
+        """Add a range that is not in the set."""
+        start, end = wanted
+        if end == start + b"\0":
+            self._keys[start] = wanted
+        else:
+            self._root = _insert(self._root, _Node(wanted))
 
-    def __iter__(self) -> Iterator[Range]:
-        return iter(self._members)
-
-    def add(self, start: bytes, end: bytes | None, member: MemberT) -> None:
-        members = self._members.get((start, end))
-        if members is None:
-            members = self._members[start, end] = {}
-            if end == start + b"\0":
-                self._keys[start] = members
-            elif end == above_prefix(start):
-                self._prefixes[start] = members
-                self._lengths[len(start)] += 1
-            else:
-                self._others.insert(bisect_right(self._others, start, key=_start), (start, end))
-        members[member] = None
-
-    def remove(self, start: bytes, end: bytes | None, member: MemberT) -> None:
-        """Remove a member from a range. Does nothing if it is not there."""
-        members = self._members.get((start, end))
-        if members is None:
-            return
-        members.pop(member, None)
-        if members:
-            return
-        del self._members[start, end]
+    def remove(self, wanted: Range) -> None:
+        """Remove a range that is in the set."""
+        start, end = wanted
         if end == start + b"\0":
             del self._keys[start]
-        elif end == above_prefix(start):
-            del self._prefixes[start]
-            self._lengths[len(start)] -= 1
-            if not self._lengths[len(start)]:
-                del self._lengths[len(start)]
         else:
-            self._others.remove((start, end))
+            self._root = _delete(self._root, _Node(wanted))
 
-    def members(self, wanted: Range) -> Collection[MemberT]:
-        """Return the members of exactly this range."""
-        return self._members.get(wanted, ())
-
-    def of(self, key: bytes) -> list[MemberT]:
-        """Return the members that want `key`. A member with several ranges may appear more than once."""
-        found = [*self._keys.get(key, ())]
-        for length in self._lengths:
-            if length <= len(key):
-                found += self._prefixes.get(key[:length], ())
-        if self._others:
-            for wanted in self._others[: bisect_right(self._others, key, key=_start)]:
-                if wanted[1] is None or key < wanted[1]:
-                    found += self._members[wanted]
+    def of(self, key: bytes) -> list[Range]:
+        """Return the ranges that contain `key`, in an order that does not depend on the shape of the tree."""
+        found = [self._keys[key]] if key in self._keys else []
+        _collect(self._root, key, found)
         return found
 
 
-def _start(wanted: Range) -> bytes:
-    return wanted[0]
+def _collect(node: _Node | None, key: bytes, found: list[Range]) -> None:
+    while node is not None and key < node.end_max:
+        if key < node.start:
+            node = node.left
+            continue
+        if node.left is not None and key < node.left.end_max:
+            _collect(node.left, key, found)
+        if key < node.end:
+            found.append(node.wanted)
+        node = node.right
+
+
+def _insert(node: _Node | None, new: _Node) -> _Node:
+    if node is None:
+        return new
+    if new.order < node.order:
+        child = node.left = _insert(node.left, new)
+        if child.priority > node.priority:
+            node.left = child.right
+            child.right, node = node.update(), child
+    else:
+        child = node.right = _insert(node.right, new)
+        if child.priority > node.priority:
+            node.right = child.left
+            child.left, node = node.update(), child
+    return node.update()
+
+
+def _delete(node: _Node | None, old: _Node) -> _Node | None:
+    assert node is not None, "only a range in the set is removed"
+    if old.order == node.order:
+        return _join(node.left, node.right)
+    if old.order < node.order:
+        node.left = _delete(node.left, old)
+    else:
+        node.right = _delete(node.right, old)
+    return node.update()
+
+
+def _join(low: _Node | None, high: _Node | None) -> _Node | None:
+    """Join two trees, of which `low` has all the lower ranges."""
+    if low is None or high is None:
+        return low or high
+    if low.priority > high.priority:
+        low.right = _join(low.right, high)
+        return low.update()
+    high.left = _join(low, high.left)
+    return high.update()
 
 
 def above_prefix(prefix: bytes) -> bytes | None:

@@ -17,7 +17,6 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo, Record
 from raftkv_core.machine import reads
 from raftkv_core.machine.arguments import check_bound, check_key
-from raftkv_core.machine.meta import read_state
 from raftkv_core.machine.query import Query
 from raftkv_core.reading.feed import Feed
 from raftkv_core.reading.reading import Reading
@@ -37,6 +36,8 @@ class ReadingStore:
         self._reading = reading
         self._feed = feed
         feed.changes = self.changes
+        self.progress = feed.progress
+        self.quiet_until = feed.quiet_until
         self._timeout_s = timeout_s
 
     async def get(
@@ -167,17 +168,23 @@ class ReadingStore:
         )
 
     async def changes(
-        self, after: int, *, start: bytes = b"", end: bytes | None = None, limit: int = 1_000
+        self,
+        after: int,
+        *,
+        start: bytes = b"",
+        end: bytes | None = None,
+        limit: int = 1_000,
+        from_compacted: bool = False,
     ) -> ChangesPage:
         _check_bounds(start, end)
         if limit < 1:
             raise InvalidRequest(f"the limit must be at least 1, not {limit}", code="bad_limit")
 
         def page(txn: ReadTransaction) -> ChangesPage:
-            return reads.changes(txn, after, start, end, limit)
+            return reads.changes(txn, after, start, end, limit, from_compacted=from_compacted)
 
         def page_if_quick(txn: ReadTransaction) -> ChangesPage | None:
-            return page(txn) if read_state(txn).revision - after <= QUICK_ROWS else None
+            return page(txn) if reads.has_few_changes(txn, after, QUICK_ROWS) else None
 
         quick, _state = self._reading.now(page_if_quick)
         return quick if quick is not None else await self._reading.in_thread(page)

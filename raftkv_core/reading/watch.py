@@ -33,7 +33,7 @@ class RevisionNews:
         self._on_watched = on_watched
         self._check = check
         self._callbacks: list[Callable[[int], None]] = []
-        self._waiters: list[tuple[int, asyncio.Future[None]]] = []
+        self._waiters: dict[asyncio.Future[None], int] = {}
         self.watched = False
         self._lingering: asyncio.TimerHandle | None = None
 
@@ -47,15 +47,10 @@ class RevisionNews:
             callback(revision)
         if not self._waiters:
             return
-        rest = []
-        for wanted, waiter in self._waiters:
-            if waiter.done():
-                continue
-            if wanted <= revision:
+        for waiter in [waiter for waiter, wanted in self._waiters.items() if wanted <= revision]:
+            del self._waiters[waiter]
+            if not waiter.done():
                 waiter.set_result(None)
-            else:
-                rest.append((wanted, waiter))
-        self._waiters = rest
         self._note()
 
     def subscribe(self, callback: Callable[[int], None]) -> Callable[[], None]:
@@ -82,20 +77,19 @@ class RevisionNews:
             return
         self._check()
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiters.append((revision, waiter))
+        self._waiters[waiter] = revision
         limit(waiter)
         self._note()
         try:
             await waiter
         finally:
-            if not waiter.done() or waiter.cancelled() or waiter.exception():
-                self._waiters = [each for each in self._waiters if each[1] is not waiter]
+            if self._waiters.pop(waiter, None) is not None:
                 self._note()
 
     def fail(self, error: Exception) -> None:
         """End all waits with the error."""
-        waiters, self._waiters = self._waiters, []
-        for _wanted, waiter in waiters:
+        waiters, self._waiters = self._waiters, {}
+        for waiter in waiters:
             if not waiter.done():
                 waiter.set_exception(error)
         self._note()

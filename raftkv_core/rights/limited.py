@@ -162,6 +162,15 @@ class LimitedStore:
                     ready = [await anext(pages)]
                 yield ready.pop()  # the caller can then free the page while its slow client still reads
 
+    async def progress(self) -> int:
+        self._current()
+        return await self._store.progress()
+
+    def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:
+        """Claim nothing about a range that the caller may not read."""
+        may_read = self._caller.is_admin or self._caller.readable.cover(start, end)
+        return self._store.quiet_until(after, start=start, end=end) if may_read else after
+
     async def lease(self, lease: int, **options: Any) -> tuple[Lease | None, ReadInfo]:
         """Return one of the caller's leases, with those of its keys that the caller may read."""
         found, info = await self._store.lease(lease, **self._own(options))

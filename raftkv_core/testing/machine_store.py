@@ -318,11 +318,17 @@ class MachineStore:
         return self.info if self.info is not None else ReadInfo(level, revision, index)
 
     async def changes(
-        self, after: int, *, start: bytes = b"", end: bytes | None = None, limit: int = 1_000
+        self,
+        after: int,
+        *,
+        start: bytes = b"",
+        end: bytes | None = None,
+        limit: int = 1_000,
+        from_compacted: bool = False,
     ) -> ChangesPage:
         await self._enter("changes", after=after, limit=limit)
         with self._storage.read() as txn:
-            return reads.changes(txn, after, start, end, limit)
+            return reads.changes(txn, after, start, end, limit, from_compacted=from_compacted)
 
     async def watch(
         self,
@@ -348,6 +354,14 @@ class MachineStore:
                 waiting.cancel()
             if not done:
                 yield page
+
+    async def progress(self) -> int:
+        await self._enter("progress")
+        return self.revision
+
+    def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:  # noqa: ARG002
+        """Claim nothing: this store's watches yield a page for every revision."""
+        return after
 
     def standing(self) -> Standing:
         return Standing(_TERM, _HISTORY, self._machine.compacted)

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from raftkv_core.machine import commands
 from raftkv_core.machine.buffer import WriteBuffer
 from raftkv_core.machine.commands import Outcome
+from raftkv_core.machine.records import decode_change
 from tests.machine.checks import Pending, dump, logical
 from tests.machine.harness import Node, Storages, genesis, small_bounds
 from tests.machine.strategies import (
@@ -137,7 +138,7 @@ def test_grouping_commits_restarts_and_engines_change_nothing(
 def test_trimming_catches_up_and_leaves_nothing_behind(
     storages: Storages, first: dict[str, int], plan: list, schedule: list
 ) -> None:
-    """After a node has been idle for long enough, its tables hold exactly the rows above C."""
+    """After a node has been idle for long enough, its tables hold exactly the rows above C, and stubs for C."""
     with small_bounds(), Node(storages) as node:
         Run(node, make(first, plan), schedule)
         node.commit()
@@ -148,6 +149,8 @@ def test_trimming_catches_up_and_leaves_nothing_behind(
         assert node.machine.begin_commit() is None
         with node.storage.read() as txn:
             rows, meaning = dump(txn), logical(txn)
+            for key in [key for key in rows["changes"] if key[:8] == node.machine.compacted.to_bytes(8, "big")]:
+                assert decode_change(rows["changes"].pop(key)).preimage is None
             for table in ("changes", "next", "tombstones"):
                 assert rows[table] == meaning[table], table
 

@@ -441,7 +441,8 @@ def test_the_byte_limit_is_exact_however_far_it_jumps(storages: Storages, kept: 
 
 
 def test_trimming_is_bounded_and_catches_up(storages: Storages) -> None:
-    """A commit removes a bounded number of rows and says that there are more; the last one leaves none."""
+    """A commit removes a bounded number of rows and says that there are more; the last one leaves only the stub of
+    the compacted revision."""
     with small_bounds(trim_rows=10), Node(storages) as node:
         node.begin()
         for number in range(95):
@@ -458,7 +459,7 @@ def test_trimming_is_bounded_and_catches_up(storages: Storages) -> None:
                 left.append(len(list(txn.scan("changes"))))
                 assert len(list(txn.scan("next"))) <= left[-1]
         assert left[0] >= 80
-        assert left[-1] == 0
+        assert left[-1] == 1
         assert all(before - after <= 10 for before, after in pairwise(left))
 
 
@@ -484,7 +485,7 @@ def test_what_history_forgot_already_takes_no_room(storages: Storages) -> None:
         while node.machine.trim_pending:
             node.commit()
         with node.storage.read() as txn:
-            assert len(list(txn.scan("changes"))) == 2
+            assert [len(row) < 200 for _key, row in txn.scan("changes")] == [True, True, False]
             assert [key for key, _row in txn.scan("tombstones")] == [table_key(b"b")]
 
 
@@ -525,7 +526,7 @@ def test_history_survives_a_restart_with_rows_left_to_trim(storages: Storages) -
             node.do(commands.put(b"b", b""))
             node.commit()
         with node.storage.read() as txn:
-            assert next(iter(txn.scan("changes")))[0] >= (21).to_bytes(8, "big")
+            assert next(iter(txn.scan("changes")))[0] >= (20).to_bytes(8, "big")
 
 
 # -------------------------------------------------------------------- members, formats

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import closing
 from copy import copy
+from functools import partial
 
 import pytest
 
@@ -15,26 +16,21 @@ pytestmark = pytest.mark.etcd
 
 
 @pytest.mark.parametrize("question", ["serializable read", "progress", "older watch"])
-def test_nothing_goes_back_behind_an_event(run, connected, monkeypatch, question):
+def test_nothing_goes_back_behind_an_event(run, connected, question):
     """Storage would not commit by itself for an hour, so each question must ask for the commit."""
     from raftkv_transport_etcd.plugin import EtcdSettings
-    from raftkv_transport_etcd.services.node import Node
 
     from plugins.transport_etcd.tests.clients import Grpc
     from plugins.transport_etcd.tests.hosting import Hosted
 
     settings = EtcdSettings(bind=f"127.0.0.1:{free_ports(1)[0]}")
-    overtaking, read_revision = [], Node.revision
 
-    async def revision_then_write(self):
-        """Let a write overtake the request that reads the revision."""
-        revision = await read_revision(self)
-        if overtaking:
-            await self.store.propose(overtaking.pop())
-            await self.store.status()  # its event has arrived before this answer
+    async def progress_then_write(store, progress):
+        """Let a write overtake the request that asks for the revision."""
+        revision = await progress()
+        await store.propose(commands.put(b"a", b"2"))
+        await store.status()  # its event has arrived before this answer
         return revision
-
-    monkeypatch.setattr(Node, "revision", revision_then_write)
 
     def client(machine):
         with (
@@ -52,12 +48,9 @@ def test_nothing_goes_back_behind_an_event(run, connected, monkeypatch, question
             if question == "serializable read":
                 assert other("KV/Range", key=b"a", serializable=True).kvs[0].mod_revision == revision
             elif question == "progress":
-                overtaking.append(commands.put(b"a", b"2"))
-                stream.send(progress_request={})
-                first, second = next(stream), next(stream)
-                event, progress = (first, second) if first.events else (second, first)
+                progress, event = next(stream.send(progress_request={})), next(stream)
+                assert (progress.watch_id, progress.header.revision) == (-1, revision)
                 assert event.events[0].kv.mod_revision == revision + 1
-                assert (progress.watch_id, progress.header.revision) == (-1, revision + (event is first))
             else:
                 assert next(stream.send(create_request={"key": b"a", "start_revision": revision})).created
                 assert next(stream).events[0].kv.mod_revision == revision
@@ -65,6 +58,7 @@ def test_nothing_goes_back_behind_an_event(run, connected, monkeypatch, question
     async def work():
         async with connected() as (node, store):
             node.parts.committer._delay_s = 3_600.0
+            store.progress = partial(progress_then_write, store, store.progress)
             transport = Hosted(store, settings)
             await transport.start()
             try:

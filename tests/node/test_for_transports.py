@@ -9,7 +9,6 @@ import pytest
 from raftkv_core.errors import Compacted, InvalidRequest
 from raftkv_core.machine import commands
 from raftkv_core.machine.stream import read_header
-from raftkv_core.reading.survivors import surviving_changes
 from tests.node.conftest import Run
 
 URLS = ["http://127.0.0.1:2379"]
@@ -109,20 +108,22 @@ def test_the_longest_key_can_be_watched_from_the_past(run: Run, connected: Any) 
     run(work())
 
 
-def test_the_puts_of_the_compacted_revision_survive(run: Run, connected: Any) -> None:
-    """The puts come back with their values at that revision, across pages, and without older keys."""
+def test_the_changes_of_the_compacted_revision_survive(run: Run, connected: Any) -> None:
+    """Its puts come with their values at that revision and its deletes too, whatever became of the keys later."""
 
     async def work() -> None:
         async with connected() as (_node, store):
-            keys = [b"k%03d" % number for number in range(100)]
-            await store.propose(commands.put(b"k-older", b""))
-            await store.propose(commands.txn([], commands.op_puts(keys, keys)))
-            await store.propose(commands.delete(keys[0]))
+            await store.propose(commands.txn([], commands.op_puts([b"gone", b"older"], [b"0", b"0"])))
+            both = [commands.op_put(b"put", b"1"), commands.op_delete(b"gone")]
+            await store.propose(commands.txn([], both))
             await store.propose(commands.compact(2))
+            await store.propose(commands.txn([], [commands.op_put(b"gone", b"2"), commands.op_delete(b"put")]))
             await store.get(b"k")
-            changes = await surviving_changes(store, 2, b"k", None)
-            assert [(each.revision, each.key, each.record.value) for each in changes] == [
-                (2, key, key) for key in keys
-            ]
+            page = await store.changes(1, from_compacted=True)
+            found = [(each.key, each.record and each.record.value, each.previous) for each in page.changes]
+            assert (found, page.revision) == ([(b"put", b"1", None), (b"gone", None, None)], 2)
+            for refused in store.changes(1), store.changes(0, from_compacted=True):
+                with pytest.raises(Compacted):
+                    await refused
 
     run(work())

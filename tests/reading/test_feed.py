@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from random import Random
+from typing import Any
 
 import pytest
 
-from raftkv_core.errors import Unavailable
-from raftkv_core.node import early
+from raftkv_core.errors import Compacted, Unavailable
+from raftkv_core.node import early, watched
 from raftkv_core.node.watched import Watched
 from raftkv_core.reading import feed
-from raftkv_core.reading.ranges import Range, Stretch
+from raftkv_core.reading.ranges import Range
+from raftkv_core.reading.stretches import Stretch
 from raftkv_core.testing.virtual import run_virtual
 from raftkv_core.values import Change, ChangesPage
 
@@ -34,11 +37,11 @@ class Link:
         self._last_s = max(self._last_s + 1e-6, loop.time() + self._world.delay_s() / 10)
         loop.call_at(self._last_s, lambda: self._world.link is self and deliver())
 
-    def watching(self, revision: int) -> None:
-        self.send(partial(self._world.feed.watching, revision))
+    def watching(self, revision: int, applied: int) -> None:
+        self.send(partial(self._world.feed.watching, revision, applied))
 
-    def changed(self, stretch: Stretch) -> None:
-        self.send(partial(self._world.feed.changed, stretch))
+    def changed(self, revision: int, stretches: Sequence[Stretch]) -> None:
+        self.send(partial(self._world.feed.changed, revision, stretches))
 
     def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
         self.send(partial(self._world.feed.applied, wanted, after, page))
@@ -51,6 +54,9 @@ class World:
         self.random = Random(seed)
         self.history: list[Change] = []
         self.shown = 0
+        self.compacted = 0
+        """As far as storage shows it."""
+        self.compacting = 0
         self.early_pages = 0
         self.is_commit_due = False
         """Storage commits only on request here, so a watch hangs if nobody asks for the commit that it needs."""
@@ -62,9 +68,9 @@ class World:
     def delay_s(self) -> float:
         return self.random.choice((0.001, 0.01, 0.1, 1.0)) * self.random.random()
 
-    def _subscribe(self, begin: Sequence[Range], end: Sequence[Range], is_early: bool) -> None:
+    def _subscribe(self, *subscription: Any) -> None:
         if self.link is not None:
-            self.link.send(partial(self.watched.subscribe, self.link, begin, end, is_early))
+            self.link.send(partial(self.watched.subscribe, self.link, *subscription))
 
     def _hurry(self) -> None:
         if self.link is not None:
@@ -78,6 +84,10 @@ class World:
             raise Unavailable("the node is down")
 
     async def _changes(self, after: int, *, start: bytes, end: bytes | None, limit: int) -> ChangesPage:
+        if after < self.compacted:
+            error = Compacted("gone")
+            error.compacted = self.compacted
+            raise error
         revision = max(after, min(self.shown, after + self.random.randint(1, 8)))
         await asyncio.sleep(self.delay_s() / 5)
         self._check()
@@ -94,21 +104,21 @@ class World:
             after, some = len(self.history), self.random.choice((1, 1, 3))
             self.history += [Change(after + 1 + at, 0, key, None, None) for at, key in enumerate(keys[:some])]
             del keys[:some]
-            if self.random.random() < 0.1:
-                self.watched.changed_widely(after, len(self.history))
-            else:
-                changes = [(each.revision, each.key) for each in self.history[after:]]
-                self.watched.changed(changes, lambda revision, _sub: self.history[revision - 1])
+            self.watched.changed(after, self._changed_since, lambda revision, _sub: self.history[revision - 1])
             await asyncio.sleep(self.delay_s())
+
+    def _changed_since(self, after: int) -> list[tuple[int, bytes]]:
+        return [(each.revision, each.key) for each in self.history[after:]]
 
     async def commit(self) -> None:
         """Show what was applied when the commit began; more is applied meanwhile."""
         while True:
             revision, is_due, self.is_commit_due = len(self.history), self.is_commit_due, False
+            compacted = self.compacting
             await asyncio.sleep(self.delay_s())
             if is_due:
-                self.shown = revision
-                self.watched.shown(revision)
+                self.shown, self.compacted = revision, compacted
+                self.watched.shown(revision, compacted)
 
     async def cut(self, times: int) -> None:
         for _ in range(times):
@@ -119,6 +129,12 @@ class World:
             await asyncio.sleep(self.delay_s())
             self.link = Link(self)
             self.feed.connected()
+
+    def check_quiet(self, after: int, wanted: Range) -> int:
+        revision = self.feed.quiet_until(after, start=wanted[0], end=wanted[1])
+        assert after <= revision <= len(self.history)
+        assert self.between(after, revision, wanted) == []
+        return revision
 
     async def follow(self, wanted: Range, until: int) -> None:
         """Follow a range as long polls and streams do, and compare each page with the history."""
@@ -138,6 +154,7 @@ class World:
                         assert options["is_early"] or not is_early
                         self.early_pages += is_early
                         after = page.revision
+                        self.check_quiet(after, wanted)
                         if is_whole() or random.random() < 0.1:
                             break
                         await asyncio.sleep(self.delay_s())
@@ -161,7 +178,49 @@ def test_no_page_skips_a_change(monkeypatch: pytest.MonkeyPatch, seeds: range) -
     monkeypatch.setattr(feed, "HELD_BYTES", 3 * feed.CHANGE_BYTES)
     monkeypatch.setattr(feed, "LINGER_S", 0.1)
     monkeypatch.setattr(early, "CHANGES_MAX", 2)
+    monkeypatch.setattr(watched, "LOOKUPS_MAX", 2)
+    monkeypatch.setattr(feed, "MATCHES_MAX", 12)
     assert sum(run_virtual(follow_all(seed)) for seed in seeds) > len(seeds)
+
+
+async def compact_under_watches(seed: int) -> Counter[str]:
+    """Compact at or near the newest revision while watches run, and ask for progress. Count how the watches fared."""
+    world, fates = World(seed), Counter[str]()
+    random = world.random
+    reached = dict.fromkeys([*RANGES, (b"a/00", b"a/01"), (b"b/00", b"b/1")], 0)
+
+    async def follow(wanted: Range) -> None:
+        try:
+            async for page in world.feed.follow(
+                0, *wanted, is_patient=True, heartbeat_s=1e9, is_early=random.random() < 0.5
+            ):
+                assert page.changes == world.between(reached[wanted], page.revision, wanted)
+                reached[wanted] = page.revision
+        except Compacted:
+            assert world.between(reached.pop(wanted), world.compacted, wanted)
+            fates["ended"] += 1
+
+    tasks = [asyncio.ensure_future(each) for each in (world.commit(), *map(follow, reached))]
+    await asyncio.sleep(1)
+    for _ in range(10):
+        await world.write(random.randint(1, 4))
+        world.compacting = max(world.compacting, len(world.history) - random.randrange(3))
+        if random.random() < 0.5:
+            revision = await asyncio.wait_for(world.feed.progress(), 60)
+            assert revision == len(world.history)
+            await asyncio.sleep(1)
+            assert all(world.check_quiet(after, wanted) == revision for wanted, after in reached.items())
+    for task in tasks:
+        if not task.cancel():
+            task.result()
+    assert {(b"a/00", b"a/01"), (b"b/00", b"b/1")} <= reached.keys()
+    return fates + Counter(survived=len(reached) - 2)
+
+
+def test_a_compaction_ends_only_watches_that_miss_a_change() -> None:
+    """Quiet ranges between changed keys go on. Progress names the newest revision, and all watches reach it."""
+    fates = sum((run_virtual(compact_under_watches(seed)) for seed in range(100)), Counter[str]())
+    assert min(fates["ended"], fates["survived"]) > 20
 
 
 def test_watches_of_a_range_share_their_pages_and_get_heartbeats_on_time() -> None:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Callable
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,16 +19,43 @@ ranges = st.one_of(
 )
 
 
-@given(st.lists(ranges, max_size=12), st.data(), keys)
+@given(st.lists(ranges, max_size=30, unique=True), st.data(), keys)
 def test_a_key_finds_all_ranges_that_hold_it(added: list[Range], data: st.DataObject, key: bytes) -> None:
     """A watch hears of every change in its range and of no other, whatever kind of range it is."""
-    known: Ranges[int] = Ranges()
-    for member, wanted in enumerate(added):
-        known.add(*wanted, member)
-    removed = data.draw(st.sets(st.sampled_from(range(len(added))))) if added else set()
-    for member in removed:
-        known.remove(*added[member], member)
-    left = [member for member in range(len(added)) if member not in removed]
-    holding = [m for m in left if added[m][0] <= key and (added[m][1] is None or key < added[m][1])]
-    assert sorted(known.of(key)) == holding
-    assert bool(known) == bool(left)
+    known = Ranges()
+    for wanted in added:
+        known.add(wanted)
+    removed = data.draw(st.lists(st.sampled_from(added), unique=True)) if added else []
+    for wanted in removed:
+        known.remove(wanted)
+    holding = [(start, end) for start, end in added if start <= key and (end is None or key < end)]
+    assert Counter(known.of(key)) == Counter(holding) - Counter(removed)
+
+
+@pytest.mark.parametrize(
+    "range_of",
+    [
+        lambda number: (b"%06d" % number, b"%06d5" % number),
+        lambda number: (b"%06d" % number, b"%06d" % (number + 3)),
+        lambda number: (b"%06d" % (5_000 - number), b"%06d" % (5_001 + number)),
+    ],
+    ids=["apart", "overlapping", "nested"],
+)
+def test_thousands_of_ranges_cost_few_steps(range_of: Callable[[int], Range]) -> None:
+    """Adding a range, removing one, and looking up a key that few contain, each compare with few of 5,000 ranges."""
+    compared = [0]
+
+    class Counted(bytes):
+        def __lt__(self, other: bytes) -> bool:
+            compared[0] += 1
+            return bytes.__lt__(self, other)
+
+    known = Ranges()
+    for number in range(5_000):
+        known.add(range_of(number))
+    assert known.of(Counted(b"z")) == []
+    assert 1 <= len(known.of(Counted(b"000001"))) <= 3
+    start, end = range_of(2_500)
+    known.remove((Counted(start), end))
+    known.add((Counted(start), end))
+    assert 0 < compared[0] < 500

@@ -40,6 +40,8 @@ FOR_EVERY_NAME = {
     "leases",
     "status",
     "members",
+    "progress",
+    "quiet_until",
     "standing",
     "leader_monitor",
     "client_urls",

@@ -44,7 +44,7 @@ from raftkv_core.node.leading import Ticker
 from raftkv_core.node.machine import NodeMachine
 from raftkv_core.node.proposer import Proposer
 from raftkv_core.reading.feed import Feed
-from raftkv_core.reading.ranges import Stretch
+from raftkv_core.reading.stretches import Stretch
 from tests.simulation.world import HOLDERS, WRITERS
 
 __all__ = ["MUTATIONS", "Mutation", "mutated"]
@@ -503,8 +503,8 @@ def _() -> Patches:
 def _() -> Patches:
     changed = Feed.changed
 
-    def newest(feed: Feed, stretch: Stretch) -> None:
-        changed(feed, stretch._replace(after=max(stretch.after, stretch.revision - 1)))
+    def newest(feed: Feed, revision: int, stretches: list[Stretch]) -> None:
+        changed(feed, revision, [each._replace(after=max(each.after, revision - 1)) for each in stretches])
 
     return [(Feed, "changed", newest)]
 

@@ -6,9 +6,11 @@ a run of events, and only the id differs between watches.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from raftkv_core.reading.pacing import Pacer
 from raftkv_core.values import Change, Record
 from raftkv_transport_etcd.connections.heads import varint
 from raftkv_transport_etcd.generated.etcd_pb2 import Event, KeyValue, WatchCreateRequest, WatchResponse
@@ -21,6 +23,8 @@ RUN_BYTES: Final = 1 << 20
 """A longer run is split, because clients limit the size of a message."""
 KEPT_BYTES_MAX: Final = 2 << 20
 KEPT_OVERHEAD_BYTES: Final = 200
+EVENT_COST: Final = 5
+"""The work of encoding a small event, in the units of `Pacer`."""
 
 _EVENT_TAG: Final = bytes([WatchResponse.EVENTS_FIELD_NUMBER << 3 | 2])
 _FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
@@ -48,12 +52,14 @@ class Events:
         self._kept: dict[tuple[int, int, bytes, bool], bytes] = {}
         self._kept_bytes = 0
 
-    def runs(self, changes: Sequence[Change], taste: Taste) -> list[bytes]:
+    async def runs(self, changes: Sequence[Change], taste: Taste, pacer: Pacer) -> list[bytes]:
         """Return the events for one response each; [] if none is wanted. Only fragments split a revision."""
         runs: list[bytes] = []
         run = bytearray()
         revision = 0
         for change in _with_etcds_previous(changes) if taste.wants_previous else changes:
+            if pacer.is_due(EVENT_COST):
+                await asyncio.sleep(0)
             if not (taste.wants_deletes if change.record is None else taste.wants_puts) or change.key == FIRST_KEY:
                 continue
             event = self._event(change, wants_previous=taste.wants_previous)

@@ -3,27 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from typing import Final
 
 from raftkv_core.errors import Compacted
-from raftkv_core.reading.survivors import surviving_changes
+from raftkv_core.reading.pacing import Pacer
 from raftkv_core.rights import Forbidden, LimitedStore
 from raftkv_core.serving.shared import Figures
-from raftkv_core.values import ChangesPage
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.followers import Followers, Watch
 from raftkv_transport_etcd.services.kinds import Call
 from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.progress import Progress
 from raftkv_transport_etcd.services.rows import span_of
 
 __all__ = ["Watches"]
 
 NO_WATCH: Final = -1
 """The id in a response that is for the whole stream, or that refuses a watch."""
-PROGRESS_ATTEMPTS: Final = 3
+REQUEST_COST: Final = 100
+"""The work of beginning or ending a watch, in the units of `Pacer`."""
 
 _DENIED: Final = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 
@@ -47,7 +46,10 @@ class _Stream:
         self._node = shared.node
         self._store = store
         self._call = call
-        self._watches: dict[int, tuple[Watch, asyncio.Task[None]]] = {}
+        self._watches: dict[int, Watch] = {}
+        self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._progress = Progress(store, shared.followers, call, self._watches.values(), self._tell_progress)
+        self._pacer = Pacer()
         self._next_id = 0
         self._reading = asyncio.Lock()
         """One watch reads the history at a time, so that the stream holds one page and not one for each."""
@@ -63,11 +65,23 @@ class _Stream:
                         case "cancel_request":
                             self._cancel(request.cancel_request.watch_id)
                         case "progress_request":
-                            with self._holding():
-                                await self._tell_progress()
-            if self._watches:  # the client has closed its side and still listens
-                await asyncio.wait([task for _watch, task in self._watches.values()])
+                            self._progress.request()
+                    if self._pacer.is_due(REQUEST_COST):
+                        await asyncio.sleep(0)
+            if tasks := [*self._tasks.values(), *filter(None, [self._progress.task])]:
+                await asyncio.wait(tasks)  # the client has closed its side and still listens
         finally:
+            if self._progress.task is not None:
+                self._progress.task.cancel()
+            await self._end_all()
+
+    async def _end_all(self) -> None:
+        try:
+            while self._watches:
+                self._forget(next(reversed(self._watches))).cancel()
+                if self._pacer.is_due(REQUEST_COST):
+                    await asyncio.sleep(0)
+        finally:  # the worker is stopping
             for watch_id in [*self._watches]:
                 self._forget(watch_id).cancel()
 
@@ -76,6 +90,10 @@ class _Stream:
     async def _create(self, request: pb.WatchCreateRequest) -> None:
         first = request.start_revision
         revision = await (self._node.local_revision() if first > 0 else self._node.revision())
+        async with self._progress.holding:
+            self._begin(request, revision)
+
+    def _begin(self, request: pb.WatchCreateRequest, revision: int) -> None:
         span = span_of(request.key or b"\0", request.range_end)
         if reason := self._refusal(request.watch_id, *span):
             self._send(
@@ -83,9 +101,10 @@ class _Stream:
             )
             return
         watch_id = request.watch_id or self._free_id()
-        watch = Watch(self._call, watch_id, request, span, revision)
+        watch = Watch(self._call, watch_id, request, span, revision=revision, moved=self._progress.moved)
         self._send(revision, pb.WatchResponse(watch_id=watch_id, created=True))
-        self._watches[watch_id] = watch, asyncio.ensure_future(self._run(watch_id, watch, revision))
+        self._watches[watch_id] = watch
+        self._tasks[watch_id] = asyncio.ensure_future(self._run(watch_id, watch, revision))
         self._shared.figures["watches"] += 1
 
     def _refusal(self, watch_id: int, start: bytes, end: bytes | None) -> str:
@@ -112,49 +131,24 @@ class _Stream:
             self._forget(watch_id).cancel()
             self._send(self._node.newest_told, pb.WatchResponse(watch_id=watch_id, canceled=True))
 
-    @contextmanager
-    def _holding(self) -> Iterator[None]:
-        """Keep the watches from getting ahead of storage, where the quiet ones could not follow."""
-        watches = [watch for watch, _task in self._watches.values()]
-        for watch in watches:
-            watch.is_held = True
-        try:
-            yield
-        finally:
-            for watch in watches:
-                watch.is_held = False
-
-    async def _tell_progress(self) -> None:
-        """Send a revision that all watches have reached and none has passed, because clients resume all of them from
-        it. Like etcd, send nothing if there is none; the client asks again."""
-        revision = await self._node.revision()
-        for _attempt in range(PROGRESS_ATTEMPTS):
-            for watch_id, (watch, _task) in [*self._watches.items()]:
-                with suppress(Compacted, Forbidden):  # the watch's own task reports these
-                    while watch.after < revision and watch_id in self._watches and await self._read(watch):
-                        pass
-            watches = [watch for watch, _task in self._watches.values()]
-            revision = max([revision, *(watch.sent for watch in watches)])
-            if all(watch.after >= revision >= watch.skips for watch in watches):
-                self._send(revision, pb.WatchResponse(watch_id=NO_WATCH))
-                return
+    def _tell_progress(self, revision: int) -> None:
+        self._send(revision, pb.WatchResponse(watch_id=NO_WATCH))
 
     # ---------------------------------------------------------------- one watch
 
     async def _run(self, watch_id: int, watch: Watch, revision: int) -> None:
         """`revision` is the store's when the watch began."""
         try:
-            await self._read_first(watch)
             while True:
-                if watch.after >= revision:
-                    await self._shared.followers.follow(self._store, watch)
-                if not await self._read(watch):
-                    revision = watch.after
-                    await self._node.local_revision()  # its group may be ahead of storage
-                await asyncio.sleep(0)  # reading may never have had to wait
+                while await self._read(watch) and watch.after < revision:  # noqa: ASYNC110 - no polling
+                    await asyncio.sleep(0)  # reading may never have had to wait
+                await self._shared.followers.follow(self._store, watch)
+                revision = await self._node.local_revision()
         except Compacted as error:
             self._forget(watch_id)
-            ended = pb.WatchResponse(watch_id=watch_id, canceled=True, compact_revision=error.compacted)
+            # Clients resume at this revision, so it must be one that this node can serve.
+            oldest = max(error.compacted, watch.after + 2)
+            ended = pb.WatchResponse(watch_id=watch_id, canceled=True, compact_revision=oldest)
             self._send(self._node.newest_told, ended)
         except Forbidden:
             self._forget(watch_id)
@@ -164,29 +158,22 @@ class _Stream:
         except Exception as error:  # noqa: BLE001 - clients resume all their watches on a new stream
             self._call.fail(error)
 
-    async def _read_first(self, watch: Watch) -> None:
-        """Read the first page. etcd also serves a watch that starts exactly at the compacted revision."""
-        try:
-            await self._read(watch)
-        except Compacted as error:
-            if error.compacted != watch.after + 1:
-                raise
-            changes = await surviving_changes(self._store, error.compacted, *watch.span)
-            self._shared.followers.deliver(ChangesPage(changes, error.compacted), [watch])
-
     async def _read(self, watch: Watch) -> bool:
-        """Deliver the next page of the history. Returns False if there was none."""
+        """Deliver the next page of the history. Returns False if there was none. Like etcd, this serves a watch
+        that starts exactly at the compacted revision."""
         async with self._reading:
             await self._call.drained()
             after, (start, end) = watch.after, watch.span
-            page = await self._store.changes(after, start=start, end=end)
+            page = await self._store.changes(after, start=start, end=end, from_compacted=True)
             if page.revision > after:
-                self._shared.followers.deliver(page, [watch])
+                await self._shared.followers.deliver(page, [watch], self._pacer)
             return page.revision > after
 
     def _forget(self, watch_id: int) -> asyncio.Task[None]:
         self._shared.figures["watches"] -= 1
-        return self._watches.pop(watch_id)[1]
+        self._watches.pop(watch_id).is_ended = True
+        self._progress.moved.set()
+        return self._tasks.pop(watch_id)
 
     def _send(self, revision: int, response: pb.WatchResponse) -> None:
         response.header.CopyFrom(self._node.header(revision))

@@ -1,0 +1,69 @@
+"""Holds the position of one watch in the history, and the pages that the feed has queued for it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+from raftkv_core.values import ChangesPage
+
+__all__ = ["WatchPosition"]
+
+
+class WatchPosition:
+    """The feed changes the fields and calls `wake`; the watch's own task waits in `woken`."""
+
+    __slots__ = ("_due", "_loop", "_timer", "after", "is_early", "is_patient", "pages", "queued", "since", "waiter")
+
+    def __init__(self, after: int, since: int | None, *, is_patient: bool, is_early: bool) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._due = 0.0
+        self.after = after
+        """The client has received every change up to this revision."""
+        self.since = since
+        """The feed delivers all changes above this revision, and the watch reads those up to it. None until the node
+        has confirmed the subscription."""
+        self.is_patient = is_patient
+        self.is_early = is_early
+        self.pages: deque[tuple[int, ChangesPage]] = deque()
+        """Each with the number of bytes that the feed had delivered, this page included."""
+        self.queued = 0
+        """The revision of the newest page in `pages`, or of the last one taken from there."""
+        self.waiter: asyncio.Future[bool] | None = None
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the watch has caught up and needs only the feed's pages."""
+        return self.since is not None and self.after >= self.since
+
+    def needs(self, revision: int) -> bool:
+        """Return whether the feed still has to deliver a change of this revision."""
+        return self.since is not None and revision > max(self.after, self.since, self.queued)
+
+    def woken(self, timeout_s: float) -> asyncio.Future[bool]:
+        """Wait until the watch is woken. The result is False after `timeout_s`, which must be the same each time.
+
+        The timer outlives the wait and moves on when it rings early: a new one would cost more than the event."""
+        waiter = self.waiter = self._loop.create_future()
+        self._due = self._loop.time() + timeout_s
+        if self._timer is None:
+            self._timer = self._loop.call_at(self._due, self._ring, self._due)
+        return waiter
+
+    def _ring(self, due: float) -> None:
+        if self._due > due:
+            self._timer = self._loop.call_at(self._due, self._ring, self._due)
+        else:
+            self._timer = None
+            self.wake(has_news=False)
+
+    def close(self) -> None:
+        """End the watch, which then needs nothing more."""
+        self.since = None
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def wake(self, has_news: bool = True) -> None:
+        if self.waiter is not None and not self.waiter.done():
+            self.waiter.set_result(has_news)
