@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from raftkv_core.testing.deployment import DEADLINE_S
 from tests.commands import said_here
 from tests.released.archives import unpack
-from tests.released.release import Node, answers, within
+from tests.released.release import ADMIN, EVERYTHING, Node, answers, for_gateway, within
 from tests.robustness.examine import unsound
 
 pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb]
@@ -134,3 +137,22 @@ def test_a_sealed_store_stays_sealed_and_goes_on_as_it_was_to(release: str, tmp_
     with node.started():
         assert within(NOTED[migrating], answers_as(migrating, node))
         assert node.served("PUT", "/v1/kv/new", b"today").status == 204
+
+
+@pytest.mark.parametrize("name", ["lmdb-stopped", pytest.param("memory-stopped", marks=pytest.mark.long)])
+def test_a_watch_from_the_compacted_revision_does_not_skip_its_deletes(name: str, tmp_path: Path) -> None:
+    """The release compacted to a revision that deleted two keys. They arrive, or the watch ends as compacted."""
+    compacted = NOTED[f"format-4/{name}"]["status"]["compacted_revision"]
+    create = for_gateway({"create_request": {**EVERYTHING, "start_revision": compacted}})
+    with (
+        unpacked(f"format-4/{name}", tmp_path).started() as node,
+        closing(HTTPConnection("127.0.0.1", node.etcd_port, timeout=DEADLINE_S)) as connection,
+    ):
+        connection.request("POST", "/v3/watch", create, {"Authorization": ADMIN})
+        with connection.getresponse() as stream:
+            _created, first = (json.loads(stream.readline())["result"] for _ in range(2))
+    if first.get("canceled"):
+        assert int(first["compact_revision"]) >= compacted
+    else:
+        events = [(event.get("type"), int(event["kv"]["mod_revision"])) for event in first["events"]]
+        assert events[:2] == [("DELETE", compacted)] * 2
