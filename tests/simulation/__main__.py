@@ -3,6 +3,7 @@
     python -m tests.simulation --seeds 1000                     # seeds 0 to 999, 10 faults in each
     python -m tests.simulation --seeds 1000 --holders           # with clients that hold locks and leases
     python -m tests.simulation --seeds 1000 --writers           # with clients that give writes up and write on
+    python -m tests.simulation --seeds 1000 --watchers          # with watchers, compactions and short histories
     python -m tests.simulation --seeds 1 --start 4711 --trace   # one again, with everything that happened
 
 A seed gives the same run in every process and on every machine.
@@ -17,7 +18,7 @@ from collections import Counter
 
 from tests.simulation.mutations import MUTATIONS
 from tests.simulation.runs import results
-from tests.simulation.world import HOLDERS, NO_CONDITIONS, STEPS, WRITERS, Result
+from tests.simulation.world import KINDS, NO_CONDITIONS, STEPS, Result
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -27,17 +28,19 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--steps", type=int, default=STEPS, help="faults in each")
     parser.add_argument("--holders", action="store_true", help="with clients that hold locks and leases")
     parser.add_argument("--writers", action="store_true", help="with clients that give writes up and write on")
+    parser.add_argument("--watchers", action="store_true", help="with watchers, compactions and short histories")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--trace", action="store_true", help="print what happened in the last seed")
     parser.add_argument("--mutate", choices=sorted(MUTATIONS), help="plant this bug first")
     chosen = parser.parse_args(arguments)
+    kind = next((kind for kind in KINDS if getattr(chosen, kind)), "")
     began = time.monotonic()
     done: list[Result] = []
     for result in results(
         range(chosen.start, chosen.start + chosen.seeds),
         steps=chosen.steps,
         mutation=chosen.mutate,
-        conditions=HOLDERS if chosen.holders else WRITERS if chosen.writers else NO_CONDITIONS,
+        conditions=KINDS.get(kind, NO_CONDITIONS),
         keep_trace=chosen.trace,
         jobs=chosen.jobs,
     ):
@@ -54,7 +57,7 @@ def main(arguments: list[str] | None = None) -> int:
     if failed is None:
         return 1 if any(result.undecided for result in done) else 0  # or those registers would go unnoticed
     again = f"python -m tests.simulation --seeds 1 --start {failed.seed} --steps {chosen.steps}"
-    again += " --holders" if chosen.holders else " --writers" if chosen.writers else ""
+    again += f" --{kind}" if kind else ""
     again += f" --mutate {chosen.mutate}" if chosen.mutate else ""
     print(f"seed {failed.seed} failed: {failed.complaint}\n(trace {failed.trace_hash}; again: {again} --trace)")
     return 1

@@ -162,8 +162,9 @@ class Host:
     def _config(self, founder: bool) -> Config:
         world, plan = self.world, self.world.plan
         others = {m.node_id: m.address for m in world.founders if m.node_id != self.node_id} if founder else {}
+        settings = {"tick_ms": plan.tick_ms, "dedupe_ttl_ms": 60_000, **plan.history}
         return Config(
-            cluster=ClusterSettings(members=others, settings={"tick_ms": plan.tick_ms, "dedupe_ttl_ms": 60_000}),
+            cluster=ClusterSettings(members=others, settings=settings),
             node=NodeSettings(
                 id=self.node_id,
                 data_dir="/data",
@@ -341,6 +342,7 @@ class WholeNode(NodeRuntime):
         """Listen to nothing, as there are no workers. Start observing the node before its engine does anything."""
         life = self._life
         life.host.world.referee.born(life.host, parts)
+        life.host.world.watchers.born(life.host, parts)
         parts.node_machine = Watched(parts.node_machine, life)  # type: ignore[assignment]
 
     async def _settle(self) -> None:
@@ -369,17 +371,22 @@ class Watched:
         return applied
 
     def apply(self, prev_index: int, entries: Any) -> None:
+        """Apply entries one by one, so that the referee sees each state. Watchers need the engine's batches."""
         machine, life = self._machine, self._life
-        for entry in entries:
-            self._referee.applying(life.host, entry)
+        world = life.host.world
+        for batch in [entries] if world.plan.watchers else [[entry] for entry in entries]:
+            for entry in batch:
+                self._referee.applying(life.host, entry)
+            if len(batch) > 1:
+                world.watchers.seen["batches of entries"] += 1
             try:
-                machine.apply(entry.index - 1, [entry])
+                machine.apply(batch[0].index - 1, batch)
             except SimulatedCrash:
                 life.host.power_loss()
                 return
-            if machine.applied.index != entry.index:
+            if machine.applied.index != batch[-1].index:
                 return  # it has called fatal
-            self._referee.applied(life.host, life.node.parts.machine, entry)
+            self._referee.applied(life.host, life.node.parts.machine, batch[-1])
 
     def on_role(self, role: Any, term: int, leader: str | None) -> None:
         self._referee.role(self._life.host, role, term, leader)

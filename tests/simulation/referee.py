@@ -158,6 +158,10 @@ class Referee:
                 "was applied: what was acknowledged is lost"
             )
 
+    def data_of(self, index: int) -> bytes:
+        """Return the data of an entry that was handed to a node's machine."""
+        return self._applied[index][2]
+
     def applied(self, host: Host, machine: StateMachine, entry: Entry) -> None:
         self._same_state(host, machine)
         if entry.index == self.applied_most:

@@ -9,7 +9,7 @@ import os
 
 import pytest
 
-from tests.simulation.mutations import MUTATIONS, mutated
+from tests.simulation.mutations import MUTATIONS, Mutation, mutated
 from tests.simulation.world import run_seed
 
 pytestmark = [pytest.mark.pysyncobj, pytest.mark.timeout(900)]
@@ -18,8 +18,14 @@ CLIENTS_COST = 3
 """A seed with clients that hold locks or abandon writes takes this many times as long."""
 SLOW = ("acks-of-any-term", "lost-tail")
 """Bugs that take many seeds to find. Similar ones (`ack-before-sync`, `commit-of-any-term`) are found quickly."""
+
+
+def uses_etcd(bug: Mutation) -> bool:
+    return bool(bug.conditions.get("watch_streams"))
+
+
 CHOSEN = [
-    pytest.param(name, marks=[pytest.mark.long] if name in SLOW else [])
+    pytest.param(name, marks=[pytest.mark.long] * (name in SLOW) + [pytest.mark.etcd] * uses_etcd(bug))
     for name, bug in MUTATIONS.items()
     if os.environ.get("SIMULATION_LONG")
     or bug.seeds * (CLIENTS_COST if bug.conditions.keys() & {"holders", "writers"} else 1) <= QUICK_SEEDS
@@ -36,6 +42,7 @@ def test_a_planted_bug_is_noticed(name: str) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.etcd
 def test_without_a_planted_bug_nothing_is_noticed() -> None:
     """Each bug's conditions alone cause no complaint, so a complaint is due to the bug."""
     for conditions in {str(bug.conditions): bug.conditions for bug in MUTATIONS.values() if bug.conditions}.values():

@@ -16,7 +16,7 @@ from raftkv_core.testing.linearizability import linearizable
 from tests.simulation import clients
 from tests.simulation.__main__ import main
 from tests.simulation.mutations import LOST_WRITES
-from tests.simulation.world import HOLDERS, WRITERS, run_seed
+from tests.simulation.world import HOLDERS, WATCHERS, WRITERS, run_seed
 
 pytestmark = pytest.mark.pysyncobj
 ROOT = Path(__file__).parents[2]
@@ -26,6 +26,15 @@ HOLDERS_FIRST = 47
 """A seed may take two locks or twelve. The seeds from here on take twice as many as the test requires."""
 GIVEN_UP_FIRST = 4
 """Here a follower once forwarded a write that was ten seconds old."""
+RISKY_FOR_WATCHES = (
+    "batches of entries",
+    "compactions that a quiet watch outlived",
+    "deletes of the compacted revision",
+    "early pages",
+    "faults in delivery",
+    "progress requests answered",
+    "watches ended by compaction",
+)
 REGRESSIONS = [
     (2139, "a leader whom a follower was asked to remove led on without being a member, and counted himself"),
     (1_000_116, "a member whose removal was under way when the faults ended was to take part in the end"),
@@ -81,6 +90,20 @@ def test_a_write_that_was_given_up_does_not_undo_a_newer_one(seeds: int) -> None
         assert not result.complaint, (
             f"python -m tests.simulation --writers --seeds 1 --start {seed} --trace\n{result.complaint}"
         )
+
+
+@pytest.mark.etcd
+@pytest.mark.parametrize("seeds", [3, pytest.param(30, marks=pytest.mark.long)])
+def test_watchers_get_what_the_model_demands(seeds: int) -> None:
+    """Every change comes once, progress is true and `compacted` has a reason, and the risky cases do occur."""
+    seen: Counter[str] = Counter()
+    for seed in range(seeds):
+        result = run_seed(seed, conditions=WATCHERS)
+        assert not result.complaint, (
+            f"python -m tests.simulation --watchers --seeds 1 --start {seed} --trace\n{result.complaint}"
+        )
+        seen.update(result.held)
+    assert [case for case in RISKY_FOR_WATCHES if not seen[case]] == []
 
 
 def test_whole_nodes_compare_what_they_hold() -> None:

@@ -8,6 +8,7 @@ import random
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from importlib import import_module
 from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
@@ -16,8 +17,8 @@ from raftkv_consensus_pysyncobj import guard
 from raftkv_client import attempts, turns
 from raftkv_core.claims import claims
 from raftkv_core.interfaces.consensus import Member
-from raftkv_core.machine import state
-from raftkv_core.node import assembly, committer, runtime
+from raftkv_core.machine import apply, state, wide
+from raftkv_core.node import assembly, committer, runtime, watched
 from raftkv_core.testing.context import seeded
 from raftkv_core.testing.network import SimulatedNetwork
 from raftkv_core.testing.processes import own_tasks
@@ -28,6 +29,7 @@ from tests.simulation.holders import Holdings
 from tests.simulation.node import Died, Host
 from tests.simulation.referee import TRIM_EVERY_ENTRIES, Complaint, Referee
 from tests.simulation.scenes import check_told
+from tests.simulation.watchers import Watchers
 from tests.simulation.writers import Writer
 
 STEPS = 10
@@ -49,6 +51,11 @@ WRITERS: Mapping[str, Any] = MappingProxyType(
 HOLDERS: Mapping[str, Any] = MappingProxyType({"holders": 6, "drift": 0.01, "step_s": 2.0, "poll_s": 0.05})
 """Conditions for clients that hold locks and leases. Leases tolerate clocks that run 1 % fast, and end promptly
 if the ticker polls often. Getting one takes some time without a fault."""
+WATCHERS: Mapping[str, Any] = MappingProxyType({"watchers": 6, "watch_streams": 3})
+"""Conditions for watchers, with compactions, short histories and nodes that apply entries in batches."""
+KINDS: Mapping[str, Mapping[str, Any]] = MappingProxyType(
+    {"holders": HOLDERS, "writers": WRITERS, "watchers": WATCHERS}
+)
 
 
 @dataclass
@@ -91,6 +98,25 @@ class Plan:
         self.flight_bytes = choice.choice((300, guard.FLIGHT_BYTES))
         """Limit on the bytes of entries that a member was sent and has not acknowledged."""
         self.engine = {"heartbeat_ms": 180, "election_min_ms": 600, "election_max_ms": 1_100}
+        self.watchers = 0
+        """Number of clients of `Store.watch`. With 0, they do not affect the seed's run."""
+        self.watch_streams = 0
+        """Number of streams at etcd's Watch service."""
+        self.compactions = 0.2
+        """Fraction of compactions among the commands that are sent for the watchers."""
+        self.history: Mapping[str, int] = {}
+        """Settings that limit the history."""
+        self.step_rows = wide.STEP_ROWS
+        """Rows after which a wide transaction pauses."""
+        self.pause_rows = apply.PAUSE_ROWS
+        """Rows after which apply pauses between two commands."""
+
+    def draw_for_watchers(self) -> None:
+        """Draw these last, so that a seed has the same nodes with and without watchers."""
+        tiny = [{"history_revisions": count} for count in (0, 1, 3)]
+        self.history = self.choice.choice([{}, {}, {}, {"history_bytes": 500}, *tiny])
+        self.step_rows = self.choice.choice((2, wide.STEP_ROWS))
+        self.pause_rows = self.choice.choice((5, apply.PAUSE_ROWS, apply.PAUSE_ROWS))
 
 
 @dataclass(frozen=True)
@@ -109,7 +135,7 @@ class Result:
     streams: int
     undecided: int
     held: dict[str, int]
-    """Statistics on locks and leases."""
+    """Statistics on locks, leases and watches."""
     trace: list[str]
 
 
@@ -120,6 +146,8 @@ class World:
         self.loop = asyncio.get_running_loop()
         self.random = seeded(seed)
         self.plan = Plan(self.fork())
+        if conditions.get("watchers"):
+            self.plan.draw_for_watchers()
         for name, value in conditions.items():
             setattr(self.plan, name, value)
         self.steps = steps
@@ -137,6 +165,7 @@ class World:
         self.faults = Faults(self)
         self.holdings = Holdings(self)
         self.writers = [Writer(self, number, is_plain=number % 2 == 0) for number in range(self.plan.writers)]
+        self.watchers = Watchers(self)
         self.told: dict[bytes, tuple[int, ...]] = {}
         """How often each key of `scenes.lost_writes` may have been written, according to its client's answer."""
         self.undecided = 0
@@ -194,6 +223,8 @@ class World:
         looking = asyncio.ensure_future(self._look())
         clients = [Client(self, number) for number in range(1, CLIENTS + 1)]
         working = [asyncio.ensure_future(client.run(end)) for client in (*clients, self.holdings, *self.writers)]
+        if self.plan.watchers:
+            working.append(asyncio.ensure_future(self.watchers.run(end)))
         await self.faults.run(end)
         await asyncio.gather(*working)
         self.trace("calm")
@@ -203,6 +234,7 @@ class World:
             await self.holdings.check(self.hosts[min(members)])
         for writer in self.writers:
             await writer.look(self.hosts[min(members)])
+        await self.watchers.check(members)
         await check_told(self, self.hosts[min(members)])
         looking.cancel()
         self.undecided = self.history.check()
@@ -282,8 +314,9 @@ class World:
 
 
 @contextmanager
-def small(plan: Plan) -> Iterator[None]:
+def small(world: World) -> Iterator[None]:
     """Shrink thresholds so that rare events come within ten seconds, and take all randomness from the seed."""
+    plan = world.plan
     constants: list[tuple[Any, str, Any]] = [
         (guard, "BATCH_BYTES", plan.batch_bytes),
         (guard, "FLIGHT_BYTES", plan.flight_bytes),
@@ -291,11 +324,17 @@ def small(plan: Plan) -> Iterator[None]:
         (committer, "SYNC_EVERY_LOG_BYTES", SYNC_EVERY_LOG_BYTES),
         (runtime, "POLL_S", plan.poll_s),
         (state, "DIGEST_EVERY_INDEXES", plan.digest_every),
+        (wide, "STEP_ROWS", plan.step_rows),
+        (apply, "PAUSE_ROWS", plan.pause_rows),
+        (watched, "_logger", world.watchers),
         (claims, "secrets", SimpleNamespace(randbits=plan.choice.getrandbits)),
         (claims, "time", SimpleNamespace(time=asyncio.get_running_loop().time)),
         (attempts, "os", SimpleNamespace(urandom=plan.choice.randbytes)),
         (turns, "os", SimpleNamespace(urandom=plan.choice.randbytes, getpid=lambda: 1)),
     ]
+    if plan.watch_streams:
+        followers = import_module("raftkv_transport_etcd.services.followers")
+        constants.append((followers, "monotonic", asyncio.get_running_loop().time))
     saved = [(module, name, getattr(module, name)) for module, name, _value in constants]
     for module, name, value in constants:
         setattr(module, name, value)
@@ -314,7 +353,7 @@ def run_seed(seed: int, steps: int = STEPS, conditions: Mapping[str, Any] = NO_C
         world = World(seed, steps, conditions)
         worlds.append(world)
         try:
-            with small(world.plan):
+            with small(world):
                 await world.run()
         except Complaint as complaint:
             return str(complaint)
@@ -335,6 +374,6 @@ def run_seed(seed: int, steps: int = STEPS, conditions: Mapping[str, Any] = NO_C
         crashes=world.faults.crashes,
         streams=world.streams,
         undecided=world.undecided,
-        held=dict(world.holdings.seen),
+        held={**world.holdings.seen, **world.watchers.seen},
         trace=world.lines,
     )
