@@ -23,14 +23,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raftkv_core.testing.deployment import Answer, Deployment, wait_for
+from raftkv_core.testing.deployment import DEADLINE_S, Answer, Deployment, wait_for
 from raftkv_core.testing.mounts import Image, Mounts
 from raftkv_core.testing.namespaces import Network
 from raftkv_core.testing.ports import free_ports
 from tests.robustness.client import ADMIN_TOKEN, AS_ADMIN
 from tests.robustness.examine import rivals, rows, unsound
 
-__all__ = ["NAMES", "Cluster", "Node", "last_words"]
+__all__ = ["AUDITED", "NAMES", "Cluster", "Node", "last_words"]
 
 NAMES = ("node1", "node2", "node3")
 CLUSTER_ID = "c1" * 16
@@ -50,20 +50,32 @@ PATIENCE_S = 600.0
 """Time for a cluster to recover, even on a machine ten times slower than ours."""
 CUT_OFF_S = 5.0
 """The shortest that a node accepts, so that most partitions outlast it."""
+AUDITED = "heavy/"
 ResultT = TypeVar("ResultT")
 
 
 class Node(Deployment):
     etcd_address = ""
+    etcd_port = 0
 
     def serve_etcd(self) -> None:
         """Add the transport to its configuration. Frequent progress reports let watchers resume from one."""
-        self.etcd_address = f"127.0.0.1:{free_ports(1)[0]}"
+        (self.etcd_port,) = free_ports(1)
+        self.etcd_address = f"127.0.0.1:{self.etcd_port}"
         both = self.config.read_text().replace('use = ["http"]', 'use = ["http", "etcd"]')
         self.config.write_text(f'{both}[transport.etcd]\nbind = "{self.etcd_address}"\nworkers = 1\nprogress_s = 1\n')
 
     def request(self, method, path, body=None, headers=None, **options) -> Answer:
         return super().request(method, path, body, {**AS_ADMIN, **(headers or {})}, **options)
+
+    def call_etcd(self, path: str, request: object, timeout_s: float = DEADLINE_S) -> tuple[int, dict[str, Any]]:
+        """Call the JSON gateway. Returns status and answer; the status is 0 if there is none."""
+        try:
+            body = json.dumps(request).encode()
+            answer = self.request("POST", f"/v3/{path}", body, port=self.etcd_port, timeout_s=timeout_s)
+        except OSError:
+            return 0, {}
+        return answer.status, answer.json()
 
 
 def last_words(node: Deployment) -> str:
@@ -87,10 +99,11 @@ class Cluster:
         enter: tuple[str, ...] = (),
         names: bool = False,
         etcd: bool = False,
+        audited: bool = False,
     ) -> None:
         """`extra` is TOML for all nodes. `environ` is added to their environment (see planted/sitecustomize.py), and
         `enter` is a prefix for their commands. With `names`, the listeners ask for a token. With `etcd`, the nodes
-        also serve etcd's clients.
+        also serve etcd's clients. With `audited`, they log the changes of keys below `AUDITED`.
         """
         self.engine = engine
         self.network = network
@@ -100,6 +113,7 @@ class Cluster:
         self._enter = enter
         self._storage = storage
         self._etcd = etcd
+        self._audited = audited
         self._lives = 1
         secret = folder / "secret"
         folder.mkdir(parents=True, exist_ok=True)
@@ -126,10 +140,11 @@ class Cluster:
         """The nodes, by machine."""
 
     def _make(self, machine: str, node_id: str, address: str, named: str) -> Node:
+        audit = f'[security]\naudit_file = "{self._folder / node_id}/audit.jsonl"\naudit_prefixes = ["{AUDITED}"]\n'
         made = Node(
             self._folder / node_id,
             storage=self._storage,
-            extra=self._cluster + named + self._common,
+            extra=self._cluster + named + audit * self._audited + self._common,
             node_id=node_id,
             data=self.disks[machine].path / node_id if self.disks else None,
             mounts=self._mounts,

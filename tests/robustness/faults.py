@@ -24,9 +24,10 @@ from raftkv_core.files import sync
 from raftkv_core.testing.deployment import Deployment, Who, wait_for
 from raftkv_core.testing.namespaces import Host, Network
 from tests.robustness.cluster import PATIENCE_S, Cluster, last_words
+from tests.robustness.heavy import HEAVY
 from tests.robustness.workload import Workload
 
-__all__ = ["DISK", "ENGINES", "MEMBERS", "NETWORK", "PROCESSES", "Run"]
+__all__ = ["COMPACTIONS", "DISK", "ENGINES", "MEMBERS", "NETWORK", "PROCESSES", "Run"]
 
 NOTICED_S: Final = 10.0
 """A node checks its disk every second."""
@@ -35,6 +36,7 @@ BETWEEN: Final = 20
 QUEUE: Final = ("burst", "1600", "latency", "400ms")
 """The queue of a slow link: a burst of one packet, and the longest wait before a packet is dropped."""
 CLOCKS_APART_S: Final = 30 * 86400
+COMPACTIONS_MIN: Final = 5
 
 
 @dataclass
@@ -162,6 +164,11 @@ def _pause(run: Run, node: Deployment, who: Who | None) -> None:
 
 def restart_one_by_one(run: Run) -> None:
     """Do a rolling restart. SIGTERM makes a leader hand over; the cluster recovers before the next node stops."""
+    with run.workload.orderly():
+        _restart_one_by_one(run)
+
+
+def _restart_one_by_one(run: Run) -> None:
     for node in run.cluster.nodes.values():
         began = time.monotonic_ns()
         led = node is run.cluster.leader()
@@ -172,6 +179,24 @@ def restart_one_by_one(run: Run) -> None:
         run.recover()
         pause = run.workload.history.longest_pause_s(began, time.monotonic_ns())
         run.pauses_s.setdefault(f"{'the leader' if led else 'a follower'} is restarted", []).append(pause)
+
+
+# ---------------------------------------------------------------- compactions
+
+
+def compact_at_the_newest_revision(run: Run) -> None:
+    workload = run.workload
+    workload.wait_for_watchers()
+    wanted = workload.compactions["at the newest revision"] + COMPACTIONS_MIN
+    with workload.compacting_newest():
+        wait_for(lambda: workload.compactions["at the newest revision"] >= wanted, "compactions")
+    workload.wait_for_watchers()
+
+
+def restart_under_compactions(run: Run) -> None:
+    """Do a rolling restart, while the history is compacted at the newest revision."""
+    with run.workload.orderly(), run.workload.compacting_newest():
+        _restart_one_by_one(run)
 
 
 # ---------------------------------------------------------------- front ends
@@ -422,4 +447,8 @@ NETWORK: Final[dict[str, Callable[[Run], None]]] = {
     "cut everything": cut_everything,
 }
 DISK: Final[dict[str, Callable[[Run], None]]] = {"fill a disk": fill_a_disk, "lose power": lose_power}
-FAULTS: Final = PROCESSES | ENGINES | MEMBERS | NETWORK | DISK
+COMPACTIONS: Final[dict[str, Callable[[Run], None]]] = {
+    "compact at the newest revision": compact_at_the_newest_revision,
+    "restart under compactions": restart_under_compactions,
+}
+FAULTS: Final = PROCESSES | ENGINES | MEMBERS | NETWORK | DISK | COMPACTIONS | HEAVY

@@ -256,6 +256,11 @@ class Holders:
         self._thread.join()
         self._kill()
 
+    @property
+    def reached(self) -> int:
+        """The revision up to which the watcher has all changes."""
+        return self._after
+
     def finish(self, patience_s: float) -> list[str]:
         """End the clients and return the broken guarantees. The nodes must be serving."""
         self._ends_s = time.monotonic() + patience_s

@@ -23,6 +23,8 @@ from tests.robustness.cluster import PATIENCE_S, Cluster
 from tests.robustness.faults import Run
 from tests.robustness.history import History
 from tests.robustness.holders import Holders
+from tests.robustness.python_client import reaching
+from tests.robustness.stalls import Turn, longest_turns, probed, stalls
 from tests.robustness.tenants import Tenants
 from tests.robustness.workload import FINAL_S, Workload
 from tests.robustness.writers import Writers
@@ -35,6 +37,7 @@ GIVEN_UP_S = 10.0
 """Limit for every wait after a run has ended early, so that its report comes soon."""
 RESTART_S = 5.0
 """Restarting one node should pause writes for half a second at most. A slow machine cannot explain ten times that."""
+TURNS_SHOWN = 8
 ResultT = TypeVar("ResultT")
 
 
@@ -59,7 +62,7 @@ class Outcome:
     breaches: list[str] | None
     """Reads and writes beyond a name's rights."""
     etcd_faults: list[str] | None
-    """Faults of watches through etcd's client, and kinds of work that it never did."""
+    """Faults of watches, and kinds of work that etcd's client never did."""
     differences: list[str] | None
     rivals: list[str]
     verdict: Verdict
@@ -69,6 +72,10 @@ class Outcome:
     tried: Counter[str]
     """Counts of the outcomes of requests with names."""
     through_etcd: Counter[str]
+    through_python: Counter[str]
+    compactions: Counter[str]
+    turns: list[Turn] | None
+    """The longest turns of event loops; None if they were not measured."""
     history: Path
     notes: list[str] = field(default_factory=list)
     broken_off: list[str] = field(default_factory=list)
@@ -88,6 +95,7 @@ class Outcome:
             *(self.etcd_faults or ()),
             *(self.differences or ()),
             *self.rivals,
+            *(() if self.turns is None else stalls(self.turns)),
             *verdict,
         ]
 
@@ -104,7 +112,10 @@ class Outcome:
             f"locks, leases and counters: {_counted(self.held)}; promises not kept: {_found(self.unkept)}",
             f"the Python client: {_counted(self.written)}; older values that came back: {_found(self.returned)}",
             f"names: {_counted(self.tried) or 'none'}; requests beyond their rights: {_found(self.breaches)}",
-            f"through etcd's client: {_counted(self.through_etcd) or 'nothing'}; faults: {_found(self.etcd_faults)}",
+            f"through etcd's client: {_counted(self.through_etcd) or 'nothing'}",
+            f"watches of the Python client: {_counted(self.through_python) or 'none'}",
+            f"compactions: {_counted(self.compactions) or 'none'}; faults of watches: {_found(self.etcd_faults)}",
+            *(f"long turn of an event loop: {turn}" for turn in (self.turns or [])[:TURNS_SHOWN] if turn.seconds),
             f"differences between the nodes: {_found(self.differences)}",
             f"terms with two leaders: {_found(self.rivals)}",
             f"verdict: {verdict} ({verdict.keys} keys, at most {verdict.longest} operations each)",
@@ -124,10 +135,12 @@ def run(
     overlap: float = 0.0,
     patience_s: float = PATIENCE_S,
     etcd: bool = True,
+    heavy: bool = False,
     **options: Any,
 ) -> Outcome:
     """Run a cluster under the faults that `schedule` injects. `options` go to the cluster, and `patience_s` is the
-    time for the nodes to agree at the end. With `etcd`, some clients and watchers use etcd's client.
+    time for the nodes to agree at the end. With `etcd`, some clients and watchers use etcd's client. With
+    `heavy`, the history is compacted all the time, the nodes keep an audit log, and their event loops are measured.
 
     However `schedule` ends, even by an interrupt, the run so far is checked and the outcome gives the reason.
     """
@@ -143,8 +156,11 @@ def run(
             broken_off.append(f"then: {error!r}" if broken_off else traceback.format_exc())
             return None
 
-    cluster = Cluster(folder / "cluster", engine=engine, etcd=etcd, **options)
-    with cluster.started(), History(folder / "history.jsonl") as history:
+    turns_file = folder / "loop-turns.jsonl"
+    if heavy:
+        options["environ"] = {**options.get("environ", {}), **probed(turns_file)}
+    cluster = Cluster(folder / "cluster", engine=engine, etcd=etcd, audited=heavy, **options)
+    with cluster.started(), reaching(cluster.nodes), History(folder / "history.jsonl") as history:
         capabilities = cluster.capabilities()
         levels = ["stale", *(level for capability, level in LEVELS.items() if capability in capabilities)]
         # While members run released code, nobody can hold a lock.
@@ -159,7 +175,8 @@ def run(
         ):
             done = Run(cluster, workload, seed, stretch_s, overlap)
             try:
-                schedule(done)
+                with workload.compacting_behind(lambda: holders.reached) if heavy else nullcontext():
+                    schedule(done)
             except BaseException as error:  # noqa: BLE001 - a timeout of pytest's is no Exception either
                 broken_off.append(traceback.format_exc())
                 interrupted = isinstance(error, KeyboardInterrupt)
@@ -187,6 +204,9 @@ def run(
             tried=tenants.happened if tenants else Counter(),
             etcd_faults=etcd_faults,
             through_etcd=workload.through_etcd,
+            through_python=workload.through_python,
+            compactions=workload.compactions,
+            turns=longest_turns(turns_file) if heavy else None,
             differences=differences,
             rivals=cluster.rivals(),
             verdict=check(history.path, drawing=folder / "not-linearizable.html"),

@@ -13,7 +13,9 @@ from tests.robustness.checker import Verdict, check
 from tests.robustness.examine import rivals
 from tests.robustness.history import Change, called
 from tests.robustness.run import slow_restarts
-from tests.robustness.watchers import Event, differences, flaws
+from tests.robustness.stalls import PROCESSES, Turn, stalls
+from tests.robustness.watchers import differences, flaws, needless
+from tests.robustness.watching import Event, Gap
 
 Operation = dict[str, Any]
 
@@ -188,3 +190,33 @@ def test_only_unchecked_revisions_may_be_missing() -> None:
     assert [*flaws(events, [Change(3, "b", 9)], 6, {3, 6})] == []
     assert [*flaws([EVENTS[0], EVENTS[4]], [], 5, {3})] == ["revision 5 follows 2"]
     assert len([*flaws([*events, EVENTS[4]], [Change(4, "b", 9)], 5, {3})]) == 2
+
+
+def test_only_a_compacted_revision_may_lack_previous_records() -> None:
+    """A watch from exactly that revision cannot get them."""
+    events = [*EVENTS[:3], EVENTS[3]._replace(previous=0), EVENTS[4]]
+    assert [*flaws(events, [], 5, compacted={4})] == []
+    assert len([*flaws(events, [], 5, compacted={3})]) == 1
+
+
+@pytest.mark.parametrize(
+    ("gap", "flaw"),
+    [
+        (Gap(range(9, 10), range(5, 9), was_running=True), None),
+        (Gap(range(9, 10), range(7, 9), was_running=False), None),
+        (Gap(range(9, 10), range(7, 9), was_running=True), "missed nothing"),
+        (Gap(range(9, 10), range(9, 9), was_running=False), "had all that it asked for"),
+        (Gap(range(5, 9), range(5, 8), was_running=False), "had all that it asked for"),
+    ],
+)
+def test_compacted_needs_a_reason(gap: Gap, flaw: str | None) -> None:
+    """The reason is a compaction that did not wait, and for a running watch also a change that it misses."""
+    found = "; ".join(needless([gap], newest={9}, changed={6}))
+    assert flaw in found if flaw else not found
+
+
+def test_a_loop_that_was_not_measured_is_no_success() -> None:
+    """Short turns pass only if every kind of process has reported."""
+    turns = [Turn(0.1, process, "somewhere") for process in sorted(PROCESSES)]
+    assert stalls(turns) == []
+    assert stalls(turns[1:]) == ["no event loop of node was measured"]

@@ -13,7 +13,8 @@ from raftkv_core.testing.deployment import wait_for
 from raftkv_core.testing.mounts import Mounts
 from raftkv_core.testing.namespaces import Network
 from tests.robustness.cluster import NAMES, Cluster
-from tests.robustness.faults import DISK, ENGINES, MEMBERS, NETWORK, PROCESSES, Run
+from tests.robustness.faults import COMPACTIONS, DISK, ENGINES, MEMBERS, NETWORK, PROCESSES, Run
+from tests.robustness.heavy import HEAVY
 from tests.robustness.run import Outcome, run
 
 IN_THE_NODE = [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj)]
@@ -63,6 +64,26 @@ def test_engines_that_die_and_stand_still(tmp_path: Path, engine: str, report: R
     report(outcome)
     assert outcome.faults == []
     assert outcome.happened == dict.fromkeys(ENGINES, 1)
+
+
+@each_engine
+@pytest.mark.long
+def test_compactions_under_watchers(tmp_path: Path, engine: str, report: Report) -> None:
+    """Watches outlast compactions at the newest revision and a rolling restart, unless they miss a change."""
+    outcome = run(tmp_path, each_of(COMPACTIONS), engine=engine, heavy=True)
+    report(outcome)
+    assert outcome.faults == []
+    assert outcome.compactions["at the newest revision"]
+
+
+@each_engine
+@pytest.mark.long
+def test_heavy_requests(tmp_path: Path, engine: str, report: Report) -> None:
+    """Wide compares, a wide delete with an audit log, a large revoke and many watches stall no event loop."""
+    outcome = run(tmp_path, each_of(HEAVY), engine=engine, heavy=True)
+    report(outcome)
+    assert outcome.faults == []
+    assert outcome.happened == dict.fromkeys(HEAVY, 1)
 
 
 @each_engine

@@ -23,7 +23,8 @@ from raftkv_core.testing.mounts import Mounts
 from raftkv_core.testing.namespaces import Network
 from tests.robustness.cluster import NAMES
 from tests.robustness.conftest import KILLS, MINUTES
-from tests.robustness.faults import DISK, ENGINES, MEMBERS, NETWORK, PROCESSES, Run
+from tests.robustness.faults import COMPACTIONS, DISK, ENGINES, MEMBERS, NETWORK, PROCESSES, Run
+from tests.robustness.heavy import HEAVY
 from tests.robustness.run import Outcome, run, slow_restarts
 from tests.robustness.test_cluster import ALL, APART
 from tools.needs import missing
@@ -46,9 +47,11 @@ def runs_alone(engine: str) -> bool:
 def test_everything_together(
     tmp_path: Path, engine: str, report: Callable[[Outcome], None], pytestconfig: pytest.Config
 ) -> None:
-    """Nothing acknowledged is lost, the history is linearizable, the nodes agree, and rights hold."""
+    """Nothing acknowledged is lost, the history is linearizable, the nodes agree, rights hold, watchers
+    get every change, and no event loop stalls.
+    """
     minutes = pytestconfig.getoption(MINUTES)
-    names = [*PROCESSES, *MEMBERS]
+    names = [*PROCESSES, *MEMBERS, *COMPACTIONS, *HEAVY]
     if runs_alone(engine):
         names += ENGINES
     options: dict[str, Any] = {}
@@ -66,8 +69,10 @@ def test_everything_together(
 
         def schedule(run: Run) -> None:
             until = time.monotonic() + 60 * (minutes or SHORT_MINUTES)
+            left: list[str] = []
             while time.monotonic() < until:
-                run.do(run.choice.choice(names))
+                left = left or run.choice.sample(names, len(names))  # each fault once, before any comes again
+                run.do(left.pop())
 
         outcome = run(
             tmp_path,
@@ -77,6 +82,7 @@ def test_everything_together(
             stretch_s=30.0 if minutes else 2.0,
             overlap=OVERLAP,
             names=True,
+            heavy=True,
             **options,
         )
     outcome.notes += notes
@@ -85,6 +91,7 @@ def test_everything_together(
     assert outcome.happened
     assert outcome.tried["read"]
     if minutes:  # never in a short run, which may meet one slow moment and no other
+        assert outcome.compactions
         assert slow_restarts(outcome.pauses_s) == []
 
 

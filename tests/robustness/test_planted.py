@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -13,6 +16,7 @@ from raftkv_core.testing.deployment import wait_for
 from raftkv_core.testing.mounts import Mounts
 from tests.robustness.faults import Run, cut_power
 from tests.robustness.run import Outcome, run
+from tests.robustness.stalls import BUDGET_S, PLANTED
 from tests.robustness.test_cluster import ALL
 from tools.go_programs import build
 from tools.sidecar import PROGRAM
@@ -25,7 +29,6 @@ pytestmark = [
     pytest.mark.timeout(300),
     pytest.mark.parametrize("engine", ALL),
 ]
-PLANTED = Path(__file__).parent / "planted"
 UNSYNCED = replace(PROGRAM, overlay={"internal/logstore/disk.go": PLANTED / "no_sync.go"})
 """The sidecar with its log's file replaced."""
 ENOUGH_WRITES = 200
@@ -65,6 +68,22 @@ def test_faults_of_etcds_transport_are_caught(tmp_path: Path, engine: str, repor
     report(outcome)
     assert outcome.verdict.illegal
     assert any(fault.startswith("watcher all-moving: got") for fault in outcome.faults)
+
+
+def test_stalled_event_loops_are_caught(tmp_path: Path, engine: str, report: Callable[[Outcome], None]) -> None:
+    """A loop that computes for too long fails the run and is named. One that was stopped for longer does not."""
+
+    def schedule(run: Run) -> None:
+        wait_for(lambda: run.workload.through_etcd["compare-and-swap"], "a transaction through etcd's client")
+        with mock.patch.object(run, "a_while", partial(time.sleep, 4 * BUDGET_S)):
+            run.do("pause a machine")
+
+    outcome = run(tmp_path, schedule, engine=engine, environ=planted("stalled_loops"), heavy=True)
+    report(outcome)
+    stalled = [turn for turn in outcome.turns if turn.seconds > BUDGET_S]
+    assert {turn.process for turn in stalled} == {"node", "raftkv_transport_etcd"}
+    assert all("sitecustomize.stalling" in turn.where for turn in stalled)
+    assert outcome.faults == [f"an event loop stalled for {turn}" for turn in stalled]
 
 
 def test_rights_that_outlive_their_removal_are_caught(tmp_path: Path, engine: str) -> None:

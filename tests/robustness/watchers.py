@@ -1,11 +1,12 @@
-"""Watches through etcd's client that last for a whole run, and the check of what they got.
+"""The watchers of a run, the compactions under them, and the check of what they got.
 
-Each watcher writes its events to a file, one JSON array a line. The first watches all keys. Its events must have
-every revision once and in order, each must follow the last event of its key, and every acknowledged change must be
-among them. The others must have the same events for their prefix.
+The first watcher has all keys. Its events must have every revision once and in order, each must follow the last event
+of its key, and every acknowledged change must be among them. The others must have the same events for their prefix.
+No watch may end for good.
 
-While a disk is full, the leader compacts all history. A watcher that is behind then gets an error, and resumes after
-the compacted revision. One that resumes exactly at it misses its deletes, as in etcd. Such revisions are not checked.
+`compacted` is right only after a compaction that did not wait for the watchers: one at the newest revision, or the
+leader's while a disk is full. Even then, a running watch must go on unless it misses a change. The revisions that a
+watcher skipped for a good reason are not checked.
 """
 
 from __future__ import annotations
@@ -14,141 +15,162 @@ import asyncio
 import itertools
 import json
 import random
+import threading
 import time
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
 
 from tests.robustness.cluster import Node
-from tests.robustness.etcd_client import relay
 from tests.robustness.history import Change
+from tests.robustness.watching import FIRST, QUIET, EtcdWatcher, Event, Gap, Plan, PythonWatcher, Watcher
 
-__all__ = ["Event", "Watchers", "differences", "flaws"]
+__all__ = ["Watchers", "differences", "flaws", "needless"]
 
-FIRST = 2
-"""etcd's watches do not see revision 1 if the transport itself made it."""
-POLL_S = 0.25
 SHOWN = 3
 """Faults that are reported for each watcher."""
-
-
-class Plan(NamedTuple):
-    prefix: str
-    moves: float
-    """Probability that it resumes at a random node after a poll. With 0 it stays as long as its node is a member, so
-    only etcd's client resumes it, and a watch that hangs is noticed."""
-    previous: bool = False
-
-
+LOOK_S = 0.25
+LATE_S = 5.0
+"""Time after the deadline at which a thread that still waits for a node is left behind."""
 PLANS = {
-    "all": Plan("", 0, previous=True),
+    "all": Plan("", previous=True),
     "all-moving": Plan("", 0.1),
-    "banks": Plan("bank", 0),
+    "banks": Plan("bank", needs_leader=True),
     "registers-moving": Plan("register", 0.1),
+    "sets-from-now": Plan("set", 0.05, is_from_now=True),
+    "quiet": Plan(QUIET, is_from_now=True),
+    "python-banks": Plan("bank", is_python=True),
+    "python-registers-from-now": Plan("register", 0.05, is_from_now=True, is_python=True),
+    "python-quiet": Plan(QUIET, is_from_now=True, is_python=True),
 }
-
-
-class Event(NamedTuple):
-    revision: int
-    key: str
-    checksum: int | None
-    """Checksum of the value; None for a delete."""
-    previous: int
-    """The revision of `prev_kv`; 0 without one."""
 
 
 class Watchers:
     """`watch` runs until all watchers have come as far as `stop_at` says."""
 
-    def __init__(self, nodes: Mapping[str, Node], program: Path, folder: Path, happened: Counter[str]) -> None:
-        self._nodes = nodes
+    def __init__(
+        self, nodes: Mapping[str, Node], program: Path, folder: Path, etcd: Counter[str], python: Counter[str]
+    ) -> None:
+        """The counters are for what happens to the watchers of each client."""
         self._program = program
-        self._files = {name: folder / f"watcher-{name}.jsonl" for name in PLANS}
-        self._happened = happened
-        self._reached = dict.fromkeys(PLANS, FIRST - 1)
-        self._skipped: dict[str, set[int]] = {name: set() for name in PLANS}
-        self._compactions: set[int] = set()
-        """The compaction revisions that watches received."""
+        self._all: dict[str, Watcher] = {}
+        for name, plan in PLANS.items():
+            kind, happened = (PythonWatcher, python) if plan.is_python else (EtcdWatcher, etcd)
+            self._all[name] = kind(plan, nodes, folder / f"watcher-{name}.jsonl", happened)
         self.while_full: set[int] = set()
         """Revisions that were made while a disk was full."""
+        self.newest: set[int] = set()
+        """Revisions that were compacted without waiting for the watchers."""
+        self.compacted: set[int] = set()
+        """All revisions whose compaction was requested."""
         self._last = 0
         self._deadline: float | None = None
-        self._faults: list[str] = []
+
+    @property
+    def reached(self) -> int:
+        """The revision up to which every watcher has all its events."""
+        return min((each.reached for each in self._all.values() if not each.has_ended), default=0)
+
+    @contextmanager
+    def expecting_leader(self) -> Iterator[None]:
+        """Within the block, a watch that ends with "no leader" is a fault."""
+        try:
+            for watcher in self._all.values():
+                watcher.expects_leader = True
+            yield
+        finally:
+            for watcher in self._all.values():
+                watcher.expects_leader = False
 
     async def watch(self, seed: int) -> None:
-        await asyncio.gather(*(self._watch(name, random.Random(f"{seed} {name}")) for name in PLANS))
+        await asyncio.gather(
+            *(self._watch(each, random.Random(f"{seed} {name}")) for name, each in self._all.items())
+        )
 
     def stop_at(self, revision: int, patience_s: float) -> None:
         self._last, self._deadline = revision, time.monotonic() + patience_s
 
-    def _goes_on(self, name: str) -> bool:
-        return self._deadline is None or (self._reached[name] < self._last and time.monotonic() < self._deadline)
+    def _goes_on(self, watcher: Watcher) -> bool:
+        return self._deadline is None or (watcher.reached < self._last and time.monotonic() < self._deadline)
 
-    async def _watch(self, name: str, choice: random.Random) -> None:
-        plan, node = PLANS[name], None
-        async with relay(self._program) as client:
-            with self._files[name].open("w", encoding="utf-8") as file:
-                while self._goes_on(name):
-                    if node not in self._nodes.values() or choice.random() < plan.moves:
-                        node = choice.choice(list(self._nodes.values()))
-                        start = {"from": self._reached[name] + 1}
-                        await client.ask(node, "watch", key=plan.prefix, previous=plan.previous, **start)
-                        self._happened["watch"] += 1
-                    answer = await client.ask(node, "events", seconds=POLL_S)
-                    for response in answer["responses"]:
-                        file.writelines(json.dumps(event) + "\n" for event in response["events"])
-                        self._note(name, response)
-                    if compacted := answer.get("compacted"):
-                        self._skip(name, compacted)
-                        node = None
-                    elif "ended" in answer:
-                        self._faults.append(f"watcher {name}: {node.node_id} ended the watch: {answer['ended']}")
-                        return
-
-    def _note(self, name: str, response: Mapping[str, Any]) -> None:
-        """A response without events reports progress. Events at or before the revision reached are faults, also
-        those of the same revision: etcd's client would not resume in the middle of one."""
-        events, reached = response["events"], self._reached[name]
-        if events and events[0][0] <= reached:
-            self._faults.append(f"watcher {name}: got revision {events[0][0]} after it had reached {reached}")
-        self._reached[name] = max(reached, events[-1][0] if events else response["revision"])
-        self._happened["event"] += len(events)
-
-    def _skip(self, name: str, compacted: int) -> None:
-        self._compactions.add(compacted)
-        self._skipped[name].update(range(self._reached[name] + 1, compacted + 1))
-        self._reached[name] = max(self._reached[name], compacted)
-        self._happened["watch ended by compaction"] += 1
+    async def _watch(self, watcher: Watcher, choice: random.Random) -> None:
+        goes_on = partial(self._goes_on, watcher)
+        if isinstance(watcher, EtcdWatcher):
+            await watcher.run(self._program, choice, goes_on)
+            return
+        done: Future[None] = Future()
+        threading.Thread(target=_run_into, args=(done, partial(watcher.run, choice, goes_on)), daemon=True).start()
+        try:
+            while not done.done():
+                if self._deadline is not None and time.monotonic() > self._deadline + LATE_S:
+                    return
+                await asyncio.sleep(LOOK_S)
+        except asyncio.CancelledError:  # another client has failed
+            self.stop_at(0, 0)
+            raise
+        done.result()
 
     def faults(self, acknowledged: Iterable[Change]) -> list[str]:
         """Return what the watchers got wrong, one sentence each."""
-        found = self._faults[:SHOWN]
-        if early := self._compactions - self.while_full:
-            found.append(f"watches ended by a compaction at revision {min(early)}, although no disk was full")
-        for name, plan in PLANS.items():
-            unchecked = self.while_full | self._skipped["all"] | self._skipped[name]
-            if self._reached[name] < self._last:
-                wrong = iter([f"stopped at revision {self._reached[name]} of {self._last}"])
-            elif name == "all":
-                wrong = flaws(self._events(name, unchecked), acknowledged, self._last, unchecked)
+        found, everything = [], self._all["all"]
+        for name, watcher in self._all.items():
+            prefix = watcher.plan.prefix
+            unknown = set() if prefix == QUIET else self.while_full | everything.skipped
+            unchecked = set() if prefix == QUIET else unknown | watcher.skipped
+            gaps = [gap for gap in watcher.gaps if self.while_full.isdisjoint(gap.compacted)]
+            seen = self._events(everything) if any(gap.was_running for gap in gaps) else ()
+            changed = {each.revision for each in seen if each.key.startswith(prefix)}
+            if watcher.reached < self._last:
+                wrong = iter([f"stopped at revision {watcher.reached} of {self._last}"])
+            elif watcher is everything:
+                events = self._events(watcher, unchecked)
+                wrong = flaws(events, acknowledged, self._last, unchecked, self.compacted)
             else:
-                expected = (each for each in self._events("all", unchecked) if each.key.startswith(plan.prefix))
-                wrong = differences(self._events(name, unchecked), expected)
-            found += [f"watcher {name}: {each}" for each in itertools.islice(wrong, SHOWN)]
+                expected = (each for each in self._events(everything, unchecked) if each.key.startswith(prefix))
+                wrong = differences(self._events(watcher, unchecked), expected)
+            for some in (watcher.faults, needless(gaps, self.newest, changed | unknown), wrong):
+                found += [f"watcher {name}: {each}" for each in itertools.islice(some, SHOWN)]
         return found
 
-    def _events(self, name: str, unchecked: Container[int]) -> Iterator[Event]:
+    def _events(self, watcher: Watcher, unchecked: Container[int] = ()) -> Iterator[Event]:
         """Up to the last revision that all had to reach: leases may still expire after it."""
-        with self._files[name].open(encoding="utf-8") as file:
+        with watcher.path.open(encoding="utf-8") as file:
             events = (Event(*json.loads(line)) for line in file)
-            yield from (each for each in events if each.revision <= self._last and each.revision not in unchecked)
+            yield from (
+                each for each in events if FIRST <= each.revision <= self._last and each.revision not in unchecked
+            )
+
+
+def _run_into(done: Future[None], work: Callable[[], None]) -> None:
+    try:
+        done.set_result(work())
+    except Exception as error:  # noqa: BLE001 - the workload's thread raises it
+        done.set_exception(error)
+
+
+def needless(gaps: Iterable[Gap], newest: Container[int], changed: Container[int]) -> Iterator[str]:
+    """Describe each `compacted` without a reason. `newest`: the compactions that did not wait for the watchers.
+    `changed`: the revisions that changed the watched keys, or may have."""
+    for compacted, revisions, was_running in gaps:
+        told = f"was told `compacted` after revision {revisions.start - 1}, and went on after {revisions.stop - 1}"
+        if not revisions or not any(revision in newest for revision in compacted):
+            yield f"{told}, although the store had all that it asked for"
+        elif was_running and not any(revision in changed for revision in revisions):
+            yield f"{told}, although it missed nothing"
 
 
 def flaws(
-    events: Iterable[Event], acknowledged: Iterable[Change], last: int, unchecked: Container[int] = ()
+    events: Iterable[Event],
+    acknowledged: Iterable[Change],
+    last: int,
+    unchecked: Container[int] = (),
+    compacted: Container[int] = (),
 ) -> Iterator[str]:
-    """Check the events of all keys, with `prev_kv`, from revision `FIRST` to `last`, but for those of `unchecked`."""
+    """Check the events of all keys, with `prev_kv`, from revision `FIRST` to `last`, but for those of `unchecked`.
+    Events of a `compacted` revision may lack `prev_kv`."""
 
     def after(revision: int) -> int:
         return next(each for each in itertools.count(revision + 1) if each not in unchecked)
@@ -162,7 +184,8 @@ def flaws(
         if event.revision > revision + 1:
             complete_from = event.revision
         before = newest.pop(event.key, 0)
-        if event.previous != before and max(event.previous, before) >= complete_from:
+        is_forgotten = not event.previous and event.revision in compacted
+        if event.previous != before and max(event.previous, before) >= complete_from and not is_forgotten:
             yield f"{event} does not follow the last event of its key, at revision {before}"
         if event.checksum is not None:
             newest[event.key] = event.revision

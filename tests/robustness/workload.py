@@ -6,7 +6,7 @@
         lost = workload.finish()            # the last reads are recorded too
 
 The clients run on an event loop in a thread of their own. If the nodes serve etcd's clients, more clients work on the
-same objects through one of those, and watchers follow all changes through it.
+same objects through one of those, and watchers follow the changes (watchers.py).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from functools import partial
 from types import TracebackType
 from typing import TypeVar
@@ -25,6 +25,7 @@ from typing import TypeVar
 from raftkv_core.testing.deployment import wait_for
 from tests.robustness.client import Client, Session, Unanswered
 from tests.robustness.cluster import Node
+from tests.robustness.compactor import compacting
 from tests.robustness.etcd_client import RELAY, EtcdSession, relay
 from tests.robustness.history import History
 from tests.robustness.objects import KINDS, Thing
@@ -39,6 +40,8 @@ THINK_S = 0.02
 """Average pause between a client's steps: it keeps the nodes busy without saturating the machine."""
 OPEN_MAX = 8
 """Operations of unknown outcome that a key may have: each doubles the checker's work, at worst."""
+AHEAD = 10
+"""The newest revision is about to be this far ahead of the last acknowledged write."""
 FINAL_S = 60.0
 SHARES = {"linearizable": 6, "lease": 2, "stale": 1}
 """Weights of the read levels, for those that the engine offers."""
@@ -60,10 +63,13 @@ class Workload:
         self.refused: Counter[tuple[int, str]] = Counter()
         self.through_etcd: Counter[str] = Counter()
         """What etcd's client did and got."""
+        self.through_python: Counter[str] = Counter()
+        """What the Python client's watchers did and got."""
+        self.compactions: Counter[str] = Counter()
         self._watchers = None
         if all(node.etcd_address for node in nodes.values()):
             self._relay = build(RELAY)
-            self._watchers = Watchers(nodes, self._relay, history.path.parent, self.through_etcd)
+            self._watchers = Watchers(nodes, self._relay, history.path.parent, self.through_etcd, self.through_python)
         self._nodes = nodes
         self._seed = seed
         self._levels = levels
@@ -94,15 +100,56 @@ class Workload:
         before, end = self.refused[status, code], time.monotonic() + patience_s
         wait_for(lambda: self.refused[status, code] > before or time.monotonic() > end, "a refusal", FINAL_S)
 
+    @property
+    def revision(self) -> int:
+        """The revision of a write that was just acknowledged."""
+        return self.history.changes[-1].revision
+
+    @contextmanager
+    def orderly(self) -> Iterator[None]:
+        """Tell the watchers that the cluster keeps a leader during the block, once they are over earlier faults."""
+        if self._watchers is None:
+            yield
+            return
+        self.wait_for_watchers()
+        with self._watchers.expecting_leader():
+            yield
+            self.wait_for_watchers()
+
+    def wait_for_watchers(self) -> None:
+        """Wait until every watcher has reached the present revision."""
+        revision = self.revision
+        wait_for(lambda: self._go_on() and self._watchers.reached >= revision, "watchers catch up")
+
+    def compacting_behind(self, reached: Callable[[], int]) -> AbstractContextManager[None]:
+        """Within the block, compact what all watchers have got, but not beyond `reached()`."""
+        return self._compacting("behind the watchers", lambda: min(self._watchers.reached, reached()))
+
+    def compacting_newest(self) -> AbstractContextManager[None]:
+        """Within the block, compact at the newest revision, whoever still needs it."""
+
+        def newest() -> int:
+            self._watchers.newest.add(revision := self.revision + AHEAD)
+            return revision
+
+        return self._compacting("at the newest revision", newest)
+
+    def _compacting(self, kind: str, choose: Callable[[], int]) -> AbstractContextManager[None]:
+        def noted() -> int:
+            self._watchers.compacted.add(revision := choose())
+            return revision
+
+        return compacting(self._nodes, noted, partial(self.compactions.update, [kind]))
+
     @contextmanager
     def disk_is_full(self) -> Iterator[None]:
         """Tell the watchers which revisions the leader may compact at once."""
-        first = self.history.changes[-1].revision
+        first = self.revision
         try:
             yield
         finally:
             if self._watchers:
-                self._watchers.while_full.update(range(first, self.history.changes[-1].revision + 1))
+                self._watchers.while_full.update(range(first, self.revision + 1))
 
     def finish(self, patience_s: float = FINAL_S) -> list[str]:
         """Stop, read everything once more, and return the losses, one sentence each. The nodes must serve: each read
@@ -117,12 +164,14 @@ class Workload:
         return self._lost
 
     def etcd_faults(self) -> list[str]:
-        """After `finish`, say what etcd's watchers got wrong, and what never went through etcd's client."""
+        """After `finish`, say what the watchers got wrong, and what never went through etcd's client."""
         if self._watchers is None:
             return []
         done = self.through_etcd
         needed = {"read": done["read"], "write": done["put"] + done["compare-and-swap"], "event": done["event"]}
         idle = [f"no {what} went through etcd's client" for what, count in needed.items() if not count]
+        if not self.through_python["event"]:
+            idle.append("no event went through the Python client")
         return [*idle, *self._watchers.faults(self.history.changes)]
 
     def _go_on(self) -> bool:

@@ -1,6 +1,6 @@
 """Programs with the Python client that abandon writes, keep writing, and check that no older value comes back.
 
-    with Writers(cluster.nodes, seed=1) as writers:
+    with reaching(cluster.nodes), Writers(cluster.nodes, seed=1) as writers:
         ... faults ...
         returned = writers.finish(60.0)         # older values that were there again, one sentence each
 
@@ -18,13 +18,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from types import TracebackType
 from typing import Final
-from unittest import mock
 
-from raftkv_client import Client, ClientError, OutcomeUnknown, RequestError, sockets
-from raftkv_client.nodes import Node
-from raftkv_client.wire import NotSent
+from raftkv_client import ClientError, OutcomeUnknown, RequestError
 from raftkv_core.testing.deployment import Deployment
-from tests.robustness.client import ADMIN_TOKEN
+from tests.robustness.python_client import add_new_members, client_of
 
 __all__ = ["Writers"]
 
@@ -41,18 +38,14 @@ class Program:
         self._key = f"written/{number}"
         self._choice = random.Random(f"{seed} {number}")
         self._happened = happened
-        self.db = Client([_url(node) for node in nodes.values()], token=ADMIN_TOKEN)
+        self.db = client_of(nodes)
         self._sent = 0
         self._newest = 0
         """The highest number that was acknowledged or read."""
         self.returned: list[str] = []
 
     def step(self) -> None:
-        known = self.db._operations.nodes
-        there = {node.url for node in known.all}
-        for url in {_url(node) for node in self._nodes.values()} - there:  # a replacement member
-            known.all.append(known._node(url))
-            known._read_token()  # which also gives the node its Host header
+        add_new_members(self.db, self._nodes)
         if self._choice.random() < 0.3:
             with suppress(ClientError):
                 self.look(self._choice.choice(TIMEOUTS_S))
@@ -77,24 +70,17 @@ class Program:
         self._newest = max(seen, self._newest)
 
 
-def _url(node: Deployment) -> str:
-    return f"http://127.0.0.1:{node.port}"
-
-
 class Writers:
     """Runs each program in a thread."""
 
     def __init__(self, nodes: Mapping[str, Deployment], *, seed: int) -> None:
         self.happened: Counter[str] = Counter()
-        self._nodes = nodes
         self._programs = [Program(nodes, number, seed, self.happened) for number in range(PROGRAMS)]
         self._stopping = threading.Event()
         self._failures: list[BaseException] = []
         self._threads = [threading.Thread(target=self._run, args=(program,)) for program in self._programs]
-        self._reaching = mock.patch.object(sockets, "connect", self._connect)
 
     def __enter__(self) -> Writers:
-        self._reaching.start()
         for thread in self._threads:
             thread.start()
         return self
@@ -105,7 +91,6 @@ class Writers:
         self._stop()
         for program in self._programs:
             program.db.close()
-        self._reaching.stop()
 
     def finish(self, patience_s: float) -> list[str]:
         """Stop, read once more, and describe the older values that returned. The nodes must be serving."""
@@ -128,20 +113,3 @@ class Writers:
                 time.sleep(THINK_S)
         except BaseException as error:  # noqa: BLE001 - the test's thread raises it
             self._failures.append(error)
-
-    def _connect(self, node: Node, timeout: float) -> sockets.Connection:
-        """Connect to a node, in its network namespace if it has one. Raises NotSent."""
-        reached = [each for each in self._nodes.values() if each.port == node.port]
-        if not reached:
-            raise NotSent("it is gone")
-        try:
-            sock = reached[0].open_socket()
-            try:
-                sock.settimeout(timeout)
-                sock.connect((node.host, node.port))
-            except OSError:
-                sock.close()
-                raise
-        except OSError as error:
-            raise NotSent(str(error)) from error
-        return sockets.Connection(sock)

@@ -1,11 +1,12 @@
 """Plants bugs in a node's processes, to show that the rig catches them.
 
 Python runs this file at startup if its folder is in PYTHONPATH. PLANTED names the bug. The code under test knows
-nothing about it.
+nothing about it. With LOOP_TURNS_FILE, the processes also measure their event loops (loop_probe.py).
 """
 
 import os
 import signal
+import time
 from pathlib import Path
 from typing import Any
 
@@ -145,7 +146,43 @@ def careless_etcd() -> None:
     _Stream._create = late  # type: ignore[method-assign]
 
 
+def stalled_loops() -> None:
+    """The loops of the node and of etcd's worker compute for half a second, when they first take a write."""
+    from raftkv_transport_etcd.services.keys import Keys
+
+    from raftkv_core.node.admission import Admission
+
+    def stall_once(owner: type, name: str) -> None:
+        method = getattr(owner, name)
+
+        def stalling(*arguments: Any, **options: Any) -> Any:
+            nonlocal seconds
+            until, seconds = time.thread_time() + seconds, 0.0
+            while time.thread_time() < until:
+                pass
+            return method(*arguments, **options)
+
+        seconds = 0.5
+        setattr(owner, name, stalling)
+
+    stall_once(Keys, "txn")
+    stall_once(Admission, "propose")
+
+
 SOME_COMMITS = 20
-BUGS = (local_reads, no_sync, same_disk, half_an_entry, trimmed_too_far, rights_for_ever, careless_etcd)
+BUGS = (
+    local_reads,
+    no_sync,
+    same_disk,
+    half_an_entry,
+    trimmed_too_far,
+    rights_for_ever,
+    careless_etcd,
+    stalled_loops,
+)
 if planted := os.environ.get("PLANTED"):
     next(bug for bug in BUGS if bug.__name__ == planted)()
+if turns_file := os.environ.get("LOOP_TURNS_FILE"):
+    import loop_probe
+
+    loop_probe.install(Path(turns_file))

@@ -14,6 +14,7 @@ import (
 	"os"
 	"runtime"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -42,6 +43,7 @@ type request struct {
 	Unchanged map[string]int64   // the revision of each key's last change; 0 if it must not exist
 	From      int64
 	Previous  bool
+	Leader    bool // the watch ends if its node has no leader
 }
 
 type row struct {
@@ -67,6 +69,7 @@ type relay struct {
 	node    node
 	client  *clientv3.Client
 	watched clientv3.WatchChan
+	streams atomic.Int64 // counts the streams that were opened, so it grows when the client resumes its watch
 }
 
 func main() {
@@ -108,7 +111,9 @@ func (r *relay) serve(asked request) (answer, error) {
 		r.watch(asked)
 		return answer{}, nil
 	case "events":
-		return r.events(ctx), nil
+		found := r.events(ctx)
+		found["streams"] = r.streams.Load()
+		return found, nil
 	}
 	return nil, errors.New("unknown operation " + asked.Op)
 }
@@ -127,6 +132,7 @@ func (r *relay) connect(to node) (err error) {
 		DialOptions: []grpc.DialOption{
 			grpc.WithContextDialer(to.dial),
 			grpc.WithChainUnaryInterceptor(describeFailure),
+			grpc.WithChainStreamInterceptor(r.countStream),
 			grpc.WithConnectParams(grpc.ConnectParams{Backoff: soon, MinConnectTimeout: 5 * time.Second}),
 		},
 	})
@@ -153,6 +159,13 @@ func (n node) dial(ctx context.Context, address string) (connection net.Conn, er
 	}()
 	<-done
 	return connection, err
+}
+
+func (r *relay) countStream(
+	ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	defer r.streams.Add(1)
+	return open(ctx, desc, cc, method, options...)
 }
 
 // describeFailure keeps what etcd's client drops. gRPC names a peer only for a call that got a stream.
@@ -230,15 +243,21 @@ func (r *relay) change(ctx context.Context, asked request) (answer, error) {
 
 // watch begins a watch of a prefix, which lasts as long as the client. The client resumes it when a connection breaks.
 func (r *relay) watch(asked request) {
-	options := []clientv3.OpOption{clientv3.WithPrefix(), clientv3.WithRev(asked.From), clientv3.WithProgressNotify()}
+	options := []clientv3.OpOption{
+		clientv3.WithPrefix(), clientv3.WithRev(asked.From), clientv3.WithProgressNotify(), clientv3.WithCreatedNotify(),
+	}
 	if asked.Previous {
 		options = append(options, clientv3.WithPrevKV())
 	}
 	client, watched := r.client, make(chan clientv3.WatchResponse)
 	r.watched = watched
+	ctx := client.Ctx()
+	if asked.Leader {
+		ctx = clientv3.WithRequireLeader(ctx)
+	}
 	go func() { // Watch blocks until the node has created the watch
 		defer close(watched)
-		for response := range client.Watch(client.Ctx(), asked.Key, options...) {
+		for response := range client.Watch(ctx, asked.Key, options...) {
 			select {
 			case watched <- response:
 			case <-client.Ctx().Done():
@@ -269,7 +288,7 @@ func (r *relay) events(ctx context.Context) answer {
 				}
 				events = append(events, []any{event.Kv.ModRevision, string(event.Kv.Key), checksum, event.PrevKv.GetModRevision()})
 			}
-			responses = append(responses, answer{"revision": response.Header.Revision, "events": events})
+			responses = append(responses, answer{"revision": response.Header.Revision, "events": events, "created": response.Created})
 		}
 	}
 }
