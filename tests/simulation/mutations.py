@@ -10,8 +10,8 @@ seed always gives the same run. `conditions` make a rare bug likely.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any
@@ -25,6 +25,7 @@ from raftkv_consensus_pysyncobj.raft import Raft
 from raftkv_consensus_pysyncobj.rounds import Rounds
 from raftkv_consensus_pysyncobj.snapshot_transfer import Streams
 from raftkv_consensus_pysyncobj.votes import Votes
+from raftkv_core.reading.stretches import Stretch
 
 from raftkv_client import attempts
 from raftkv_core import standstill
@@ -32,9 +33,10 @@ from raftkv_core.claims import claims
 from raftkv_core.config import LogSettings
 from raftkv_core.errors import NotApplied
 from raftkv_core.interfaces.consensus import EntryKind, Position
-from raftkv_core.machine import leases
+from raftkv_core.machine import leases, reads
 from raftkv_core.machine.meta import STATE_KEY
 from raftkv_core.machine.operations import Op
+from raftkv_core.machine.records import change_key, decode_record, table_key
 from raftkv_core.machine.remembered import Remembered
 from raftkv_core.machine.state import StateMachine
 from raftkv_core.machine.stream import read_header
@@ -43,9 +45,10 @@ from raftkv_core.node.digest_check import DigestCheck
 from raftkv_core.node.leading import Ticker
 from raftkv_core.node.machine import NodeMachine
 from raftkv_core.node.proposer import Proposer
+from raftkv_core.node.watched import Watched
 from raftkv_core.reading.feed import Feed
-from raftkv_core.reading.stretches import Stretch
-from tests.simulation.world import HOLDERS, WRITERS
+from tests.simulation.watchers import Planted
+from tests.simulation.world import HOLDERS, WATCHERS, WRITERS
 
 __all__ = ["MUTATIONS", "Mutation", "mutated"]
 
@@ -503,8 +506,9 @@ def _() -> Patches:
 def _() -> Patches:
     changed = Feed.changed
 
-    def newest(feed: Feed, revision: int, stretches: list[Stretch]) -> None:
-        changed(feed, revision, [each._replace(after=max(each.after, revision - 1)) for each in stretches])
+    def newest(feed: Feed, revision: int, stretches: Sequence[Stretch]) -> None:
+        last = {stretch.wanted: stretch._replace(after=stretch.last - 1) for stretch in stretches}
+        changed(feed, revision, [*last.values()])
 
     return [(Feed, "changed", newest)]
 
@@ -530,3 +534,63 @@ def _() -> Patches:
 @bug("trusting", "a node that stood still carries out what it reads then", seeds=10, **WRITERS)
 def _() -> Patches:
     return [(standstill, "STILL_S", math.inf)]
+
+
+# -------------------------------------------------------------------- watches
+
+STORE_WATCHERS: Mapping[str, Any] = MappingProxyType({**WATCHERS, "watch_streams": 0})
+
+
+@bug("newest-record", "a put that was compacted in its batch gets its key's newest record", seeds=5, **STORE_WATCHERS)
+def _() -> Patches:
+    made = reads._record_made
+
+    def newest(get_row: Any, key: bytes, revision: int, sub: int) -> Any:
+        row = None if get_row("next", change_key(revision, sub)) else get_row("kv", table_key(key))
+        return made(get_row, key, revision, sub) if row is None else decode_record(row)
+
+    return [(reads, "_record_made", newest)]
+
+
+@bug("deadly-event", "a fault in reading an early event ends the node", seeds=5, **STORE_WATCHERS)
+def _() -> Patches:
+    """The fault is a put, a compaction and a delete in one batch."""
+    changed = Watched.changed
+
+    def unguarded(watched: Watched, after: int, changed_since: Any, read: Any) -> None:
+        for revision in {revision for revision, _key in changed_since(after)}:
+            with suppress(Planted):
+                read(revision, 0)
+        changed(watched, after, changed_since, read)
+
+    return [(Watched, "changed", unguarded), (reads, "_replaced_later", lambda *_change: None)]
+
+
+@bug("quiet-cancelled", "a compaction that overtakes one watch ends the quiet ones too", seeds=5, **STORE_WATCHERS)
+def _() -> Patches:
+    async def all_miss(feed: Feed, *_skipped: Any) -> None:
+        for watch in feed._all():
+            feed._miss(watch, watch.after)
+
+    return [(Feed, "_pass_over", all_miss)]
+
+
+@bug("missed-delete", "a watch from exactly the compacted revision gets only its puts", seeds=5, **WATCHERS)
+def _() -> Patches:
+    read = reads._compacted_changes
+    return [(reads, "_compacted_changes", lambda *wanted: [each for each in read(*wanted) if each.record])]
+
+
+@bug("early-progress", "a progress request is answered before the events up to there", seeds=5, **WATCHERS)
+def _() -> Patches:
+    from raftkv_transport_etcd.services.progress import Progress  # only this bug needs the plugin
+
+    async def at_once(_progress: Progress, watch: Any, revision: int) -> None:
+        watch.after = max(watch.after, revision)
+
+    return [(Progress, "_advance", at_once)]
+
+
+@bug("always-quiet", "a range counts as unchanged while its pages wait to be taken", seeds=5, **STORE_WATCHERS)
+def _() -> Patches:
+    return [(Feed, "_note_change", lambda *_change: None)]
