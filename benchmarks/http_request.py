@@ -17,12 +17,12 @@ from typing import Any, cast
 
 import uvloop
 from raftkv_transport_http_falcon.api.service import Service
+from raftkv_transport_http_falcon.connections.connection import ServerConnection
 from raftkv_transport_http_falcon.connections.hub import Hub
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.app import Site
 from raftkv_transport_http_falcon.serving.routes import names
-from uvicorn.server import ServerState
 
 from raftkv_core.config import Config, Selected
 from raftkv_core.interfaces.transport import ReadInfo, Record, Store
@@ -78,6 +78,9 @@ class Client(asyncio.Transport):
         assert bytes(data[:12]) in (b"HTTP/1.1 200", b"HTTP/1.1 204"), bytes(data)
         self.answers += 1
 
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Do nothing: there is no buffer."""
+
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return {"sockname": ("127.0.0.1", 8080), "peername": ("127.0.0.1", 40_000)}.get(name, default)
 
@@ -102,10 +105,10 @@ async def run(operation: str, rounds: int, requests: int, profiler: cProfile.Pro
     site = Site(service, connect)
     await site.open()
     hub = Hub(site.data, None, settings, counters.of(0), node_id="node1")
-    state = ServerState()
+    state = hub.server_state
     state.default_headers = [(b"date", b"Mon, 01 Jan 2024 00:00:00 GMT")]
     clients = [Client() for _ in range(CONNECTIONS)]
-    connections = [hub(server_state=state) for _ in clients]
+    connections = [ServerConnection(hub, loop) for _ in clients]
     for client, connection in zip(clients, connections, strict=True):
         connection.connection_made(client)
     request = REQUESTS[operation].replace(b"TOKEN", token.encode())

@@ -2,6 +2,7 @@
 
 Requests that it reads afterwards may be old: the client may have given up and written something newer through another
 node. So the node refuses writes for a moment, and clients that are still waiting send them again.
+A worker that replaces another was never paused, so it checks how long each connection waited (`serving.accepting`).
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Final
 
 from raftkv_core.errors import Unavailable
 
-__all__ = ["LOOK_S", "STILL_S", "Standstill", "boottime"]
+__all__ = ["DISTRUST_S", "LOOK_S", "STILL_S", "Standstill", "boottime"]
 
 STILL_S: Final = 5.0
 """Shorter pauses count as a busy machine, so an abandoned write can arrive this late."""

@@ -11,6 +11,10 @@ LINES = in_workers(LinesSettings, load="raftkv_transport_lines:LinesTransport") 
 
 settings.py   settings for users, and the plugin's descriptor
 streams.py    connections: limits, timeouts, authentication, orderly stop
+accepting.py  accepts connections and performs TLS handshakes; `tls_failures.py` reports those that fail
+flow.py       flow control of one connection; `unread.py` limits the unread answers of all
+tcp.py        the kernel's view of a connection
+upgrades.py   ignores offers to upgrade HTTP/1.1
 failures.py   errors as clients should see them
 workers.py    processes; `python -m raftkv_core.serving` is the first of them
 sockets.py    listening sockets, and the limit of open files

@@ -47,6 +47,10 @@ class Figures:
     def __setitem__(self, name: str, value: int) -> None:
         self._own[self._columns[name]] = value
 
+    def count_refused(self) -> None:
+        """Count a connection that was refused because there were too many."""
+        self["connections_refused_total"] += 1
+
     def highest(self, name: str) -> int:
         """Return the highest value that any worker has."""
         return max(self._rows.column(self._columns[name]))

@@ -11,16 +11,19 @@ import logging
 from abc import abstractmethod
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from functools import partial
 from socket import socket
 from typing import Any, ClassVar, Final
 
 from raftkv_core.errors import InvalidRequest, Overloaded, RequestError
 from raftkv_core.interfaces.transport import InProcessTransport, Store
 from raftkv_core.rights import Access, LimitedStore, subject_of
+from raftkv_core.serving.accepting import SPARE, Acceptor
 from raftkv_core.serving.failures import told
 from raftkv_core.serving.settings import ServingSettings
 from raftkv_core.serving.shared import Figures
-from raftkv_core.serving.sockets import allow_files, listen
+from raftkv_core.serving.sockets import listen
+from raftkv_core.standstill import Standstill
 
 __all__ = ["Client", "StreamTransport"]
 
@@ -140,25 +143,31 @@ class StreamTransport(InProcessTransport):
 
     async def start(self) -> None:
         settings, loop = self.settings, asyncio.get_running_loop()
-        tls = settings.tls()
+
+        def connection(is_stale: bool) -> asyncio.StreamReaderProtocol:
+            client = Client(settings, self.request_bytes_max, loop)
+            return asyncio.StreamReaderProtocol(client, partial(self._accept, is_stale=is_stale), loop=loop)
+
+        self._acceptor = Acceptor(
+            settings,
+            connection,
+            self._clients,
+            self.figures.count_refused,
+            handshake_timeout_s=settings.request_timeout_s,
+            spare=SPARE,
+        )
         if self.listener is None:
             (self.listener,) = listen(f"transport.{settings.transport}.bind", settings.bind)
-        self._connections_max = allow_files(settings.connections_max)
+        self._connections_max = self._acceptor.connections_max
         self.figures["connections"] = 0
-
-        def connection() -> asyncio.StreamReaderProtocol:
-            return asyncio.StreamReaderProtocol(
-                Client(settings, self.request_bytes_max, loop), self._accept, loop=loop
-            )
-
         if not self._door.is_open:
             await self._access.start()
-        self._server = await loop.create_server(connection, sock=self.listener, ssl=tls)
+        self._acceptor.start(self.listener)
         self._tasks = [loop.create_task(self._look()), loop.create_task(self._tell())]
 
     async def stop(self, deadline_s: float) -> None:
         self._stopping = True
-        self._server.close()
+        await self._acceptor.stop()
         busy = [client.task for client in self._clients if client.busy]
         others = [*self._tasks, *(client.task for client in self._clients if not client.busy)]
         for task in others:
@@ -174,15 +183,19 @@ class StreamTransport(InProcessTransport):
 
     # ---------------------------------------------------------------- connections
 
-    def _accept(self, client: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def _accept(self, client: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_stale: bool) -> None:
         assert isinstance(client, Client)
         client.writer = writer
         if self._stopping:  # the kernel had accepted it before the listener was closed
             writer.transport.abort()
             return
         if len(self._clients) >= self._connections_max:
-            self.figures["connections_refused_total"] += 1
+            self.figures.count_refused()
             writer.write(self.failure(Overloaded(f"too many clients ({self._connections_max}); retry later")))
+            writer.close()
+            return
+        if is_stale:  # only the protocol knows which requests are writes
+            writer.write(self.failure(Standstill.refusal()))
             writer.close()
             return
         client.subject = subject_of(writer.get_extra_info("peercert"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any
 
 from msgspec import DecodeError, msgpack
@@ -161,7 +162,7 @@ class DiesOfRubbish(ReferenceTransport):
         try:
             return await super().read(client)
         except DecodeError:
-            self._server.close()
+            await self._acceptor.stop()
             raise
 
 
@@ -215,9 +216,9 @@ class WatchesEndSilently(ReferenceTransport):
 
 class ListensAfterStop(ReferenceTransport):
     async def stop(self, deadline_s: float) -> None:
-        server, self._server = self._server, await asyncio.start_server(lambda *_: None, "127.0.0.1", 0)
+        stop, self._acceptor.stop = self._acceptor.stop, lambda: asyncio.sleep(0)
         await super().stop(deadline_s)
-        self._server = server
+        self._acceptor.stop = stop
 
 
 class CutsOffAtStop(ReferenceTransport):
@@ -227,7 +228,7 @@ class CutsOffAtStop(ReferenceTransport):
 
 class WaitsForIdleClients(ReferenceTransport):
     async def stop(self, deadline_s: float) -> None:
-        self._server.close()
+        await self._acceptor.stop()
         await asyncio.wait([client.task for client in self._clients], timeout=deadline_s)
         await super().stop(deadline_s)
 
@@ -254,10 +255,8 @@ class StartsTooEarly(ReferenceTransport):
 
 class StartsWithoutItsPort(ReferenceTransport):
     async def start(self) -> None:
-        try:
+        with suppress(ConfigError):
             await super().start()
-        except ConfigError:
-            self._server = await asyncio.start_server(lambda *_: None, "127.0.0.1", 0)
 
 
 class ServesStrangers(ReferenceTransport):

@@ -74,7 +74,7 @@ class Server:
             "open": worker.open_count,
             "running": len(worker.running),
             "bodies": worker.bodies_bytes,
-            "unread": worker.unread_bytes,
+            "unread": worker.unread.held_bytes,
             "watches": worker.figures["watches"],
         }
         return {name: count for name, count in held.items() if count}

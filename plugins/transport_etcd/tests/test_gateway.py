@@ -1,12 +1,15 @@
 """The JSON gateway: its documents, and HTTP/1.1 with its limits."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http.client import HTTPConnection, HTTPResponse
 
 import pytest
 from google.protobuf import json_format
+from raftkv_transport_etcd.calls import gateway
 from raftkv_transport_etcd.calls.documents import document_of, message_of
+from raftkv_transport_etcd.connections.exchange import AHEAD_BYTES, Exchange
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
 from plugins.transport_etcd.tests.clients import read_all
@@ -152,6 +155,62 @@ def test_pipelined_requests_are_answered_in_order(server):
     assert answers[3].endswith(b"\r\n\r\n")
 
 
+def test_an_offer_to_upgrade_is_ignored(server):
+    """Java's client makes one with each request. The body is read, and the connection stays usable."""
+    offer = PUT.replace(b"\r\n\r\n", b"\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n")
+    answers = until_closed(server, offer + offer.replace(b": Upgrade", b": Upgrade, close"))
+    assert answers.count(b"HTTP/1.1 200 ") == 2
+    assert len(server.store.commands) == 2
+
+
+def test_an_unfinished_document_of_a_stream_times_out(server):
+    """The stream ends with the reason."""
+    connection = server.keep(open_socket(server.address))
+    connection.sendall(b'POST /v3/watch HTTP/1.1\r\nContent-Length: 100\r\n\r\n{"create')
+    eventually(lambda: server.worker.running, "the stream")
+    eventually(lambda: server.let_pass(31) or not server.worker.running, "its end")
+    assert b"not complete after 30 s" in connection.recv(1_000)
+
+
+def test_a_stream_that_sends_ahead_is_slowed_and_not_failed(server):
+    """The server stops reading while it is busy with earlier documents."""
+    body = b'{"create_request":{"key":"YQ=="}}' + b" " * (4 << 20) + b'{"create_request":{"key":"Yg=="}}'
+    server.call(server.store.hold)
+    with ThreadPoolExecutor(1) as pool:
+        asking = pool.submit(ask, server, "POST", "/v3/watch", body)
+        eventually(lambda: server.worker.bodies_bytes > AHEAD_BYTES, "the documents")
+        server.let_pass(3_600)
+        server.call(server.store.calm)
+        assert all(json.loads(asking.result().readline())["result"]["created"] for _ in range(2))
+
+
+def test_long_answers_are_encoded_over_many_turns(server, etcd, monkeypatch):
+    """Ranges, transactions and events are the same as over gRPC, and events keep their order."""
+    monkeypatch.setattr(gateway, "TURN_S", -1.0)
+    turns, step = [], Exchange._step
+    monkeypatch.setattr(Exchange, "_step", lambda *arguments: turns.append(step(*arguments)))
+    everything = {"key": b"k", "range_end": b"l"}
+    server.put(*[b"k%03d" % number for number in range(300)], value=bytes(100))
+    server.put(b"k", value=bytes(50_000))
+    txn = {"success": [{"request_range": everything}, {"request_range": {"key": b"k"}}]}
+    assert server.json()("KV/Txn", **txn).responses == etcd("KV/Txn", **txn).responses
+    assert len(turns) > 300
+    watch = server.json().responses("Watch/Watch", create_request={**everything, "prev_kv": True})
+    next(watch)
+    etcd("KV/DeleteRange", **everything)
+    server.put(b"k")
+    events = []
+    while len(events) < 302:
+        events += [event.type for event in next(watch).events]
+    assert events == [1] * 301 + [0]
+
+
+def test_a_request_of_too_many_values_is_refused_at_once(server):
+    """Converting it would block the worker for seconds."""
+    response = ask(server, "POST", "/v3/kv/txn", b'{"success":[%b{}]}' % (b"{}," * 500_000))
+    assert "65536" in response.headers["raftkv-detail"]
+
+
 def test_old_and_careful_clients_are_served(server):
     """An HTTP/1.0 client gets a stream without chunks, and `Expect: 100-continue` is answered."""
     answer = until_closed(server, b'POST /v3/lease/keepalive HTTP/1.0\r\nContent-Length: 8\r\n\r\n{"ID":1}')
@@ -167,9 +226,9 @@ def test_old_and_careful_clients_are_served(server):
         (b"GET /version HTTP/1.1\r\nA: " + b"a" * 25_000, 431),
         (b"GET /" + b"a" * 25_000, 431),
         (b"POST /v3/kv/put HTTP/1.1\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n", 400),
-        (PUT.replace(b"\r\n\r\n", b"\r\nConnection: upgrade\r\nUpgrade: h2c\r\n\r\n"), 400),
+        (b"CONNECT localhost:1 HTTP/1.1\r\n\r\n", 400),
     ],
-    ids=["long header", "long path", "two lengths", "upgrade"],
+    ids=["long header", "long path", "two lengths", "proxy"],
 )
 def test_a_bad_request_ends_its_connection_with_the_reason(server, sent, status):
     """The client gets a status, and nothing is proposed."""
@@ -202,8 +261,8 @@ def test_a_slow_reader_of_a_watch_loses_nothing_and_holds_little(server):
     watch = server.json().responses("Watch/Watch", create_request={"key": b"a"})
     next(watch)
     server.put(*[b"a"] * 40, value=bytes(500_000))
-    eventually(lambda: server.worker.unread_bytes, "a full socket")
-    assert server.worker.unread_bytes < 8 << 20
+    eventually(lambda: server.worker.unread.held_bytes, "a full socket")
+    assert server.worker.unread.held_bytes < 8 << 20
     versions = []
     while len(versions) < 40:
         versions += [event.kv.version for event in next(watch).events]

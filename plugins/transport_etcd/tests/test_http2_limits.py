@@ -28,6 +28,7 @@ from raftkv_transport_etcd.connections.frames import (
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
 from plugins.transport_etcd.tests.clients import Failed, framed, path_of, read_all
+from raftkv_core.serving import flow, unread
 from raftkv_core.testing.transport import open_socket
 from raftkv_core.testing.transport_kit import eventually
 from raftkv_core.testing.transport_sockets import end_sending
@@ -68,6 +69,7 @@ FAULTS = {
         each_stream(MANY, lambda at: frame(HEADERS, END_HEADERS, at)),
         CALM,
     ),
+    "flood of data after a reset": (OPEN + frame(RST_STREAM, 0, 1, number(8)) + frame(DATA, 0, 1, b"x") * MANY, CALM),
     "flood of settings": (frame(SETTINGS, 0, 0) * 100, CALM),
     "flood of pings": (frame(PING, 0, 0, bytes(8)) * MANY, CALM),
     "flood of priorities": (frame(PRIORITY, 0, 1, bytes(5)) * MANY, CALM),
@@ -137,6 +139,36 @@ def test_answers_earn_the_credit_for_pings(server, monkeypatch):
     assert etcd.farewell is None
 
 
+def test_errors_earn_credit_like_answers(serve, monkeypatch):
+    """A client may follow each error with control frames, and may still be sending a request that was refused."""
+    monkeypatch.setattr(http2, "CREDIT_PER_S", 0)
+    monkeypatch.setattr(http2, "CREDIT_MAX", 150)
+    etcd = serve(access="names").grpc()
+    for size in [0] * 100 + [200_000] * 30:
+        etcd.h2.ping(b"12345678")
+        etcd.h2.increment_flow_control_window(30)
+        with pytest.raises(Failed, match="user name is empty"):
+            etcd("KV/Put", key=b"a", value=bytes(size))
+    assert etcd.farewell is None
+
+
+def test_tiny_frames_let_other_clients_take_turns(server, monkeypatch):
+    """A request in frames of one byte is parsed over several turns of the loop, and served."""
+    monkeypatch.setattr(flow, "TURN_S", 0.0)
+    body = framed(pb.PutRequest(key=b"a", value=bytes(20_000)))
+    frames = b"".join(frame(DATA, 0, 1, bytes([byte])) for byte in body) + frame(DATA, END_STREAM, 1)
+    server.keep(open_socket(server.address))
+    eventually(lambda: server.worker.connections, "the connection")
+
+    def read_at_once():
+        (connection,) = server.worker.connections
+        connection.data_received(PREFACE + frame(HEADERS, END_HEADERS, 1, block("KV/Put")) + frames)
+        return server.worker.bodies_bytes
+
+    assert server.call(read_at_once) < 5_000
+    eventually(lambda: server.store.commands, "the put")
+
+
 def test_random_frames_find_no_defect(server, caplog):
     """Whatever follows a real request, the server raises nothing and frees everything."""
     chance = random.Random(1)
@@ -183,8 +215,10 @@ def test_writes_that_were_reset_still_count(serve):
     server = serve(streams_max=3)
     etcd = server.grpc()
     server.call(server.store.hold)
-    for _ in range(3):
-        etcd.stream("KV/Put").send(key=b"a", end=True).cancel()
+    puts = [etcd.stream("KV/Put").send(key=b"a", end=True) for _ in range(3)]
+    eventually(lambda: len(server.store.held) == 3, "the proposals")
+    for put in puts:
+        put.cancel()
     with pytest.raises(Failed, match="too many requests"):
         etcd("KV/Put", key=b"a")
 
@@ -202,6 +236,45 @@ def test_an_unfinished_request_times_out_and_a_quiet_watch_does_not(server, etcd
     assert next(watch).events[0].kv.version == 1
 
 
+def test_an_unfinished_message_of_a_stream_times_out(server, etcd):
+    """Its memory is released. Each message has the whole time, and the largest one fits into the window."""
+    watch = etcd.stream("Watch/Watch")
+    message = framed(pb.WatchRequest(create_request={"key": b"a", "filters": [0] * ((2 << 20) - 20)}))
+    etcd.send(watch.id, message[:10_000])
+    eventually(lambda: server.worker.bodies_bytes == 10_000, "its start")
+    server.let_pass(0)
+    server.call(lambda: [setattr(each, "_seen_at", each._seen_at - 3_600) for each in server.worker.running])
+    etcd.send(watch.id, message[10_000:] + message[:300_000])
+    assert next(watch).created
+    eventually(lambda: server.call(lambda: server.worker.bodies_bytes) == 300_000, "the start of the next")
+    server.let_pass(20)
+    assert server.worker.bodies_bytes == 300_000
+    eventually(lambda: server.let_pass(31) or not server.worker.bodies_bytes, "the release")
+    with pytest.raises(Failed, match="not complete after 30 s"):
+        next(watch)
+
+
+def test_streams_that_send_ahead_are_slowed_and_not_failed(serve):
+    """While the server is busy with a stream, its window closes, no deadline runs, and little memory is held."""
+    server = serve(bodies_bytes_max=4 << 20)
+    etcd, count = server.grpc(), 40
+    data = framed(pb.WatchRequest(create_request={"key": b"a", "filters": [0] * 100_000})) * count
+    server.call(server.store.hold)
+    streams = [etcd.stream("Watch/Watch").send(create_request={"key": b"a"}) for _ in range(3)]
+    eventually(lambda: server.store.held, "a wait for the store")
+    while etcd.h2.remote_settings.initial_window_size == 65_535:
+        etcd.read()
+    sent = etcd.h2.local_flow_control_window(streams[0].id)
+    for stream in streams:
+        etcd.send(stream.id, data[:sent])
+    eventually(lambda: server.worker.bodies_bytes == 3 * sent, "full windows")
+    server.let_pass(3_600)
+    server.call(server.store.calm)
+    for stream in streams:
+        etcd.send(stream.id, data[sent:])
+        assert all(next(stream).created for _ in range(count + 1))
+
+
 def test_a_window_that_never_opens_ends_the_stream_with_a_reason(server):
     """The client gets the reason in the trailers, which flow control does not hold back."""
     etcd = server.grpc(reads=False)
@@ -209,7 +282,7 @@ def test_a_window_that_never_opens_ends_the_stream_with_a_reason(server):
     next(watch)
     server.put(b"a", value=bytes(100_000))
     answer = etcd.stream("KV/Range").send(key=b"a", end=True)
-    eventually(lambda: server.worker.unread_bytes > 130_000, "both answers")
+    eventually(lambda: server.worker.unread.held_bytes > 130_000, "both answers")
     server.let_pass(31)
     with pytest.raises(Failed, match="14: raftkv: the client read nothing for 30 s"):
         next(watch)
@@ -226,7 +299,7 @@ def test_a_socket_that_is_never_read_is_closed(server):
     server.keep(open_socket(server.address)).sendall(PREFACE + wide + asks)
 
     def is_full():
-        return any(connection.is_full for connection in server.worker.connections)
+        return any(connection.output.is_full for connection in server.worker.connections)
 
     eventually(lambda: server.call(is_full), "a full socket")  # any sooner, it would be closed as idle
     assert not server.worker.figures["connections_dropped_total"]
@@ -243,18 +316,31 @@ def test_a_client_that_sends_nothing_is_closed_as_idle(server):
     assert not server.worker.figures["connections_dropped_total"]
 
 
-def test_the_client_with_the_most_unread_answers_is_dropped(serve):
+def test_the_client_with_the_most_unread_answers_is_dropped(serve, monkeypatch):
     """A client that is only a little behind keeps its answer."""
     server = serve(answers_bytes_max=4 << 20)
-    server.put(b"a", value=bytes(1 << 20))
+    monkeypatch.setattr(unread, "STALLED_S", 3_600.0)
+    keys = [b"a", b"b", b"c", b"d", b"e"]
+    for key in keys:
+        server.put(key, value=random.Random(key).randbytes(1 << 20))
     modest, greedy = server.grpc(), server.grpc()
     answer = modest.stream("KV/Range").send(key=b"a", end=True)
-    eventually(lambda: server.worker.unread_bytes, "the first answer")
-    streams = [greedy.stream("KV/Range").send(key=b"a", end=True) for _ in range(4)]
+    eventually(lambda: server.worker.unread.held_bytes, "the first answer")
+    streams = [greedy.stream("KV/Range").send(key=key, end=True) for key in keys[1:]]
     eventually(lambda: server.worker.figures["connections_dropped_total"], "the end of a connection")
     assert len(next(answer).kvs[0].value) == 1 << 20
     with pytest.raises(ConnectionError):
         next(streams[-1])
+
+
+def test_one_large_event_for_many_watchers_drops_none(serve):
+    """It is queued for all before any can read, and together they get ten times the limit."""
+    server = serve(answers_bytes_max=4 << 20)
+    watches = [server.grpc().responses("Watch/Watch", create_request={"key": b"a", "watch_id": n}) for n in range(40)]
+    assert all(next(watch).created for watch in watches)
+    value = random.Random(1).randbytes(1_000_000)
+    server.put(b"a", value=value)
+    assert all(next(watch).events[0].kv.value == value for watch in watches)
 
 
 def test_large_requests_share_a_limit_that_spares_small_ones(serve):

@@ -54,6 +54,14 @@ def test_a_certificate_leads_to_its_name(serve):
         etcd("KV/Put", key=b"other")
 
 
+def test_a_failed_handshake_is_explained(serve, caplog):
+    """The client gets an alert, and the log says why."""
+    server = serve(**TLS, tls_client_ca_file=CLIENTS)
+    with pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"):
+        server.grpc(tls=context("h2"))("KV/Put", key=b"a")
+    assert "it sent no certificate" in caplog.text
+
+
 def test_a_handshake_counts_as_a_connection_and_times_out(serve):
     """Clients that never finish the handshake cannot hold unlimited sockets."""
     server = serve(**TLS, connections_max=1, request_timeout_s=1.0)

@@ -192,7 +192,7 @@ def test_a_slow_client_holds_little_and_loses_nothing(server, stream):
     for _ in range(8):
         server.put(b"a", value=bytes(200_000))
         gather(other, 1)
-    assert 1 << 20 < server.worker.unread_bytes < 3 << 20
+    assert 1 << 20 < server.worker.unread.held_bytes < 3 << 20
     assert [revisions(found) for found in gather(stream, 64).values()] == [[*range(2, 10)]] * 8
 
 

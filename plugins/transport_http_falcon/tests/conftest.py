@@ -167,15 +167,10 @@ class Served(Endpoint):
         self.state = ServerState()
         self.state.default_headers = [(b"date", b"Mon, 01 Jan 2024 00:00:00 GMT")]
 
-        def connection() -> asyncio.Protocol:
-            return self.hub(server_state=self.state)
-
-        self.hub.tls = settings.tls()
-        servers = [await self.loop.create_server(connection, sock=each) for each in sockets]
+        self.hub.start(self.state, sockets)
         self._ready.set()
         await self._stop.wait()
-        for server in servers:
-            server.close()
+        await self.hub.acceptor.stop()
         for each in list(self.state.connections):
             each.shutdown()
         while self.state.connections or self.state.tasks:  # noqa: ASYNC110 - uvicorn's sets have no event
@@ -201,7 +196,7 @@ class Served(Endpoint):
         )
 
     def connections(self) -> int:
-        return int(self.call(lambda: len(self.state.connections)))
+        return int(self.call(lambda: len(self.state.connections) + len(self.hub.acceptor.opening)))
 
     def close(self) -> None:
         if self._thread.is_alive():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.client
+import itertools
 import json
 import socket
 import ssl
@@ -21,6 +22,7 @@ from raftkv_transport_http_falcon.connections.reader import Phase, Reader
 
 from plugins.transport_http_falcon.tests.bad_requests import HOST, MALFORMED, NOT_SERVED
 from plugins.transport_http_falcon.tests.conftest import CERTIFICATE, read_all
+from raftkv_core.serving import accepting
 from raftkv_core.testing.deployment import wait_for
 
 
@@ -479,7 +481,7 @@ class TestConnections:
             connection.sendall(b"GET /v1/kv HTTP/1.1\r\n" + HOST + end + b"\r\n")
 
             def waits() -> list[bool]:
-                return [each.is_write_paused for each in served.state.connections]
+                return [each.output.is_full for each in served.state.connections]
 
             eventually(lambda: served.call(waits) == [True], "an answer that waits")
             response = http.client.HTTPResponse(connection)
@@ -493,11 +495,11 @@ class TestConnections:
         """A client gets the whole answer although it reads far less per timeout than the kernel's buffer holds."""
         monkeypatch.setattr(Hub, "_sweep", lambda *_: None)  # the test decides when a timeout is over
 
+        hours = itertools.count(time.monotonic(), 3_600)
+
         def end_timeouts() -> None:
             for each in list(served.state.connections):
-                each.expire(served.loop.time())
-                each._write_deadline = 0.0
-                each._reader.deadline = each._reader.deadline and 1e-9
+                each.expire(next(hours))
 
         served = serve(**tls, page_bytes_max=16 << 20)
         served.call(lambda: served.store.set_up(**{f"k{number}": b"v" * (1 << 20) for number in range(6)}))
@@ -534,6 +536,30 @@ class TestConnections:
         reads = sum(1 for what, _ in served.store.asked if what == "get")
         assert reads < 50
         assert_goes_on(served)
+
+    def test_a_write_whose_connection_was_reset_is_dropped(self, served: Any, eventually: Callable[..., Any]) -> None:
+        """The client sends it and leaves while the worker is busy."""
+        connection = served.connect()
+        eventually(lambda: served.state.connections, "the connection")
+
+        def give_up() -> None:
+            with connection:
+                connection.sendall(b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Content-Length: 1\r\n\r\nx")
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+        served.call(give_up)
+        eventually(lambda: served.connections() == 0, "its end")
+        assert served.store.commands == []
+
+    def test_a_connection_that_waited_long_gets_only_a_read(self, served: Any, monkeypatch: Any) -> None:
+        """Its writes may be older than the store promises, as after a worker was replaced."""
+        monkeypatch.setattr(accepting, "STILL_S", -1.0)
+        rest = b" HTTP/1.1\r\n" + HOST + b"Content-Length: 20000\r\n\r\n" + bytes(20_000)
+        for request in (b"PUT /v1/kv/a", b"POST /v1/import"):
+            assert_refused(served.raw(request + rest), 503, "stood_still")
+        [(status, headers, _body)] = answers(served.raw(b"GET /livez" + rest + b"PUT /v1/kv/a" + rest))
+        assert (status, headers["connection"]) == (200, "close")
+        assert (served.store.commands, served.call(lambda: served.hub.bodies_bytes)) == ([], 0)
 
     def test_half_closed_clients_get_their_answer(self, served: Any) -> None:
         """A client may shut down its sending side after the request."""
@@ -605,6 +631,7 @@ class TestConnections:
         self, served: Any, eventually: Callable[..., Any], caplog: pytest.LogCaptureFixture
     ) -> None:
         """Port checks connect and reset. They leave no open file and no log message."""
+        assert_goes_on(served)  # the loop opens a spare file with its first connection
         files = len(list(Path("/proc/self/fd").iterdir()))
         for _ in range(100):
             with served.connect() as connection:

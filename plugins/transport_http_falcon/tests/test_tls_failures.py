@@ -9,8 +9,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from raftkv_transport_http_falcon.connections import tls_failures
-from raftkv_transport_http_falcon.connections.tls_failures import LOG_AGAIN_S, FailureLog
 
 from plugins.transport_http_falcon.tests.conftest import (
     CERTIFICATE,
@@ -18,6 +16,8 @@ from plugins.transport_http_falcon.tests.conftest import (
     EXPIRED_CERTIFICATE,
     read_all,
 )
+from raftkv_core.serving import tls_failures
+from raftkv_core.serving.tls_failures import LOG_INTERVAL_S, FailureLog
 
 REQUEST = b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
 TLS = {"tls_cert_file": CERTIFICATE, "tls_key_file": CERTIFICATE}
@@ -56,7 +56,7 @@ def test_a_refused_client_gets_an_alert(
     context.maximum_version = version
     if sent:
         context.load_cert_chain(sent)
-    monkeypatch.setattr(tls_failures, "LOG_AGAIN_S", 3_600.0)
+    monkeypatch.setattr(tls_failures, "LOG_INTERVAL_S", 3_600.0)
     for _ in range(3):
         with pytest.raises(ssl.SSLError, match=alert):
             ask(served, context)
@@ -96,7 +96,7 @@ def test_the_next_line_counts_those_left_out(caplog: Any) -> None:
     """An operator sees how often a failure happens."""
     log, error = FailureLog(), ssl.SSLError()
     error.reason = "NO_SHARED_CIPHER"
-    for now in (0.0, 1.0, 2.0, LOG_AGAIN_S):
-        log.log(error, ("192.0.2.1", 1), now)
+    for now in (0.0, 1.0, 2.0, LOG_INTERVAL_S):
+        log.log(error, "192.0.2.1", now)
     line = "TLS handshake with 192.0.2.1 failed: no shared cipher"
     assert caplog.messages == [line, f"{line} (2 more since the last such line)"]

@@ -7,7 +7,8 @@ import json
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from socket import SO_RCVBUF, SOL_SOCKET
+from random import Random
+from socket import SO_RCVBUF, SO_SNDBUF, SOL_SOCKET
 from typing import Any
 
 import pytest
@@ -293,16 +294,29 @@ def test_many_who_never_read_share_a_limit(serve: Callable[..., Any], eventually
     """The client that has read nothing for the longest time is disconnected. One that reads stays."""
     served = serve(answers_bytes_max=4 << 20)
     for number in range(9):  # more than the kernel buffers
-        served.request("PUT", f"/v1/kv/a{number}", b"v" * 1_000_000)
+        served.request("PUT", f"/v1/kv/a{number}", Random(number).randbytes(1_000_000))
     with ExitStack() as stack, watching(served, "/v1/watch?after=0") as stream:
         assert [stream.event()[1]["key"] for _ in range(9)] == [f"a{number}" for number in range(9)]
         idle = [stack.enter_context(served.connect()) for _ in range(6)]
-        for connection in idle:
+        eventually(lambda: served.connections() == 7, "the connections")
+        for number, connection in enumerate(idle):
             connection.setsockopt(SOL_SOCKET, SO_RCVBUF, 4_096)
-            connection.sendall(b"GET /v1/watch?after=0 HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
-        eventually(lambda: served.connections() <= 3, "the limit")
+            connection.sendall(b"GET /v1/watch?after=%d HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % (number // 2))
+        eventually(lambda: served.connections() < 7, "the limit")
         served.request("PUT", "/v1/kv/b", b"")
         assert stream.event()[1]["key"] == "b"
+
+
+def test_one_large_event_for_many_watchers_drops_none(serve: Callable[..., Any]) -> None:
+    """It is queued for all before any can read, and together they get several times the limit."""
+    served = serve(answers_bytes_max=4 << 20)
+    value = Random(1).randbytes(500_000).hex()
+    with ExitStack() as stack:
+        streams = [stack.enter_context(watching(served, "/v1/watch?after=0")) for _ in range(20)]
+        for connection in served.state.connections:  # as on a real network, the kernel takes little at once
+            connection.transport.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_SNDBUF, 64 << 10)
+        served.request("PUT", "/v1/kv/a", value.encode())
+        assert all(stream.event()[1]["value"] == value for stream in streams)
 
 
 def test_stopping_ends_watches(served: Any) -> None:

@@ -9,20 +9,23 @@ from __future__ import annotations
 import binascii
 import re
 from base64 import b64decode
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache
 from typing import Any, Final
 
+import msgspec
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from raftkv_core.errors import InvalidRequest
 from raftkv_transport_etcd.services.kinds import RequestT
 
-__all__ = ["document_of", "message_of"]
+__all__ = ["PART_BYTES", "document_of", "message_of", "parts_of"]
 
 DEPTH_MAX: Final = 100
 """protobuf's own limit on nested messages."""
+PART_BYTES: Final = 16 << 10
+"""A message up to this size is converted in one step."""
 
 _NUMBER: Final = re.compile(r"-?[0-9]{1,20}")
 _URL_SAFE: Final = str.maketrans("-_", "+/")
@@ -36,6 +39,26 @@ def document_of(message: Message) -> dict[str, Any]:
         name, write = _writer(field)
         document[name] = write(value)
     return document
+
+
+def parts_of(message: Message) -> Iterator[bytes]:
+    """Yield the JSON of a message of any size, in parts that each take little time."""
+    if message.ByteSize() <= PART_BYTES:
+        yield msgspec.json.encode(document_of(message))
+        return
+    for number, (field, value) in enumerate(message.ListFields()):
+        name, write = _writer(field)
+        yield b'%b"%b":' % (b"," if number else b"{", name.encode())
+        if field.type != FieldDescriptor.TYPE_MESSAGE:
+            yield msgspec.json.encode(write(value))
+        elif field.is_repeated:
+            for place, each in enumerate(value):
+                yield b"," if place else b"["
+                yield from parts_of(each)
+            yield b"]"
+        else:
+            yield from parts_of(value)
+    yield b"}"
 
 
 @cache

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import chain
+from time import monotonic
 from typing import Any, Final
 
 import msgspec
 from google.protobuf.message import Message
 
 from raftkv_core.errors import InvalidRequest
-from raftkv_transport_etcd.calls.documents import document_of, message_of
+from raftkv_core.limits import WIDE_PARTS_MAX
+from raftkv_core.serving.flow import TURN_S
+from raftkv_transport_etcd.calls.documents import PART_BYTES, document_of, message_of, parts_of
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.heads import Fields
 from raftkv_transport_etcd.failures import Failure, GrpcStatus
@@ -19,6 +25,8 @@ __all__ = ["Gateway", "answer_document"]
 
 STREAMED_BYTES_MAX: Final = 8 << 10
 """Limit on one request of a stream, which is parsed again whenever more of it arrives."""
+VALUES_MAX: Final = 16 * WIDE_PARTS_MAX
+"""Limit on the JSON values of a request: enough for the largest transaction, and few enough to convert at once."""
 
 _HTTP_STATUS: Final = {
     GrpcStatus.UNKNOWN: 500,
@@ -42,8 +50,11 @@ class Gateway:
     """A `Coding`."""
 
     def request(self, exchange: Exchange, kind: type[RequestT]) -> RequestT:
+        body = exchange.body or b"{}"
+        if len(body) > VALUES_MAX and body.count(b",") + body.count(b"{") > VALUES_MAX:
+            raise InvalidRequest(f"the request has more than {VALUES_MAX} values; split it", code="command_too_large")
         try:
-            document = msgspec.json.decode(exchange.body or b"{}")
+            document = msgspec.json.decode(body)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise InvalidRequest(f"the body is not JSON: {error}", code="malformed") from None
         return message_of(kind, document)
@@ -68,16 +79,23 @@ class Gateway:
         return found
 
     def answer(self, exchange: Exchange, response: Message) -> None:
-        exchange.answer(_OK, _encode(document_of(response)))
+        if response.ByteSize() <= PART_BYTES:
+            exchange.answer(_OK, _encode(document_of(response)))
+        else:
+            exchange.defer(_gather(parts_of(response), partial(exchange.answer, _OK)))
 
     def send(self, exchange: Exchange, response: bytes, kind: type[Message]) -> None:
         if not exchange.has_begun:
             exchange.begin(_OK)
-        exchange.send(_encode({"result": document_of(kind.FromString(response))}) + b"\n")
+        message = kind.FromString(response)
+        if len(response) <= PART_BYTES and not exchange.deferred:
+            exchange.send(_encode({"result": document_of(message)}) + b"\n")
+        else:
+            exchange.defer(_gather(chain([b'{"result":'], parts_of(message), [b"}\n"]), exchange.send))
 
     def end(self, exchange: Exchange) -> None:
         if exchange.has_begun:
-            exchange.end()
+            exchange.defer(_gather([], lambda _nothing: exchange.end()))
         else:
             exchange.answer(_OK, b"")
 
@@ -88,6 +106,17 @@ class Gateway:
             exchange.end()
         else:
             answer_document(exchange, status, {"error": text, "message": text, "code": code}, *failure.ours)
+
+
+def _gather(parts: Iterable[bytes], send: Callable[[bytes], None]) -> Iterator[None]:
+    """Send the parts as one, pausing for other clients while they are made."""
+    gathered, until = bytearray(), monotonic() + TURN_S
+    for part in parts:
+        gathered += part
+        if monotonic() > until:
+            yield
+            until = monotonic() + TURN_S
+    send(bytes(gathered))
 
 
 def answer_document(exchange: Exchange, status: int, document: dict[str, Any], *more: tuple[bytes, bytes]) -> None:

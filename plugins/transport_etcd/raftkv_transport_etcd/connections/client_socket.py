@@ -1,4 +1,4 @@
-"""One client's socket: tells HTTP/2 from HTTP/1.1, counts unread answers, and closes the socket when time is up."""
+"""One client's socket: tells HTTP/2 from HTTP/1.1, and closes the socket when time is up."""
 
 from __future__ import annotations
 
@@ -8,7 +8,11 @@ from collections.abc import Callable
 from typing import Final, Protocol, cast
 
 from raftkv_core.rights import subject_of
+from raftkv_core.serving.flow import STEP_BYTES, Input, Output
 from raftkv_core.serving.shared import Figures
+from raftkv_core.serving.tcp import ESTABLISHED, RECENT_S, state_of
+from raftkv_core.serving.unread import Unread
+from raftkv_core.standstill import DISTRUST_S, Standstill
 from raftkv_transport_etcd.connections.frames import PREFACE
 from raftkv_transport_etcd.plugin import EtcdSettings
 
@@ -32,13 +36,8 @@ class Worker:
         self.open_count = 0
         """Exchanges that a client still sends or waits for."""
         self.bodies_bytes = 0
-        self.unread_bytes = 0
+        self.unread = Unread(settings.answers_bytes_max)
         self.is_stopping = False
-
-    def limit_unread(self) -> None:
-        """Close the connections with the most unread bytes, until the rest is within the limit."""
-        while self.unread_bytes > self.settings.answers_bytes_max:
-            max(self.connections, key=lambda each: each.unread_bytes).drop("it left too many answers unread")
 
 
 class Version(Protocol):
@@ -69,19 +68,25 @@ class ClientSocket(asyncio.Protocol):
     write: Callable[[bytes], None]
 
     def __init__(
-        self, worker: Worker, http1: Callable[[ClientSocket], Version], http2: Callable[[ClientSocket], Version]
+        self,
+        worker: Worker,
+        http1: Callable[[ClientSocket], Version],
+        http2: Callable[[ClientSocket], Version],
+        is_stale: bool,
     ) -> None:
+        """`is_stale`: see `Acceptor`."""
         self.worker = worker
         self._http1, self._http2 = http1, http2
-        self.is_full = False
         self.is_closing = False
-        self.unread_bytes = 0
+        self.checked_until = 0.0
+        """Until then, writes need no `check_fresh`."""
+        self.full_at = 0.0
+        """When a check last saw the socket full. Until then the client could not send."""
         self.idle_since: float | None = None
         """When a check first saw it idle. Each request resets it."""
         self.address = self.subject = ""
         """The client's IP address, and the common name in its certificate."""
-        self._full_since: float | None = None
-        self._buffered_bytes = self._stuck_bytes = 0
+        self._is_stale = is_stale
         self._version: Version | None = None
         self._feed: Callable[[bytes], None] = self._choose_version
         self._first = b""
@@ -92,25 +97,28 @@ class ClientSocket(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         self.write = self.transport.write
+        self.input = Input(self.transport, self.data_received)
+        self.output = Output(self.transport, self.worker.unread, self._evict)
         self.address = (transport.get_extra_info("peername") or [""])[0]
         self.subject = subject_of(transport.get_extra_info("peercert"))
         self.worker.connections.add(self)
         self.worker.figures["connections"] += 1
 
     def data_received(self, data: bytes) -> None:
-        self._feed(data)
+        if len(data) > STEP_BYTES:
+            self.input.feed(data)
+        else:
+            self._feed(data)
 
     def pause_writing(self) -> None:
-        self.is_full = True
-        if not self.is_closing:
-            self.transport.pause_reading()
+        self.input.pause()
+        self.output.pause()
 
     def resume_writing(self) -> None:
-        self.is_full, self._full_since = False, None
-        self.count_buffered()
-        if not self.is_closing:
-            self.transport.resume_reading()
-            if self._version is not None:
+        self.output.resume()
+        if not self.output.is_full:
+            self.input.resume()
+            if self._version is not None and not self.is_closing:
                 self._version.resume()
 
     def connection_lost(self, _error: Exception | None) -> None:
@@ -119,8 +127,8 @@ class ClientSocket(asyncio.Protocol):
         self._end()
         self.worker.connections.remove(self)
         self.worker.figures["connections"] -= 1
-        self.worker.unread_bytes -= self.unread_bytes
-        self.unread_bytes = self._buffered_bytes = 0
+        self.input.discard()
+        self.output.discard()
 
     # ---------------------------------------------------------------- for versions of HTTP
 
@@ -141,25 +149,21 @@ class ClientSocket(asyncio.Protocol):
             gathered, self._gathered = self._gathered, bytearray()
             self.write(bytes(gathered))
 
-    def count_unread(self, more_bytes: int) -> None:
-        """Note bytes that wait for the client, or no longer wait. More of them may close this connection."""
-        if self in self.worker.connections:
-            self.unread_bytes += more_bytes
-            self.worker.unread_bytes += more_bytes
-            if more_bytes > 0:
-                self.worker.limit_unread()
-
-    def count_buffered(self) -> None:
-        """Count the bytes that the socket has not taken."""
-        before, self._buffered_bytes = self._buffered_bytes, self.transport.get_write_buffer_size() * self.is_full
-        self.count_unread(self._buffered_bytes - before)
+    def check_fresh(self) -> None:
+        """Before a write: raise Unavailable if it may be old, and end the connection if the client has left it."""
+        if self._is_stale:
+            raise Standstill.refusal()
+        if state_of(self.transport) == ESTABLISHED:
+            self.checked_until = self.worker.loop.time() + RECENT_S
+        else:
+            self.close()
 
     def close(self) -> None:
         """Close the socket once its buffer is sent."""
         if not self.is_closing:
             self.flush()
             self._end()
-            self.transport.close()
+            self.output.close()
 
     def drop(self, reason: str) -> None:
         """Close the socket at once, because of the client's fault."""
@@ -175,11 +179,9 @@ class ClientSocket(asyncio.Protocol):
     def expire(self, now: float) -> None:
         """Check the deadlines. Each counts from the first check that saw its state, so requests read no clock."""
         settings, version = self.worker.settings, self._version
-        if self.is_full or self.is_closing:
-            before, self._stuck_bytes = self._stuck_bytes, self.transport.get_write_buffer_size()
-            if self._full_since is None or self._stuck_bytes < before:
-                self._full_since = now
-            if now - self._full_since >= settings.write_timeout_s:
+        if self.output.is_full or self.is_closing:
+            self.full_at = now
+            if self.output.stalled_s(now) >= settings.write_timeout_s:
                 self.drop(f"it read nothing for {settings.write_timeout_s:g} s")
         elif version is not None and not version.is_idle:
             version.expire(now)
@@ -205,9 +207,22 @@ class ClientSocket(asyncio.Protocol):
         if len(data) < len(PREFACE) and PREFACE.startswith(data):
             return
         self._first = b""
-        self._version = self._http2(self) if data.startswith(PREFACE) else self._http1(self)
+        if self._is_stale:
+            self.worker.loop.call_later(DISTRUST_S, self._trust)
+        if data.startswith(PREFACE):
+            self._version = self._http2(self)
+        else:
+            self._version, self.write = self._http1(self), self.output.write
         self._feed = self._version.feed
         self._feed(data.removeprefix(PREFACE))
+
+    def _trust(self) -> None:
+        self._is_stale = False
+
+    def _evict(self, reason: str) -> None:
+        self.worker.figures["connections_dropped_total"] += 1
+        _logger.warning("closed the connection of %s: %s", self.address, reason)
+        self.abort()
 
     def _end(self) -> None:
         self.is_closing = True

@@ -8,16 +8,20 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Iterator
 from typing import Final, Protocol
 
 from raftkv_core.errors import InvalidRequest, Overloaded, RequestError, node_stopping
 from raftkv_transport_etcd.connections.client_socket import ClientSocket
 from raftkv_transport_etcd.connections.heads import Fields, Head
 
-__all__ = ["BODY_BYTES_MAX", "Exchange", "Route"]
+__all__ = ["AHEAD_BYTES", "BODY_BYTES_MAX", "Exchange", "Route"]
 
 BODY_BYTES_MAX: Final = 3 << 20
-"""Limit on a request, and on what a stream has sent ahead: the largest command, in base64."""
+"""Limit on a request: the largest command, in base64."""
+AHEAD_BYTES: Final = 256 << 10
+"""What a client may send on a stream before the route asks for it. Then flow control makes it wait."""
 SMALL_BYTES: Final = 4 << 10
 """A body up to this size is accepted although large ones have used up `bodies_bytes_max`."""
 CONGESTED_BYTES: Final = 1 << 20
@@ -30,7 +34,7 @@ class Route(Protocol):
     is_stream: bool
     """It reads the body while it arrives."""
     is_write: bool
-    """It runs to its end although the client has left."""
+    """Once it has begun, it runs to its end although the client has left."""
     waits: bool
     """It may run for any time, so a stop does not wait for it."""
 
@@ -62,6 +66,8 @@ class Exchange(ABC):
     _seen_at: float | None = None
     _arrival: asyncio.Future[None] | None = None
     _drainage: asyncio.Event | None = None
+    deferred: deque[Iterator[None]] | None = None
+    """The work on the answer that `defer` has not finished."""
 
     def __init__(self, connection: ClientSocket, head: Head, route: Route) -> None:
         self.connection = connection
@@ -93,7 +99,19 @@ class Exchange(ABC):
 
     @property
     def is_congested(self) -> bool:
-        return self.unread_bytes > CONGESTED_BYTES
+        return self.unread_bytes > CONGESTED_BYTES or bool(self.deferred)
+
+    @abstractmethod
+    def ask_for_more(self) -> None:
+        """Let the client send the rest of a request or message, however large it may be."""
+
+    def defer(self, steps: Iterator[None]) -> None:
+        """Run long work on the answer, one step in each turn of the loop, after the work that was deferred before."""
+        if self.deferred:
+            self.deferred.append(steps)
+        else:
+            self.deferred = deque([steps])
+            self._step(self.deferred)
 
     async def drained(self) -> None:
         """Wait until the exchange is not congested."""
@@ -104,6 +122,7 @@ class Exchange(ABC):
     async def arrival(self) -> None:
         """Wait until more of the body, or its end, has arrived."""
         self._arrival = self.worker.loop.create_future()
+        self.ask_for_more()
         await self._arrival
 
     def take(self, length: int) -> None:
@@ -112,6 +131,8 @@ class Exchange(ABC):
             del self.body[:length]
         else:
             self.body = self.body[length:]
+        if length:
+            self._seen_at = None
         self._hold(min(self._held_bytes, len(self.body)))
 
     def fail(self, error: Exception) -> None:
@@ -171,13 +192,14 @@ class Exchange(ABC):
             self._hold(0)
 
     def expire(self, now: float) -> None:
-        """Refuse a request that arrives too slowly. Time counts from the first call."""
-        if self.is_complete or self.route.is_stream:
+        """Refuse a request, or a message of a stream, that arrives too slowly. Time counts from the first call, and
+        only while the server waits for the client."""
+        if self.is_complete or (self.route.is_stream and not (self.body and self._arrival)):
             return
         timeout_s = self.worker.settings.request_timeout_s
         if self._seen_at is None:
             self._seen_at = now
-        elif now - self._seen_at >= timeout_s:
+        elif now - max(self._seen_at, self.connection.full_at) >= timeout_s:
             self.fail(InvalidRequest(f"the request was not complete after {timeout_s:g} s", code="request_timeout"))
 
     def shut_down(self) -> None:
@@ -206,6 +228,8 @@ class Exchange(ABC):
         if not isinstance(self.body, bytearray):
             self.body = bytearray(self.body)
         self.body += data
+        if not self.route.is_stream:
+            self.ask_for_more()
 
     def _hold(self, length: int) -> None:
         self.worker.bodies_bytes += length - self._held_bytes
@@ -222,7 +246,9 @@ class Exchange(ABC):
     async def _run(self) -> None:
         self._is_running = True
         try:
-            if self.route.is_write or not self.is_answered:
+            if self.route.is_write and self.worker.loop.time() > self.connection.checked_until:
+                self._check_fresh()
+            if not self.is_answered:
                 await self.route.run(self)
         finally:
             self._is_running = False
@@ -230,6 +256,21 @@ class Exchange(ABC):
             if self._held_bytes:
                 self.body = b""
                 self._hold(0)
+
+    def _check_fresh(self) -> None:
+        try:
+            self.connection.check_fresh()
+        except RequestError as error:
+            self.fail(error)
+
+    def _step(self, deferred: deque[Iterator[None]]) -> None:
+        while deferred and not self.is_answered:
+            for _ in deferred[0]:
+                self.worker.loop.call_soon(self._step, deferred)
+                return
+            deferred.popleft()
+        deferred.clear()
+        self.relieve()
 
     def _interrupt(self) -> None:
         """Cancel the route. A task that has not started is left alone: it would skip its `finally`."""

@@ -9,13 +9,14 @@ from typing import Final
 
 import httptools
 
+from raftkv_core.serving.upgrades import head_without_upgrade
 from raftkv_transport_etcd.connections.client_socket import ClientSocket
-from raftkv_transport_etcd.connections.exchange import BODY_BYTES_MAX, Exchange, Route
+from raftkv_transport_etcd.connections.exchange import AHEAD_BYTES, BODY_BYTES_MAX, Exchange, Route
 from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Fields, Head, head_of
 
 __all__ = ["Http1"]
 
-AHEAD_BYTES_MAX: Final = 64 << 10
+PIPELINED_BYTES_MAX: Final = 64 << 10
 """Limit on the bytes that a client sends before the previous request is answered."""
 UNUSED_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
 """How much of a refused body is read. A client that is still sending would lose the refusal if the socket closed."""
@@ -40,12 +41,12 @@ class Request(Exchange):
         if not self.is_answered:
             self.has_begun = True
             self.keeps_alive &= self._has_chunks
-            self._write(self._start_of(fields, b"transfer-encoding: chunked\r\n" * self._has_chunks))
+            self.connection.write(self._start_of(fields, b"transfer-encoding: chunked\r\n" * self._has_chunks))
 
     def send(self, data: bytes) -> None:
         """Send one chunk, which some clients parse by itself."""
         if not self.is_answered:
-            self._write(b"%x\r\n%b\r\n" % (len(data), data) if self._has_chunks else data)
+            self.connection.write(b"%x\r\n%b\r\n" % (len(data), data) if self._has_chunks else data)
 
     def end(self, _trailers: Fields | None = None) -> None:
         if not self.is_answered:
@@ -53,21 +54,26 @@ class Request(Exchange):
 
     @property
     def unread_bytes(self) -> int:
-        return self.connection.unread_bytes
+        return self.connection.output.unread_bytes
+
+    def feed(self, data: bytes) -> None:
+        super().feed(data)
+        if self.route.is_stream and len(self.body) > AHEAD_BYTES and not self.is_answered:
+            self.connection.input.pause()
+
+    def ask_for_more(self) -> None:
+        if not self.connection.output.is_full:
+            self.connection.input.resume()
 
     def _start_of(self, fields: Fields, length: bytes) -> bytes:
         keeps = self.keeps_alive and not self.worker.is_stopping
         return b"%b%bconnection: %b\r\n\r\n" % (fields.lines, length, b"keep-alive" if keeps else b"close")
 
-    def _write(self, data: bytes) -> None:
-        self.connection.write(data)
-        if self.connection.is_full:
-            self.connection.count_buffered()
-
     def _finish(self, last: bytes) -> None:
         self.is_answered = True
-        self._write(last)
+        self.connection.write(last)
         self.close()
+        self.ask_for_more()
         self._http1.go_on()
 
 
@@ -95,18 +101,11 @@ class Http1:
         for at in range(0, len(data), STEP_BYTES):
             step = data[at : at + STEP_BYTES]
             self._unparsed_bytes += len(step)
-            try:
-                self._parser.feed_data(step)
-            except httptools.HttpParserUpgrade:
-                self._reject(400, "this server does not upgrade connections; use HTTP/1.1, or HTTP/2 from the start")
-            except httptools.HttpParserCallbackError:
-                raise
-            except httptools.HttpParserError:
-                self._reject(400, "malformed request; this port serves gRPC, and JSON over HTTP")
+            self._parse(step)
             self._ahead_bytes = self._ahead_bytes + len(step) if self._ahead else 0
             if self._unparsed_bytes > HEAD_BYTES_MAX + STEP_BYTES:
                 self._reject(431, f"headers have more than {HEAD_BYTES_MAX} bytes")
-            elif self._ahead_bytes > AHEAD_BYTES_MAX or self._unused_bytes > UNUSED_BYTES_MAX:
+            elif self._ahead_bytes > PIPELINED_BYTES_MAX or self._unused_bytes > UNUSED_BYTES_MAX:
                 self._reject(413, "the client sent too much without reading the answer")
             if self.connection.is_closing:
                 return
@@ -135,7 +134,10 @@ class Http1:
 
     def expire(self, now: float) -> None:
         request = self._request
-        if not self._is_receiving or self._ahead or (request and request.route.is_stream and not request.is_closed):
+        if not self._is_receiving or self._ahead:
+            return
+        if request and request.route.is_stream and not request.is_closed:
+            request.expire(now)
             return
         timeout_s = self.connection.worker.settings.request_timeout_s
         self._receiving_since = self._receiving_since or now
@@ -190,8 +192,26 @@ class Http1:
 
     # ---------------------------------------------------------------- steps
 
+    def _parse(self, data: bytes) -> None:
+        while data:
+            parser = self._parser
+            try:
+                parser.feed_data(data)
+            except httptools.HttpParserUpgrade as offer:
+                method, version = parser.get_method(), parser.get_http_version()
+                if method != b"CONNECT":
+                    self._parser = httptools.HttpRequestParser(self)
+                    data = head_without_upgrade(method, self._target, version, self._headers) + data[offer.args[0] :]
+                    continue
+                self._reject(400, "this server is not a proxy")
+            except httptools.HttpParserCallbackError:
+                raise
+            except httptools.HttpParserError:
+                self._reject(400, "malformed request; this port serves gRPC, and JSON over HTTP")
+            return
+
     def _must_wait(self) -> bool:
-        return self.connection.is_full if self._request is None else self._request.is_complete
+        return self.connection.output.is_full if self._request is None else self._request.is_complete
 
     def _step(self, step: Callable[[], None]) -> None:
         if self._ahead or self._must_wait():

@@ -4,7 +4,7 @@ A general library costs ten times as much for each call. This server needs littl
 ignores priorities, and keeps no table for the headers that it sends.
 
 Floods are limited by credit. Each frame that asks for no answer costs some, and so does each stream that is refused
-or reset. Answers and time earn it back. A connection without credit is closed.
+or reset. Answers, errors too, and time earn it back. A connection without credit is closed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 
 from raftkv_transport_etcd.connections import frames
 from raftkv_transport_etcd.connections.client_socket import ClientSocket
-from raftkv_transport_etcd.connections.exchange import Route
+from raftkv_transport_etcd.connections.exchange import AHEAD_BYTES, Route
 from raftkv_transport_etcd.connections.frames import (
     ACK,
     CONTINUATION,
@@ -37,7 +37,7 @@ from raftkv_transport_etcd.connections.frames import (
 )
 from raftkv_transport_etcd.connections.header_blocks import HeaderBlocks
 from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Head
-from raftkv_transport_etcd.connections.http2_streams import RECEIVE_WINDOW, Sender, Stream
+from raftkv_transport_etcd.connections.http2_streams import REWARDED_BYTES, Sender, Stream
 
 __all__ = ["CREDIT_MAX", "STREAMS_MAX", "Http2"]
 
@@ -56,7 +56,7 @@ is open, and each reply would delay its next request."""
 _OURS: Final = {
     frames.HEADER_TABLE_SIZE: 0,
     frames.MAX_STREAMS: STREAMS_MAX,
-    frames.INITIAL_WINDOW: RECEIVE_WINDOW,
+    frames.INITIAL_WINDOW: AHEAD_BYTES,
     frames.MAX_HEADER_LIST: HEAD_BYTES_MAX,
 }
 _GREETING: Final = frame(frames.SETTINGS, 0, 0, b"".join(SETTING.pack(*each) for each in _OURS.items())) + frame(
@@ -191,7 +191,7 @@ class Http2(Sender):
             self._received_bytes = 0
         stream = self._streams.get(stream_id)
         if stream is None or stream.is_complete:
-            self._spend(1)
+            self._spend(length < REWARDED_BYTES)  # the rest of a large request that was refused early is no flood
             if (stream := self._stream(stream_id)) is not None:
                 stream.reset(Code.STREAM_CLOSED)
             return

@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv_core.errors import Unavailable
+from raftkv_core.limits import COMMAND_BYTES_MAX
+from raftkv_core.serving.unread import Backlog
 from raftkv_transport_etcd.connections.client_socket import ClientSocket
-from raftkv_transport_etcd.connections.exchange import BODY_BYTES_MAX, Exchange, Route
+from raftkv_transport_etcd.connections.exchange import AHEAD_BYTES, BODY_BYTES_MAX, Exchange, Route
 from raftkv_transport_etcd.connections.frames import (
     DATA,
     END_HEADERS,
@@ -23,12 +25,10 @@ from raftkv_transport_etcd.connections.frames import (
 )
 from raftkv_transport_etcd.connections.heads import Fields, Head
 
-__all__ = ["RECEIVE_WINDOW", "Sender", "Stream"]
+__all__ = ["REWARDED_BYTES", "Sender", "Stream"]
 
-RECEIVE_WINDOW: Final = BODY_BYTES_MAX + FRAME_BYTES_MAX
-"""Above the limit of a body, so that a request that is too large gets an error instead of waiting."""
 REWARD: Final = 4
-"""Credit for an answer or a large frame. Go's client follows each with a ping and window updates."""
+"""Credit for an answer, an error or a large frame. Go's client follows each with a ping and window updates."""
 REWARDED_BYTES: Final = 1_024
 """Smaller frames earn no credit, or a client could open its window byte by byte for ever."""
 
@@ -53,7 +53,7 @@ class Sender:
     def resume(self) -> None:
         """Let the streams in line send, until the connection has no more room."""
         self._will_flush = False
-        while self.in_line and self.window > 0 and not self.connection.is_full:
+        while self.in_line and self.window > 0 and not self.connection.output.is_full:
             stream = next(iter(self.in_line))
             del self.in_line[stream]
             stream.flush()
@@ -81,10 +81,11 @@ class Sender:
 class Stream(Exchange):
     """An exchange on an HTTP/2 connection."""
 
-    _pending: bytearray | None = None
+    _pending: Backlog | None = None
     _trailers: Fields | None = None
     _stalled_since: float | None = None
     _taken_bytes = 0
+    """Window to give back to the client; negative while it has more than `AHEAD_BYTES`."""
 
     def __init__(self, sender: Sender, stream_id: int, head: Head, route: Route) -> None:
         Exchange.__init__(self, sender.connection, head, route)
@@ -99,8 +100,9 @@ class Stream(Exchange):
         fits = length <= sender.window and length <= self.window and length <= FRAME_BYTES_MAX
         if not length:
             self.is_answered = True
+            sender.credit += REWARD
             self._finish(frame(HEADERS, END_HEADERS | END_STREAM, stream_id, fields.block))
-        elif fits and trailers is not None and not self.connection.is_full:
+        elif fits and trailers is not None and not self.connection.output.is_full:
             self.is_answered = True
             sender.window -= length
             sender.credit += REWARD
@@ -128,12 +130,11 @@ class Stream(Exchange):
         if self.is_answered:
             return
         self._sender.credit += REWARD
-        if self._pending:
-            self._pending += data
-        else:
-            self._pending = bytearray(data)
+        if self._pending is None:
+            self._pending = Backlog(self.connection.output)
+        if not self._pending.size:
             self._sender.flush_soon(self)
-        self.connection.count_unread(len(data))
+        self._pending.add(data)
 
     def end(self, trailers: Fields | None = None) -> None:
         if not self.is_answered:
@@ -142,11 +143,18 @@ class Stream(Exchange):
 
     @property
     def unread_bytes(self) -> int:
-        return len(self._pending or b"")
+        return 0 if self._pending is None else self._pending.size
 
     def take(self, length: int) -> None:
         super().take(length)
         self.reopen(length)
+
+    def ask_for_more(self) -> None:
+        """The window exceeds the limit, so that a request that is too large gets an error instead of waiting."""
+        if len(self.body) > AHEAD_BYTES // 2:
+            lent = COMMAND_BYTES_MAX if self.route.is_stream else BODY_BYTES_MAX
+            self.reopen(lent)
+            self._taken_bytes -= lent
 
     def reopen(self, length: int) -> None:
         """Let the client send this many more bytes."""
@@ -158,20 +166,19 @@ class Stream(Exchange):
     def flush(self) -> None:
         """Send as much as fits. If only the connection lacks room, get in line for it."""
         sender, connection, pending = self._sender, self.connection, self._pending
-        while pending and self.window > 0:
-            if connection.is_full or sender.window <= 0:
+        while pending is not None and pending.size and self.window > 0:
+            if connection.output.is_full or sender.window <= 0:
                 sender.in_line[self] = None
                 break
-            length = min(len(pending), self.window, sender.window, FRAME_BYTES_MAX)
+            data = pending.take(min(self.window, sender.window, FRAME_BYTES_MAX))
+            length = len(data)
             self.window -= length
             sender.window -= length
             sender.credit += REWARD * (length >= REWARDED_BYTES)
             self._stalled_since = None
-            connection.write(frame(DATA, 0, self.id, pending[:length]))
-            del pending[:length]
-            connection.count_unread(-length)
+            connection.write(frame(DATA, 0, self.id, data))
         self.relieve()
-        if not pending and self.is_answered and not self.is_closed:
+        if self.is_answered and not self.is_closed and not self.unread_bytes:
             if self._trailers is None:
                 self._finish(frame(DATA, END_STREAM, self.id))
             else:
@@ -179,7 +186,7 @@ class Stream(Exchange):
 
     def expire(self, now: float) -> None:
         super().expire(now)
-        if not self._pending or (self.window > 0 and self._sender.has_moved):  # it may wait behind other streams
+        if not self.unread_bytes or (self.window > 0 and self._sender.has_moved):  # it may wait behind other streams
             self._stalled_since = None
             return
         self._stalled_since = self._stalled_since or now
@@ -210,6 +217,6 @@ class Stream(Exchange):
         self.close()
 
     def _discard(self) -> None:
-        self.connection.count_unread(-self.unread_bytes)
-        self._pending = None
+        if self._pending is not None:
+            self._pending.clear()
         self._sender.in_line.pop(self, None)

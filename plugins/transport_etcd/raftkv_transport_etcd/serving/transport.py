@@ -11,6 +11,7 @@ from typing import Any, Final
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.transport import InProcessTransport, Store
 from raftkv_core.rights import Access
+from raftkv_core.serving.accepting import NOTICE_S, Acceptor
 from raftkv_core.serving.shared import Figures
 from raftkv_core.serving.sockets import listen
 from raftkv_core.worker import resolved_config
@@ -21,7 +22,6 @@ from raftkv_transport_etcd.connections.http2 import Http2
 from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.methods import methods_of
 from raftkv_transport_etcd.services.node import Node
-from raftkv_transport_etcd.serving.accepting import NOTICE_S, Acceptor
 
 __all__ = ["EtcdTransport"]
 
@@ -56,16 +56,23 @@ class EtcdTransport(InProcessTransport):
         connect = partial(ClientSocket, self._worker, partial(Http1, router.route), partial(Http2, router.route))
         self.figures["connections"] = self.figures["watches"] = 0  # a killed worker left its own
         await self._access.start()
-        chores = Acceptor(self._worker, connect).run(self.listener), self._look(), self._tell()
-        self._tasks = [*map(asyncio.ensure_future, chores)]
+        self._acceptor = Acceptor(
+            settings,
+            connect,
+            self._worker.connections,
+            self.figures.count_refused,
+            handshake_timeout_s=settings.request_timeout_s,
+            alpn=["h2", "http/1.1"],  # gRPC's clients refuse a server that does not offer h2
+        )
+        self._acceptor.start(self.listener)
+        self._tasks = [*map(asyncio.ensure_future, (self._look(), self._tell()))]
 
     async def stop(self, deadline_s: float) -> None:
         worker, clock = self._worker, asyncio.get_running_loop().time
         until = clock() + deadline_s
         worker.is_stopping = True
         await _cancel(self._tasks)
-        assert self.listener is not None
-        self.listener.close()
+        await self._acceptor.stop()
         for connection in [*worker.connections]:
             connection.shut_down()
         if worker.running:

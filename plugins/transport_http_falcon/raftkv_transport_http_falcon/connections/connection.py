@@ -7,18 +7,18 @@ uvicorn's own protocol has no limits on headers, bodies or time, and costs twice
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import logging
 import socket
 import struct
-import sys
-import termios
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, cast
 
 from raftkv_core.errors import RequestOutcome, node_stopping
 from raftkv_core.rights import subject_of
+from raftkv_core.serving.flow import STEP_BYTES, Input, Output
+from raftkv_core.serving.tcp import RECENT_S, RESET, state_of
+from raftkv_core.standstill import Standstill
 from raftkv_transport_http_falcon.connections.common import Application, Common
 from raftkv_transport_http_falcon.connections.exchange import (
     ADDRESS,
@@ -44,7 +44,6 @@ _LINGER_BYTES: Final = 8 << 20
 _GONE_AFTER_S: Final = 1.0
 """Seconds before probing a half-closed client."""
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
-_TLS_PIECE_BYTES: Final = 64 << 10
 _logger = logging.getLogger("raftkv.http")
 IDLE, READY, DEAF = Phase.IDLE, Phase.READY, Phase.DEAF
 
@@ -55,54 +54,50 @@ class ServerConnection(asyncio.Protocol):
 
     __slots__ = (
         "_application",
-        "_closes_when_read",
+        "_checked_until",
         "_deaf_bytes",
         "_drain_waiter",
         "_exchange",
+        "_input",
+        "_is_stale",
         "_is_tls",
         "_limits",
         "_next_is_due",
         "_queue",
         "_reader",
-        "_rest",
         "_server_state",
-        "_unread",
-        "_write_deadline",
         "common",
         "is_lost",
-        "is_write_paused",
         "loop",
+        "output",
         "transport",
         "write",
     )
 
-    def __init__(self, common: Common, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, common: Common, loop: asyncio.AbstractEventLoop, is_stale: bool = False) -> None:
+        """`is_stale`: see `Acceptor`."""
         self.common = common
         self.loop = loop
         self.is_lost = False
-        self.is_write_paused = False
         self._limits = common.limits
         self._server_state = common.server_state
         self._exchange: Exchange | None = None
         self._queue: deque[Exchange | bytes] = deque()
         self._next_is_due = False
         self._drain_waiter: asyncio.Future[None] | None = None
-        self._write_deadline = 0.0
-        self._unread = 0
         self._deaf_bytes = 0
-        self._closes_when_read = False
-        self._rest: deque[bytes] = deque()
+        self._is_stale = is_stale
+        self._checked_until = 0.0
 
     # called by the transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         self._is_tls = transport.get_extra_info("sslcontext") is not None
-        self.write: Callable[[bytes], None] = self.transport.write
-        """Sends a part of an answer."""
-        if self._is_tls:
-            self.write = self._write_tls
-            self.transport.set_write_buffer_limits(_TLS_PIECE_BYTES)
+        self._input = Input(self.transport, self.data_received)
+        self.output = Output(self.transport, self.common.unread, self._drop)
+        self.write: Callable[[bytes], None] = self.output.write if self._is_tls else self.transport.write
+        """Sends an answer, or the beginning or end of a stream."""
         server = transport.get_extra_info("sockname")
         self._application: Application = self.common.application_at(server)
         client = (transport.get_extra_info("peername") or ())[:2]  # missing if the connection was reset meanwhile
@@ -127,7 +122,8 @@ class ServerConnection(asyncio.Protocol):
 
     def connection_lost(self, _error: Exception | None) -> None:
         self.is_lost = True
-        self.common.unread.note(self, 0)
+        self._input.discard()
+        self.output.discard()
         self._server_state.connections.discard(self)
         self._wake_drain()
         self.common.bodies_bytes -= self._reader.reserved
@@ -139,8 +135,6 @@ class ServerConnection(asyncio.Protocol):
                 self._server_state.tasks.add(task)  # the server waits for these before it stops
                 task.add_done_callback(self._server_state.tasks.discard)
         self._queue.clear()
-        self._rest.clear()
-        self.write = self.transport.write  # break the reference cycle
         self._reader.close()
 
     def data_received(self, data: bytes) -> None:
@@ -148,6 +142,9 @@ class ServerConnection(asyncio.Protocol):
             self._deaf_bytes += len(data)
             if self._deaf_bytes > _LINGER_BYTES:
                 self.transport.abort()
+            return
+        if len(data) > STEP_BYTES:
+            self._input.feed(data)
             return
         try:
             self._reader.feed(data)
@@ -170,66 +167,29 @@ class ServerConnection(asyncio.Protocol):
         return True
 
     def pause_writing(self) -> None:
-        self.is_write_paused = True
-        self._write_deadline = self.loop.time() + self._limits.write_timeout_s
-        self._unread = self._count_unread()
-        self.transport.pause_reading()
-        self.common.unread.note(self, self._unread)
+        self._input.pause()
+        self.output.pause()
 
     def resume_writing(self) -> None:
-        self.is_write_paused = False
-        self._write_rest()
-        if self.is_write_paused:
+        self.output.resume()
+        if self.output.is_full:
             return
-        self.common.unread.note(self, 0)
-        if self._closes_when_read:
-            self._close()
         self._wake_drain()
         if self._reader.phase == IDLE:
             self._reader.deadline = self.loop.time() + self._limits.keepalive_s
         if not self._queue:
-            self._resume_reading()
+            self._input.resume()
         elif self._exchange is None:
             self._start_next_soon()
 
-    def _write_tls(self, data: bytes) -> None:
-        """Write in pieces as the client reads, because uvloop's TLS transport does not report its unsent data."""
-        self._rest += [data[start : start + _TLS_PIECE_BYTES] for start in range(0, len(data), _TLS_PIECE_BYTES)]
-        self._write_rest()
-
-    def _write_rest(self) -> None:
-        if self.transport.is_closing():
-            self._rest.clear()
-        while self._rest and not self.is_write_paused:
-            self.transport.write(self._rest.popleft())
-
-    def _count_unread(self) -> int:
-        """Count the unread bytes, including those in the kernel's buffer. The buffer holds megabytes, so a slow
-        client may read for a minute before the kernel takes more from this process.
-        """
-        size = self.transport.get_write_buffer_size() + sum(map(len, self._rest))
-        endpoint = self.transport.get_extra_info("socket")
-        if endpoint is None or endpoint.fileno() < 0:
-            return 0
-        return size + int.from_bytes(fcntl.ioctl(endpoint.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
-
-    def _has_read(self) -> bool:
-        """Whether the client has read a part of its answer since the last call. Under TLS the count can also grow,
-        when data moves from a hidden buffer to the kernel's."""
-        before, self._unread = self._unread, self._count_unread()
-        return self._unread not in (0, before)
-
-    def give_up(self, reason: str) -> None:
+    def _drop(self, reason: str) -> None:
         _logger.warning("the connection of %s was ended: %s", self.transport.get_extra_info("peername"), reason)
+        self.output.discard()
         self.transport.abort()
 
     def _wake_drain(self) -> None:
         if self._drain_waiter is not None and not self._drain_waiter.done():
             self._drain_waiter.set_result(None)
-
-    def _resume_reading(self) -> None:
-        if not self.transport.is_closing():
-            self.transport.resume_reading()
 
     # called by the reader
 
@@ -241,25 +201,37 @@ class ServerConnection(asyncio.Protocol):
         return self._application.admit(scope)
 
     def take(self, scope: Scope, body: bytes, *, keep_alive: bool, reserved: int) -> None:
+        if self._is_stale or (scope["method"] not in SAFE and self.loop.time() > self._checked_until):
+            self._check_fresh(scope, reserved)
+            keep_alive &= not self._is_stale
         scope[BODY] = body
         exchange = Exchange(self, scope, keep_alive=keep_alive, reserved=reserved)
-        if self._exchange is None and not self._queue and not self.is_write_paused:
+        if self._exchange is None and not self._queue and not self.output.is_full:
             self._exchange = exchange
             exchange.task = begin(self._application(exchange), loop=self.loop)
         else:
             self._queue.append(exchange)
-            self.transport.pause_reading()
+            self._input.pause()
+
+    def _check_fresh(self, scope: Scope, reserved: int) -> None:
+        """Raise Problem for a write that its client has given up, or may have. One that has only closed its side may
+        still wait for the answer."""
+        if scope["method"] not in SAFE and (self._is_stale or state_of(self.transport) == RESET):
+            self.common.bodies_bytes -= reserved
+            if self._is_stale:
+                raise from_error(Standstill.refusal())
+            raise Problem(400, "connection_closing", "the client has reset the connection")
+        self._checked_until = self.loop.time() + RECENT_S
 
     # called by a body that is read while it arrives
 
     def hold_back(self) -> None:
-        if not self.transport.is_closing():
-            self.transport.pause_reading()
+        self._input.pause()
 
     def let_on(self, *, expected: bool) -> None:
         if expected:
             self.write(_CONTINUE)
-        self._resume_reading()
+        self._input.resume()
 
     def set_deadline(self, deadline: float) -> None:
         self._reader.deadline = deadline
@@ -316,14 +288,14 @@ class ServerConnection(asyncio.Protocol):
 
     def _start_next(self) -> None:
         self._next_is_due = False
-        if self.is_lost or self.is_write_paused or self._exchange is not None or not self._queue:
+        if self.is_lost or self.output.is_full or self._exchange is not None or not self._queue:
             return
         following = self._queue.popleft()
         if isinstance(following, bytes):
             self._say_last(following)
             return
         if not self._queue and self._reader.phase != DEAF:
-            self._resume_reading()
+            self._input.resume()
         self._exchange = following
         following.task = begin(self._application(following), loop=self.loop)
 
@@ -352,17 +324,14 @@ class ServerConnection(asyncio.Protocol):
         if self.transport.can_write_eof():
             self.transport.write_eof()
             self._go_deaf(_LINGER_S)
-            self._resume_reading()
+            self._input.resume()
         else:
             self._close()
 
     def _close(self) -> None:
         """Close the connection once the client has read the remaining output, or after `write_timeout_s`."""
-        self._go_deaf(self._limits.write_timeout_s)
-        if self._is_tls and self.is_write_paused:
-            self._closes_when_read = True
-        else:
-            self.transport.close()
+        self._go_deaf()
+        self.output.close()
 
     def _go_deaf(self, deadline_s: float = 0.0) -> None:
         """Discard all further input. `deadline_s`: seconds until the connection is closed or, while an answer is due,
@@ -375,8 +344,9 @@ class ServerConnection(asyncio.Protocol):
     def expire(self, now: float) -> None:
         """Called periodically: act on a deadline that has passed."""
         reader = self._reader
-        if self.is_write_paused:
-            self._expire_write(now)
+        if self.output.is_full or self.transport.is_closing():
+            if self.output.stalled_s(now) >= self._limits.write_timeout_s:
+                self.transport.abort()
         elif not reader.deadline or now < reader.deadline:
             return
         elif reader.phase == IDLE:
@@ -387,13 +357,10 @@ class ServerConnection(asyncio.Protocol):
             self._refuse(reader.too_slow())
 
     def _expire_deaf(self) -> None:
-        """Probe a half-closed client, or give up on a connection that should have closed by now."""
+        """Probe a half-closed client, or close a connection that has had its last answer."""
         exchange = self._exchange
-        if exchange is None or self.transport.is_closing():
-            if self._has_read():
-                self._go_deaf(self._limits.write_timeout_s)
-            else:
-                self.transport.abort()
+        if exchange is None:
+            self._close()
         elif exchange.state == Exchange.WAITING:
             self.write(_CONTINUE)  # a live client ignores it; if there is none, the connection breaks
             self._go_deaf(_GONE_AFTER_S)
@@ -401,14 +368,6 @@ class ServerConnection(asyncio.Protocol):
             self.transport.abort()
         else:
             self._go_deaf()  # sending the rest shows whether the client is there
-
-    def _expire_write(self, now: float) -> None:
-        """Close the connection if the client has read nothing for `write_timeout_s`."""
-        if self._has_read():
-            self._write_deadline = now + self._limits.write_timeout_s
-            self.common.unread.note(self, self._unread)
-        elif now >= self._write_deadline:
-            self.transport.abort()
 
     def shutdown(self) -> None:
         """Called when the server stops. Idle connections, watches and requests that wait for a lock end now; other

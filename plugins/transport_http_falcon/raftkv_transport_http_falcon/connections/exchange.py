@@ -15,6 +15,7 @@ from functools import partial
 from time import perf_counter
 from typing import Any, Final, Protocol
 
+from raftkv_core.serving.flow import Output
 from raftkv_transport_http_falcon.connections.common import Common
 from raftkv_transport_http_falcon.connections.inflow import INFLOW
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, title_of
@@ -96,7 +97,7 @@ class Channel(Protocol):
     common: Common
     loop: asyncio.AbstractEventLoop
     is_lost: bool
-    is_write_paused: bool
+    output: Output
     write: Callable[[bytes], None]
 
     def reset_at_close(self, reset: bool) -> None:
@@ -209,9 +210,9 @@ class Exchange:
                     if connection.is_lost:
                         break
                     if part:  # an empty chunk would end the body
-                        connection.write(b"%x\r\n%b\r\n" % (len(part), part) if is_chunked else part)
+                        connection.output.write(b"%x\r\n%b\r\n" % (len(part), part) if is_chunked else part)
                     del part  # free the memory while a slow client reads
-                    if connection.is_write_paused:
+                    if connection.output.is_full:
                         await connection.drained()
                 if not connection.is_lost:
                     if is_chunked:

@@ -27,6 +27,7 @@ import httptools
 
 from raftkv_core.errors import node_stopping
 from raftkv_core.limits import VALUE_BYTES_MAX
+from raftkv_core.serving.upgrades import head_without_upgrade
 from raftkv_transport_http_falcon.connections.common import Common
 from raftkv_transport_http_falcon.connections.exchange import Scope
 from raftkv_transport_http_falcon.connections.inflow import INFLOW, Inflow, Source
@@ -51,7 +52,6 @@ _LINES_MAX: Final = 100
 """How many lines with non-ASCII bytes to try when looking for the request line."""
 _SMALL_BYTES: Final = 16 << 10
 """Bodies up to this size do not count towards `bodies_bytes_max`. For longer ones, the token is checked first."""
-_HOP_BY_HOP: Final = frozenset({b"connection", b"upgrade", b"http2-settings"})
 _SPECIAL: Final = frozenset({b"host", b"content-length", b"transfer-encoding", b"expect"})
 
 _logger = logging.getLogger("raftkv.http")
@@ -74,7 +74,8 @@ class Receiver(Source, Protocol):
     """The part of a connection that a reader calls."""
 
     def take(self, scope: Scope, body: bytes, *, keep_alive: bool, reserved: int) -> None:
-        """Accept a complete request. `reserved`: its share of `bodies_bytes`, which the receiver has to release."""
+        """Accept a complete request. `reserved`: its share of `bodies_bytes`, which the receiver has to release.
+        Raises Problem."""
 
     def admit(self, scope: Scope) -> bool:
         """Check a request before its body arrives. Returns whether the body will be read. Raises Problem."""
@@ -205,7 +206,8 @@ class Reader:
         """Handle an error of the parser. Returns the request in a form that a new parser accepts, with the data after
         it, or b"" if there is nothing to parse now. Raises Problem if the request is invalid."""
         if isinstance(error, httptools.HttpParserUpgrade):
-            return self._without_upgrade() + data[error.args[0] :]
+            head = head_without_upgrade(self.method.encode(), self._target, self._scope["http_version"], self._fields)
+            return head + data[error.args[0] :]
         if isinstance(error, httptools.HttpParserCallbackError):
             cause = error.__context__
             if isinstance(cause, Problem):
@@ -363,7 +365,11 @@ class Reader:
         timeout_s = self._limits.body_timeout_s
         self.inflow = Inflow(self._receiver, self._loop, timeout_s=timeout_s, expected=self._expect)
         self._scope[INFLOW] = self.inflow
-        self._receiver.take(self._scope, b"", keep_alive=self._keep_alive, reserved=0)
+        try:
+            self._receiver.take(self._scope, b"", keep_alive=self._keep_alive, reserved=0)
+        except Problem:
+            self.inflow = None  # no handler reads it, so the connection must answer
+            raise
 
     def on_body(self, part: bytes) -> None:
         if self.inflow is not None:
@@ -394,7 +400,7 @@ class Reader:
 
     def on_message_complete(self) -> None:
         if self._upgrading:
-            return  # see _without_upgrade
+            return  # it is parsed again without the offer
         if self.inflow is not None:
             inflow, self.inflow = self.inflow, None
             if self.phase != DEAF:
@@ -409,17 +415,6 @@ class Reader:
         body, self._body = self._body, b""
         reserved, self.reserved = self.reserved, 0
         self._receiver.take(self._scope, bytes(body), keep_alive=self._keep_alive, reserved=reserved)
-
-    def _without_upgrade(self) -> bytes:
-        """Encode the head again without its Upgrade header. At an upgrade, llhttp stops parsing HTTP and skips the
-        body, but we support no upgrades. Java's client offers one with every request."""
-        scope = self._scope
-        lines = [f"{scope['method']} ".encode(), self._target, f" HTTP/{scope['http_version']}\r\n".encode()]
-        lines += [b"%b: %b\r\n" % field for field in self._fields if field[0] not in _HOP_BY_HOP]
-        options = b",".join(value.lower() for name, value in self._fields if name == b"connection").split(b",")
-        if b"close" in [option.strip() for option in options]:
-            lines.append(b"connection: close\r\n")
-        return b"".join(lines) + b"\r\n"
 
     def _header_too_large(self) -> Problem:
         limits = self._limits

@@ -10,7 +10,6 @@ import logging
 import math
 import os
 import socket
-import ssl
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -78,16 +77,12 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
             "proc_name": f"raftkv-http {self.config.node.id}",
             "logger_class": _Logger,
             "loglevel": self.config.logging.level,
-            "when_ready": _say_where,
+            "when_ready": self._say_where,
             "pre_fork": self._before_fork,
             "post_fork": _after_fork,
             "child_exit": self._after_exit,
             "nworkers_changed": self._before_count,
         }
-        if settings.tls_cert_file:
-            chosen |= {"certfile": settings.tls_cert_file, "keyfile": settings.tls_key_file}
-        if settings.tls_client_ca_file:
-            chosen |= {"ca_certs": settings.tls_client_ca_file, "cert_reqs": ssl.CERT_REQUIRED}
         for name, value in chosen.items():
             self.cfg.set(name, value)
 
@@ -98,6 +93,10 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
 
     def load(self) -> Site:
         return Site(Service(self.config, self.settings, self.counters), self._connect)
+
+    def _say_where(self, arbiter: Arbiter) -> None:
+        urls = ", ".join(dict.fromkeys(map(str, arbiter.LISTENERS)))
+        _logger.info("listening at %s", urls.replace("http:", "https:") if self.settings.tls_cert_file else urls)
 
     def _before_count(self, arbiter: Arbiter, count: int, _before: int | None) -> None:
         """Adjust the sockets to a new number of workers, after SIGTTIN, SIGTTOU or SIGHUP."""
@@ -137,10 +136,6 @@ class _Logger(Logger):  # type: ignore[misc]  # gunicorn is not typed
         self.error_log.propagate = True
         if self.loglevel == logging.INFO:
             self.error_log.setLevel(logging.WARNING)  # gunicorn logs every step at this level
-
-
-def _say_where(arbiter: Arbiter) -> None:
-    _logger.info("listening at %s", ", ".join(dict.fromkeys(map(str, arbiter.LISTENERS))))
 
 
 def _after_fork(arbiter: Arbiter, worker: HttpWorker) -> None:

@@ -2,16 +2,40 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
+import signal
+import socket
+import sys
 from typing import Any
 
+import uvloop
+from gunicorn.arbiter import Arbiter  # type: ignore[import-untyped]
+from uvicorn import Config, Server
 from uvicorn_worker import UvicornWorker  # type: ignore[import-untyped]
 
 from raftkv_transport_http_falcon.connections.hub import Hub
 from raftkv_transport_http_falcon.serving.app import Site
 
 __all__ = ["HttpWorker"]
+
+
+class _Server(Server):
+    """uvicorn's server without sockets of its own."""
+
+    def __init__(self, config: Config, hub: Hub) -> None:
+        super().__init__(config)
+        self._hub = hub
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        await super().startup([])
+        if self.started:
+            self._hub.start(self.server_state, sockets or [])
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        await self._hub.acceptor.stop()
+        await super().shutdown(sockets)
 
 
 class HttpWorker(UvicornWorker):  # type: ignore[misc]  # uvicorn-worker is not typed
@@ -25,7 +49,6 @@ class HttpWorker(UvicornWorker):  # type: ignore[misc]  # uvicorn-worker is not 
     def __init__(self, age: int, ppid: int, sockets: Any, app: Any, *others: Any) -> None:
         graceful_s = max(1, math.ceil(app.settings.graceful_timeout_s) - 1)  # ends before gunicorn kills the worker
         self.CONFIG_KWARGS = {
-            "loop": "uvloop",
             "ws": "none",
             "lifespan": "on",
             "interface": "asgi3",
@@ -40,16 +63,18 @@ class HttpWorker(UvicornWorker):  # type: ignore[misc]  # uvicorn-worker is not 
         log.propagate = True
         log.setLevel(logging.WARNING)
 
-    def load_wsgi(self) -> None:
-        """Create the application and the factory of its connections. Runs in the worker process."""
-        super().load_wsgi()
+    def run(self) -> None:
+        """Serve until the worker is stopped. Runs in the worker process."""
+        uvloop.run(self._serve_site())
+
+    async def _serve_site(self) -> None:
         server = self.app
         site: Site = self.wsgi
         management = None
         if site.management is not None:
             host, port = self.sockets[-1].getsockname()[:2]
             management = (site.management, (host, port))
-        hub = self.config.http = Hub(
+        hub = Hub(
             site.data,
             management,
             server.settings,
@@ -57,8 +82,8 @@ class HttpWorker(UvicornWorker):  # type: ignore[misc]  # uvicorn-worker is not 
             node_id=server.config.node.id,
         )
         self.config.app = site
-        self.config.load()
-        hub.tls, self.config.ssl = (
-            self.config.ssl,
-            None,
-        )  # otherwise connections would not count until their handshake is over
+        asyncio.get_running_loop().add_signal_handler(signal.SIGQUIT, self.handle_exit, signal.SIGQUIT, None)
+        uvicorn = _Server(self.config, hub)
+        await uvicorn.serve([getattr(each, "sock", each) for each in self.sockets])  # gunicorn wraps those it made
+        if not uvicorn.started:
+            sys.exit(Arbiter.WORKER_BOOT_ERROR)

@@ -14,16 +14,16 @@ from typing import Any, Final
 
 __all__ = ["FailureLog", "ReportingContext"]
 
-LOG_AGAIN_S: Final = 10.0
+LOG_INTERVAL_S: Final = 10.0
 
-_logger = logging.getLogger("raftkv.http")
+_logger = logging.getLogger("raftkv.transport")
 
 
 class ReportingContext:
     """Stands in for the `SSLContext` of one connection, and passes the error and the alert of a failed handshake to
     `report`. To the event loop, that handshake then seems to wait for more data."""
 
-    __class__ = ssl.SSLContext  # type: ignore[assignment]  # `start_tls` checks the type; a real one is slow to make
+    __class__ = ssl.SSLContext  # type: ignore[assignment]  # the loop checks the type; a real one is slow to make
 
     def __init__(self, context: ssl.SSLContext, report: Callable[[ssl.SSLError, bytes], None]) -> None:
         self._context = context
@@ -58,21 +58,21 @@ class ReportingContext:
 
 
 class FailureLog:
-    """Logs each reason at most once in `LOG_AGAIN_S`, because anybody who reaches the port can cause a failure."""
+    """Logs each reason at most once in `LOG_INTERVAL_S`, because anybody who reaches the port can cause a failure."""
 
     def __init__(self) -> None:
         self._quiet_until: dict[str, float] = {}
         self._unlogged: Counter[str] = Counter()
 
-    def log(self, error: ssl.SSLError, peer: tuple[Any, ...] | None, now: float) -> None:
+    def log(self, error: ssl.SSLError, address: str, now: float) -> None:
         reason = _reason(error)
         if now < self._quiet_until.get(reason, now):
             self._unlogged[reason] += 1
             return
-        self._quiet_until[reason] = now + LOG_AGAIN_S
+        self._quiet_until[reason] = now + LOG_INTERVAL_S
         more = self._unlogged.pop(reason, 0)
         others = f" ({more} more since the last such line)" if more else ""
-        _logger.warning("TLS handshake with %s failed: %s%s", peer[0] if peer else "a client", reason, others)
+        _logger.warning("TLS handshake with %s failed: %s%s", address, reason, others)
 
 
 def _reason(error: ssl.SSLError) -> str:

@@ -1,0 +1,44 @@
+"""Asks Linux about a client's connection, for facts that the event loop reports late or never."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import socket
+import struct
+import sys
+import termios
+from typing import Final
+
+__all__ = ["ESTABLISHED", "RECENT_S", "RESET", "queued_bytes", "silent_s", "state_of"]
+
+ESTABLISHED: Final = 1
+RESET: Final = 7
+RECENT_S: Final = 0.1
+"""For this long a connection's state is not asked again, so that busy clients cost no system calls."""
+
+_LAST_DATA_SENT: Final = struct.Struct("44xI")
+"""`tcpi_last_data_sent` of `struct tcp_info`, in milliseconds."""
+
+
+def state_of(transport: asyncio.BaseTransport) -> int:
+    """Return the TCP state. It shows that a client has left while its last requests are still unread."""
+    if transport.is_closing():
+        return RESET
+    if (endpoint := transport.get_extra_info("socket")) is None:
+        return ESTABLISHED
+    return int(endpoint.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0])
+
+
+def silent_s(client: socket.socket) -> float:
+    """Return the time since this side last sent data; for a new connection, the time that it waited for `accept`."""
+    info = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_SENT.size)
+    return int(_LAST_DATA_SENT.unpack(info)[0]) / 1_000
+
+
+def queued_bytes(transport: asyncio.BaseTransport) -> int:
+    """Return the bytes that the kernel has taken for the client and not delivered yet."""
+    endpoint = transport.get_extra_info("socket")
+    if endpoint is None or endpoint.fileno() < 0:
+        return 0
+    return int.from_bytes(fcntl.ioctl(endpoint.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)

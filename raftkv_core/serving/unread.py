@@ -1,0 +1,127 @@
+"""Limits the memory for answers that the clients of one worker have not read yet.
+
+A slow client gets time to read (`write_timeout_s`), but all clients together may leave only `answers_bytes_max`
+unread. One large event goes to all its watchers before any of them can read. So that this closes no connection,
+answers that end alike share their memory.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from time import monotonic
+from typing import Final
+
+__all__ = ["Account", "Backlog", "Unread"]
+
+PIECE_BYTES: Final = 16 << 10
+SHARED_ABOVE: Final = 1 / 8
+"""Part of the limit below which nothing is shared, since finding equal pieces costs more than copying them."""
+STALLED_S: Final = 1.0
+"""Clients that have read nothing for this long are disconnected before any other."""
+
+
+class Unread:
+    """The unread answers of one worker."""
+
+    def __init__(self, bytes_max: int, *, spares_last: bool = False) -> None:
+        """With `spares_last`, a single connection may exceed the limit. Set it if none holds more than one answer."""
+        self.bytes_max = bytes_max
+        self.held_bytes = 0
+        """The memory in use. A shared piece counts once."""
+        self.behind: set[Account] = set()
+        self._spared = int(spares_last)
+        self._pieces: dict[bytes, tuple[bytes, int]] = {}
+        """Each shared piece, with the number of its uses."""
+
+    def share(self, piece: bytes) -> bytes:
+        piece, uses = self._pieces.get(piece, (piece, 0))
+        self._pieces[piece] = piece, uses + 1
+        self.held_bytes += 0 if uses else len(piece)
+        return piece
+
+    def release(self, piece: bytes) -> None:
+        if uses := self._pieces.pop(piece)[1] - 1:
+            self._pieces[piece] = piece, uses
+        else:
+            self.held_bytes -= len(piece)
+
+    def enforce(self) -> None:
+        """Close connections until the rest is within the limit: stalled ones first, and the largest of them first."""
+        while self.held_bytes > self.bytes_max and len(self.behind) > self._spared:
+            stalled_at = monotonic() - STALLED_S
+            slowest = max(self.behind, key=lambda each: (each.read_at < stalled_at, each.unread_bytes))
+            self.behind.remove(slowest)
+            slowest.drop(f"unread answers exceed answers_bytes_max ({self.bytes_max} bytes), and it is the slowest")
+
+
+class Account:
+    """One connection's part of the unread answers."""
+
+    def __init__(self, unread: Unread, drop: Callable[[str], None]) -> None:
+        """`drop(reason)` must close the connection and release all of its bytes before it returns."""
+        self.unread = unread
+        self.drop = drop
+        self.unread_bytes = 0
+        self.read_at = 0.0
+        """When the client last read something, or fell behind."""
+
+    def count(self, more_bytes: int, more_held_bytes: int) -> None:
+        """Note bytes that wait for the client, or no longer wait, and the unshared memory that they take."""
+        if more_bytes < 0 or not self.unread_bytes:
+            self.read_at = monotonic()
+        self.unread_bytes += more_bytes
+        unread = self.unread
+        unread.held_bytes += more_held_bytes
+        if not self.unread_bytes:
+            unread.behind.discard(self)
+        elif more_bytes > 0:
+            unread.behind.add(self)
+            if unread.held_bytes > unread.bytes_max:
+                unread.enforce()
+
+
+class Backlog:
+    """A queue of bytes that wait for a client."""
+
+    __slots__ = ("_account", "_pieces", "size")
+
+    def __init__(self, account: Account) -> None:
+        self.size = 0
+        self._account = account
+        self._pieces: deque[bytes | bytearray] = deque()
+        """Shared pieces are `bytes`."""
+
+    def add(self, data: bytes) -> None:
+        """Append. This may close any connection, also this one."""
+        pieces, unread, length = self._pieces, self._account.unread, len(data)
+        own = length
+        if length >= PIECE_BYTES and unread.held_bytes + length > unread.bytes_max * SHARED_ABOVE:
+            own %= PIECE_BYTES  # cut from the end: answers to different clients begin differently
+        if pieces and isinstance(pieces[-1], bytearray):
+            pieces[-1] += data[:own]
+        elif own:
+            pieces.append(bytearray(data[:own]))
+        if own < length:
+            pieces += [unread.share(data[at : at + PIECE_BYTES]) for at in range(own, length, PIECE_BYTES)]
+        self.size += length
+        self._account.count(length, own)
+
+    def take(self, bytes_max: int) -> bytearray:
+        """Remove and return at least one byte from the start. The backlog must not be empty."""
+        first, unshared = self._pieces.popleft(), 0
+        if isinstance(first, bytes):
+            self._account.unread.release(first)
+            first, unshared = bytearray(first), len(first)
+        taken = first
+        if len(first) > bytes_max:
+            taken = first[:bytes_max]
+            del first[:bytes_max]
+            self._pieces.appendleft(first)
+        self.size -= len(taken)
+        self._account.count(-len(taken), unshared - len(taken))
+        return taken
+
+    def clear(self) -> None:
+        while self._pieces:
+            self.take(self.size)
