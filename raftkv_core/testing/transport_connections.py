@@ -90,7 +90,7 @@ class ConnectionsContract(TransportKit):
     @pytest.mark.parametrize("when", ["at once", "while it is under way"])
     def test_what_was_sent_whole_is_proposed_once(self, served: Served, when: str) -> None:
         """If a client sends a complete request and does not wait for the answer, the command is still proposed
-        once."""
+        once; with `drops_abandoned`, at most once."""
         request = served.put_on_the_wire()
         if when != "at once":
             served.call(served.store.hold)
@@ -99,6 +99,10 @@ class ConnectionsContract(TransportKit):
             if when != "at once":
                 eventually(lambda: served.store.held, "a request that was sent whole must be carried out, which")
         served.call(served.store.release)
+        if when == "at once" and self.drops_abandoned:
+            served.client().get(b"k")
+            assert len(served.store.commands) <= 1, "a request that was sent whole is at most one command"
+            return
         eventually(lambda: served.store.commands, "a request that was sent whole must be carried out, which")
         served.assert_proposed(1, "a request that was sent whole is one command")
         served.assert_goes_on("a client that did not wait")

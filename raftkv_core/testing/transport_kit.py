@@ -155,6 +155,8 @@ class TransportKit(ABC):
     """The features that the protocol offers beyond `put` and `get`. The clients of `connect` must implement them."""
     tells_revisions: ClassVar[bool] = True
     """Whether answers contain the store's revision."""
+    drops_abandoned: ClassVar[bool] = False
+    """True if closing the connection cancels a request, as in gRPC, so that a write may be dropped."""
     keys: ClassVar[str] = r"[\x00-\xff]+"
     """Regular expression for the keys that the protocol can express, such as `r"[!-~]+"` for printable ASCII."""
     own_operations: ClassVar[tuple[Operation, ...]] = ()

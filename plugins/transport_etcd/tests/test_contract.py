@@ -74,6 +74,7 @@ class TestGrpc(TransportContract):
     plugin = replace(ETCD, command=None, load="plugins.transport_etcd.tests.hosting:Hosted")
     settings: ClassVar = {"bind": "127.0.0.1:{port}", "workers": 2, "graceful_timeout_s": 3.0}
     claims = frozenset({"delete", "compare", "range", "watch", "revisions", "credentials"})
+    drops_abandoned = True
 
     def connect(self, address, *, credential):
         return EtcdClient(Grpc(address, token="secret" * credential))
