@@ -58,6 +58,10 @@ class Request(Exchange):
 
     def feed(self, data: bytes) -> None:
         super().feed(data)
+        self.hold_back()
+
+    def hold_back(self) -> None:
+        """Stop reading while the client is far ahead of the route."""
         if self.route.is_stream and len(self.body) > AHEAD_BYTES and not self.is_answered:
             self.connection.input.pause()
 
@@ -112,6 +116,7 @@ class Http1:
 
     def resume(self) -> None:
         if self._request is not None:
+            self._request.hold_back()
             self._request.relieve()
         self.go_on()
 
