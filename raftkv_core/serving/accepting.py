@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import sys
 from collections.abc import Callable, Sequence, Sized
 from contextlib import suppress
 from functools import partial
@@ -21,14 +22,14 @@ from raftkv_core.serving.tcp import silent_s
 from raftkv_core.serving.tls_failures import FailureLog, ReportingContext
 from raftkv_core.standstill import STILL_S
 
-__all__ = ["NOTICE_S", "SPARE", "Acceptor"]
+__all__ = ["NOTICE_S", "Acceptor"]
 
 NOTICE_S: Final = 0.01
 """Time in which the loop notices that clients have left."""
 RETRY_INTERVAL_S: Final = 1.0
 ACCEPTED_AT_ONCE: Final = 64
 SPARE: Final = 64
-"""Connections above the limit, for a protocol that tells them why they are refused."""
+"""TLS connections above the limit that may finish their handshake, to learn why they are refused."""
 NEVER_S: Final = 86_400.0
 """uvloop's timeout for closing TLS. Connections have their own, which spares a client that is still reading."""
 
@@ -50,12 +51,13 @@ class Acceptor:
         *,
         handshake_timeout_s: float,
         alpn: Sequence[str] = (),
-        spare: int = 0,
+        protocol_refuses: bool = False,
     ) -> None:
         """`connect(is_stale)` makes the protocol of a connection, which keeps itself in `connections`. A stale one
         has waited so long, as for a worker that was replaced, that its client may have given up: the protocol must
         refuse the writes that it finds there (`raftkv_core.standstill`).
 
+        With `protocol_refuses`, the protocol refuses clients beyond `connections_max` itself, with a reason.
         Raises ConfigError for unusable certificates."""
         self.connections_max = allow_files(settings.connections_max)
         self.opening: dict[asyncio.Task[None], socket.socket] = {}
@@ -65,10 +67,12 @@ class Acceptor:
         self._connections = connections
         self._count_refused = count_refused
         self._handshake_timeout_s = handshake_timeout_s
-        self._spare = spare
         self._listening: list[asyncio.Task[None]] = []
         self._failures = FailureLog()
         self._tls = settings.tls()
+        self._open_max = self.connections_max
+        if protocol_refuses:
+            self._open_max = sys.maxsize if self._tls is None else self.connections_max + SPARE
         if self._tls is not None and alpn:
             self._tls.set_alpn_protocols(alpn)
 
@@ -109,7 +113,7 @@ class Acceptor:
                 await asyncio.sleep(RETRY_INTERVAL_S)
 
     def _room(self) -> int:
-        return max(0, self.connections_max + self._spare - len(self._connections) - len(self.opening))
+        return max(0, self._open_max - len(self._connections) - len(self.opening))
 
     def _admit(self, client: socket.socket) -> None:
         if not self._room():

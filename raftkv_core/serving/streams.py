@@ -18,7 +18,7 @@ from typing import Any, ClassVar, Final
 from raftkv_core.errors import InvalidRequest, Overloaded, RequestError
 from raftkv_core.interfaces.transport import InProcessTransport, Store
 from raftkv_core.rights import Access, LimitedStore, subject_of
-from raftkv_core.serving.accepting import SPARE, Acceptor
+from raftkv_core.serving.accepting import Acceptor
 from raftkv_core.serving.failures import told
 from raftkv_core.serving.settings import ServingSettings
 from raftkv_core.serving.shared import Figures
@@ -154,7 +154,7 @@ class StreamTransport(InProcessTransport):
             self._clients,
             self.figures.count_refused,
             handshake_timeout_s=settings.request_timeout_s,
-            spare=SPARE,
+            protocol_refuses=True,
         )
         if self.listener is None:
             (self.listener,) = listen(f"transport.{settings.transport}.bind", settings.bind)

@@ -13,7 +13,7 @@ from functools import partial
 
 from uvicorn.server import ServerState
 
-from raftkv_core.serving.accepting import SPARE, Acceptor
+from raftkv_core.serving.accepting import Acceptor
 from raftkv_transport_http_falcon.connections.common import Common
 from raftkv_transport_http_falcon.connections.connection import ServerConnection
 
@@ -34,7 +34,7 @@ class Hub(Common):
             server_state.connections,
             self.metrics.count_refused,
             handshake_timeout_s=self.limits.header_timeout_s,
-            spare=SPARE,
+            protocol_refuses=True,
         )
         for listener in listeners:
             self.acceptor.start(listener)
