@@ -57,7 +57,18 @@ class Pause(NamedTuple):
 class Call(Generic[T]):
     """A request and a function that reads its answer."""
 
-    __slots__ = ("absent", "in_turn", "read", "request", "sent", "timeout", "tried", "waits")
+    __slots__ = (
+        "absent",
+        "in_turn",
+        "only_reads",
+        "read",
+        "request",
+        "sent",
+        "timeout",
+        "tried",
+        "waits",
+        "with_wait",
+    )
 
     def __init__(
         self,
@@ -68,12 +79,16 @@ class Call(Generic[T]):
         in_turn: bool = False,
         absent: Mapping[str, T] | None = None,
         waits: float = 0.0,
+        with_wait: Callable[[float], Request] | None = None,
+        only_reads: bool = False,
     ) -> None:
         """`timeout`: seconds; None: the client's.
 
         in_turn: give the request an idempotency key, because applying it twice would do harm.
         absent: the error codes that are results here, with the value to return for each.
         waits: seconds that the request asks the node to wait for an event.
+        with_wait: makes the request for a retry, which waits only for the rest of that time.
+        only_reads: the request changes nothing, although it is no GET.
         """
         self.request = request
         self.read = read
@@ -81,6 +96,8 @@ class Call(Generic[T]):
         self.in_turn = in_turn
         self.absent = absent or {}
         self.waits = waits
+        self.with_wait = with_wait
+        self.only_reads = only_reads or request.method == "GET"
         self.tried = 0
         self.sent = 0.0
         """When the last attempt began, by the clock passed to `attempts`."""
@@ -134,7 +151,7 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
                 if error.code == "turn_passed" and (not is_unknown or clock() - began < _remembered_s(answer)):
                     turn, is_unknown = Turn(), False
                     continue
-            if error.outcome == "unknown" and call.request.method == "GET":  # a proxy's page; a read changes nothing
+            if error.outcome == "unknown" and call.only_reads:  # a proxy's page; a read changes nothing
                 error = Unavailable(str(error), code=error.code, retryable=error.retryable)
             is_unknown = is_unknown or error.outcome == "unknown"
             if error.retryable:
@@ -152,6 +169,9 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
                 raise error from None  # its message includes that of the connection's error
             if pause:
                 yield Pause(pause)
+            if call.with_wait is not None:
+                call.waits = max(0.001, call.waits - (clock() - call.sent))
+                call.request = call.with_wait(call.waits)
     except GeneratorExit:  # it was cancelled
         if turn:
             nodes.turns.given_up.add(turn)
@@ -205,7 +225,7 @@ def silence(node: Node, raised: OSError, call: Call[Any]) -> RequestError:
             code="unreachable",
             retryable=not isinstance(raised.__cause__, ValueError),
         )
-    if call.request.method == "GET":
+    if call.only_reads:
         return Unavailable(f"{node.url} did not answer ({reason})", code="no_answer", retryable=True)
     return OutcomeUnknown(
         f"{node.url} did not answer ({reason}); the change may have been made, so check before repeating it",

@@ -106,11 +106,12 @@ class Watching:
             try:
                 if not self.has_begun or (self._catch_up and self._keys is None):
                     yield from self._begin(patience)
-                return (yield from self._changes(left))
-            except Compacted:
-                if self._keys is None:  # without them, deletions cannot be found
-                    raise
-                return (yield from self._difference())
+                try:
+                    return (yield from self._changes(left))
+                except Compacted:
+                    if self._keys is None:  # without them, deletions cannot be found
+                        raise
+                    return (yield from self._difference(patience))
             except RequestError as error:
                 yield self._pause(error, until - clock())
         return []
@@ -141,10 +142,12 @@ class Watching:
         return entries, pages.revision
 
     def _changes(self, left: float) -> Steps[list[Change]]:
+        def request(wait: float) -> Request:
+            return Request("GET", f"/v1/changes{query(**self._bounds, after=self.revision, wait_s=wait, limit=PAGE)}")
+
         wait = min(left, WAIT_S)
-        target = f"/v1/changes{query(**self._bounds, after=self.revision, wait_s=wait, limit=PAGE)}"
         timeout = min(wait + self._operations.timeout, left + ANSWER_S)
-        call = Call(Request("GET", target), document, timeout=timeout, waits=wait)
+        call = Call(request(wait), document, timeout=timeout, waits=wait, with_wait=request)
         page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
         changes = [_change(row) for row in page["changes"]]
         if self._keys is not None:
@@ -153,9 +156,9 @@ class Watching:
         self._next = page["revision"]
         return changes
 
-    def _difference(self) -> Steps[list[Change]]:
+    def _difference(self, timeout: float | None) -> Steps[list[Change]]:
         """Compare two lists to replace the changes that are no longer kept."""
-        entries, revision = yield from self._list(None, None, keys_only=False)
+        entries, revision = yield from self._list(None, timeout, keys_only=False)
         keys = {entry.key for entry in entries}
         gone = [Change("delete", key, b"", revision, True) for key in sorted((self._keys or set()) - keys)]
         put = [

@@ -198,9 +198,12 @@ class Claim(Hold):
 
     def _call(self, wait: float, timeout: float | None) -> Call[None]:
         """Retries share an idempotency key: after a lost answer, a second claim would compete with the first."""
-        options = query(ttl_s=self.ttl, wait_s=wait or None, holder=self._holder, **self._terms)
-        request = Request("POST", self._path + options, {"idempotency-key": self._asked})
-        return Call(request, self._note, timeout=timeout, waits=wait)
+
+        def request(wait: float) -> Request:
+            options = query(ttl_s=self.ttl, wait_s=wait or None, holder=self._holder, **self._terms)
+            return Request("POST", self._path + options, {"idempotency-key": self._asked})
+
+        return Call(request(wait), self._note, timeout=timeout, waits=wait, with_wait=request if wait else None)
 
     def give_back(self) -> Steps[bool]:
         """Release the claim, even one that may have been granted just as the caller gave up.

@@ -10,6 +10,7 @@ arrive after the second one, and would then undo other clients' writes in betwee
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 from operator import index
 from typing import Literal, TypeVar
@@ -107,8 +108,11 @@ class Operations:
         timeout: float | None = None,
     ) -> Steps[Transacted]:
         headers = {"content-type": "application/json"}
-        request = Request("POST", "/v1/txn", headers, transactions.encode(when, then, otherwise))
-        return attempts(self.nodes, Call(request, transactions.decode, timeout=timeout, in_turn=True), self.timeout)
+        transaction = {"compare": list(when), "then": list(then), "else": list(otherwise)}
+        request = Request("POST", "/v1/txn", headers, json.dumps(transaction).encode())
+        only_reads = transactions.only_reads(transaction)
+        call = Call(request, transactions.decode, timeout=timeout, in_turn=not only_reads, only_reads=only_reads)
+        return attempts(self.nodes, call, self.timeout)
 
     def keep_alive(self, lease: str | Leased, *, timeout: float | None = None) -> Steps[bool]:
         request = Request("POST", f"/v1/leases/{quoted(lease_id(lease) or '')}")

@@ -9,8 +9,7 @@ db.txn(
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, Literal
 
 from raftkv_client.errors import OutcomeUnknown
@@ -63,8 +62,12 @@ def _row(key: Data, **fields: Any) -> dict[str, Any]:
     return row
 
 
-def encode(when: Iterable[Compare], then: Iterable[Operation], otherwise: Iterable[Operation]) -> bytes:
-    return json.dumps({"compare": list(when), "then": list(then), "else": list(otherwise)}).encode()
+def only_reads(transaction: Any) -> bool:
+    """Return whether the document of a transaction has no write in any branch. False if it is malformed."""
+    try:
+        return all(each["op"] == "get" for branch in ("then", "else") for each in transaction.get(branch, ()))
+    except (AttributeError, KeyError, TypeError):
+        return False
 
 
 def decode(answer: Incoming) -> Transacted:

@@ -175,11 +175,14 @@ class Cluster(Client):
         headers: Mapping[str, str] | None = None,
         *,
         read: Callable[[Incoming], T],
+        only_reads: bool = False,
     ) -> T:
-        """Send a write that is applied once, by the idempotency key in `headers`, or else by one of the client's."""
+        """Send a write that is applied once, by the idempotency key in `headers`, or else by one of the client's. A
+        transaction that `only_reads` needs none."""
         headers = headers or {}
+        in_turn = not only_reads and "idempotency-key" not in headers
         call = Call(
-            Request(method, target, headers, body), read, timeout=None, in_turn="idempotency-key" not in headers
+            Request(method, target, headers, body), read, timeout=None, in_turn=in_turn, only_reads=only_reads
         )
         return self._sockets.run(attempts(self._operations.nodes, call, self._operations.timeout))
 

@@ -15,6 +15,7 @@ from typing import Annotated, cast
 
 import typer
 
+from raftkv_client import transactions
 from raftkv_client.cli.asking import AlwaysJson, Connect, Json, asking, document
 from raftkv_client.cli.printing import shown, tell, write
 from raftkv_client.errors import ClientError, InvalidRequest
@@ -156,8 +157,12 @@ def txn(
     except OSError as error:
         raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
     headers = {"content-type": "application/json", **write_headers(None, idempotency_key)}
+    try:  # with a key, an empty transaction is a write: it uses the key up
+        only_reads = not idempotency_key and transactions.only_reads(json.loads(body))
+    except (ValueError, RecursionError):  # the node says what is wrong with it
+        only_reads = False
     with connect() as db:
-        done = db.write("POST", "/v1/txn", body, headers, read=document)
+        done = db.write("POST", "/v1/txn", body, headers, read=document, only_reads=only_reads)
     typer.echo(json.dumps(done))
     if not done.get("succeeded", True):
         raise typer.Exit(1)

@@ -279,3 +279,17 @@ def test_a_node_is_left_for_its_own_failures_only() -> None:
         carry_out([answer(412, "precondition_failed")], nodes=nodes)
     assert carry_out([UNKNOWN, DONE], nodes=nodes) == (204, ["a", "b"])
     assert carry_out([DONE], nodes=nodes) == (204, ["b"])
+
+
+def test_a_retry_waits_only_for_the_rest_of_the_time() -> None:
+    """Otherwise the call's timeout would end it at a healthy node, with an unknown outcome."""
+    waits: list[float] = []
+
+    def request(wait: float) -> Request:
+        waits.append(wait)
+        return Request("GET", f"/{wait:g}")
+
+    call = Call(request(5), lambda got: got.status, timeout=10, waits=5, with_wait=request)
+    assert carry_out([NO_LEADER, DONE], call=call) == (204, ["a", "b"])
+    assert waits == [5, pytest.approx(4.99)]
+    assert call.request.target == "/4.99"

@@ -92,6 +92,23 @@ def test_a_watch_outlasts_every_call(db: Client, served: Any, monkeypatch: pytes
         assert next(hasty.watch(after=0)) == Change("put", "a", b"x", revision)
 
 
+def test_a_watch_outlasts_a_failure_while_it_catches_up(
+    db: Client, served: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The list that replaces compacted changes needs a quorum, which may be missing at that moment."""
+    watch, difference = db.watch(), batches.Watching._difference
+
+    def fail_once(*_arguments: Any) -> None:
+        monkeypatch.setattr(batches.Watching, "_difference", difference)
+        raise batches.RequestError("no quorum", retryable=True)
+
+    monkeypatch.setattr(batches.Watching, "_difference", fail_once)
+    monkeypatch.setattr(batches, "Pause", lambda _seconds: Pause(0.0))
+    db.put("a", "x")
+    served.store.compact(db.put("a", "y"))
+    assert next(watch) == Change("put", "a", b"y", 2, True)
+
+
 def test_changes_that_are_gone_are_told_by_what_they_came_to(db: Client, served: Any) -> None:
     """This includes deleted keys, which no list contains."""
     for key in ("a/gone", "a/same", "a/set"):

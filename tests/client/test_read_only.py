@@ -1,0 +1,38 @@
+"""A transaction without writes is sent as a read."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from plugins.transport_http_falcon.tests.conftest import run_at
+from raftkv_client import Client, OutcomeUnknown, Unavailable
+from raftkv_client import transactions as t
+from raftkv_client.turns import Turn
+from raftkv_core import errors
+
+pytestmark = pytest.mark.http
+
+
+def test_it_settles_no_abandoned_write(db: Client, served: Any) -> None:
+    """It cannot undo one. A write in the branch that is not taken still makes it a write."""
+    db._operations.nodes.turns.given_up.add(Turn())
+    assert db.txn(then=[t.get("a")]).results == [[]]
+    assert served.store.commands == []
+    db.txn(then=[t.get("a")], otherwise=[t.put("a", "x")])
+    assert len(served.store.commands) == 2
+
+
+def test_its_failure_is_never_unknown(db: Client, served: Any) -> None:
+    """The client and the command both say that nothing was changed."""
+    served.store.error = errors.OutcomeUnknown("no answer", retryable=False)
+    with pytest.raises(Unavailable):
+        db.txn(then=[t.get("a")])
+    with pytest.raises(OutcomeUnknown):
+        db.txn(then=[t.delete("a")])
+    url = f"http://127.0.0.1:{served.port}"
+    read, write = (
+        run_at(url, "txn", stdin=b'{"then": [{"op": "%b", "key": "a"}]}' % op) for op in (b"get", b"delete")
+    )
+    assert (read.returncode, write.returncode) == (4, 5)
