@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 
 from raftkv_core.errors import Compacted, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
@@ -10,6 +11,7 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_core.machine import commands
 from raftkv_core.machine.query import only_reads
 from raftkv_core.machine.records import decode_record
+from raftkv_core.pauses import build_from
 from raftkv_core.rights import LimitedStore
 from raftkv_core.values import carried_out
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
@@ -53,7 +55,10 @@ class Keys:
             node.header(await node.revision())
             return await self.range(store, request)
         response = pb.RangeResponse(header=node.header(revision))
-        fill(response, request, rows, count)
+        if len(rows) > 1:
+            await build_from(rows, partial(fill, response, request, rows, count))
+        else:
+            fill(response, request, rows, count)
         return response
 
     async def _rows(
@@ -99,7 +104,8 @@ class Keys:
             outcome = carried_out(await store.propose(commands.delete(request.key, want_previous=request.prev_kv)))
             deleted, rows = outcome.payload
         response = pb.DeleteRangeResponse(header=self._node.header(outcome.revision), deleted=deleted)
-        add_rows(response.prev_kvs, decoded(rows))
+        if rows:
+            await build_from(rows, lambda: add_rows(response.prev_kvs, decoded(rows)))
         return response
 
     async def txn(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse:
@@ -107,7 +113,8 @@ class Keys:
         if not self._node.newest_told:  # Go's locks wait for ever if their key has revision 1
             await self._node.revision()
         outcome = await transactions.execute(store.query if only_reads(command) else store.propose, command)
-        return transactions.response_to(request, outcome.payload, self._node.header(outcome.revision))
+        header = self._node.header(outcome.revision)
+        return await build_from(outcome.payload, partial(transactions.response_to, request, outcome.payload, header))
 
     async def compact(self, store: LimitedStore, request: pb.CompactionRequest) -> pb.CompactionResponse:
         store.require("admin")

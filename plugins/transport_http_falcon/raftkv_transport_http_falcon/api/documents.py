@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from itertools import count
 from typing import Any, Final
 
@@ -20,7 +19,11 @@ __all__ = ["decode_json", "decode_msgpack", "read_document"]
 _MAPS_MAX: Final = 1 + 3 * TXN_OPERATIONS_MAX
 """The number of maps in the largest transaction, with its conditions and both lists of operations."""
 _FIELDS_MAX: Final = 1_000
-_TEXT: Final = re.compile(rb'"[^"]*"?')
+_ALL_FIELDS_MAX: Final = 16 * _MAPS_MAX
+_ELEMENTS_MAX: Final = 250_000
+"""More than the ids of leases that fit into a body of the default size."""
+_MARKS_MAX: Final = {b"[": _MAPS_MAX, b"{": _MAPS_MAX, b":": _ALL_FIELDS_MAX, b",": _ELEMENTS_MAX}
+"""The characters by which JSON's lists, maps, fields and elements are counted."""
 
 
 async def read_document(req: Request) -> Any:
@@ -39,11 +42,12 @@ async def read_document(req: Request) -> Any:
 
 def decode_json(data: bytes) -> Any:
     """Decode JSON. Raises ValueError, DecodeError, RecursionError, Problem."""
-    if (
-        data.count(b"[") > _MAPS_MAX or data.count(b"{") > _MAPS_MAX
-    ):  # count again without strings, which may contain any number
-        bare = _TEXT.sub(b"", data.replace(rb"\\", b"").replace(rb"\"", b""))
-        _check_number(bare.count(b"["), bare.count(b"{"))
+    if len(data) > _MAPS_MAX and any(data.count(mark) > most for mark, most in _MARKS_MAX.items()):
+        # Count again without strings, which may contain any number.
+        unescaped = data.replace(rb"\\", b"").replace(rb"\"", b"")
+        _check_number(elements=unescaped.count(b'"') // 2)
+        bare = b"".join(unescaped.split(b'"')[::2])
+        _check_number(*map(bare.count, _MARKS_MAX))
     msgspec.json.decode(data)  # stricter than json, but accepts duplicate fields
     return _JSON.decode(data.decode())
 
@@ -56,14 +60,16 @@ def no_extension(code: int, _data: bytes) -> Any:
 def decode_msgpack(data: bytes, **limits: int) -> Any:
     """Decode msgpack. `limits`: those of `msgpack.unpackb`. Raises ValueError, UnpackException, RecursionError,
     Problem."""
-    lists, maps = count(1), count(1)
+    lists, maps, fields = count(1), count(1), 0
 
     def few_lists(entries: list[Any]) -> list[Any]:
-        _check_number(next(lists), 0)
+        _check_number(lists=next(lists), elements=len(entries))
         return entries
 
     def few_maps(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
-        _check_number(0, next(maps))
+        nonlocal fields
+        fields += len(pairs)
+        _check_number(maps=next(maps), fields=fields)
         return unique_fields(pairs)
 
     return msgpack.unpackb(
@@ -75,13 +81,15 @@ def decode_msgpack(data: bytes, **limits: int) -> Any:
     )
 
 
-def _check_number(lists: int, maps: int) -> None:
-    """Raise ValueError or Problem 413 for more lists or maps than any request needs. An empty one takes only one to
-    three bytes, but costs as much to decode as a long text."""
+def _check_number(lists: int = 0, maps: int = 0, fields: int = 0, elements: int = 0) -> None:
+    """Raise ValueError or Problem 413 for more parts than any request needs. An empty one takes only one to three
+    bytes, but costs as much to decode as a long text."""
     if maps > _MAPS_MAX:
         raise Problem(413, "txn_too_large", f"a document may contain at most {_MAPS_MAX} maps")
     if lists > _MAPS_MAX:
         raise ValueError(f"it has more than {_MAPS_MAX} lists")
+    if fields > _ALL_FIELDS_MAX or elements > _ELEMENTS_MAX:
+        raise ValueError(f"it has more than {_ALL_FIELDS_MAX} fields or {_ELEMENTS_MAX} elements; send it in parts")
 
 
 def unique_fields(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:

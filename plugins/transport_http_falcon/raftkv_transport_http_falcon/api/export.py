@@ -20,6 +20,7 @@ from raftkv_core.errors import RequestError, StorageError
 from raftkv_core.interfaces.transport import Range
 from raftkv_transport_http_falcon.api.answers import NDJSON, read_headers, row_of
 from raftkv_transport_http_falcon.api.description import SEEN, Answer, reads
+from raftkv_transport_http_falcon.api.large import in_parts
 from raftkv_transport_http_falcon.api.pages import newest, read_page
 from raftkv_transport_http_falcon.api.parameters import RANGE, READ
 from raftkv_transport_http_falcon.api.ranges import above, continued, read_range
@@ -63,9 +64,10 @@ async def _lines(
 ) -> AsyncIterator[bytes]:
     """The body, page by page. The next page is read when the client has received the previous one."""
     count = 0
-    encode = msgspec.json.Encoder().encode_lines
     while page.rows:
-        yield encode([row_of(key, record, binary=False) for key, record in page.rows])
+        lines = (msgspec.json.encode(row_of(key, record, binary=False)) + b"\n" for key, record in page.rows)
+        async for part in in_parts(lines):
+            yield part
         count += len(page.rows)
         if not page.more:
             break

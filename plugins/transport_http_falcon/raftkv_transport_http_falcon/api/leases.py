@@ -16,11 +16,13 @@ from falcon.asgi import Response
 from raftkv_core.interfaces.transport import Lease, Store
 from raftkv_core.limits import COMMAND_KEYS_MAX
 from raftkv_core.machine import commands
+from raftkv_core.pauses import build_from
 from raftkv_core.values import carried_out
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, key_row, read_headers, respond, wants_msgpack
 from raftkv_transport_http_falcon.api.description import SEEN, Answer, document, reads, writes
 from raftkv_transport_http_falcon.api.documents import read_document
+from raftkv_transport_http_falcon.api.large import respond_with
 from raftkv_transport_http_falcon.api.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem
@@ -130,12 +132,12 @@ class KeepaliveResource(Resource):
         names = body.get("leases") if isinstance(body, dict) and len(body) == 1 else None
         if not isinstance(names, list) or not names or not all(isinstance(name, str) for name in names):
             raise Problem(400, "malformed_body", 'the body must list leases: {"leases": ["5d1c", …]}')
-        leases = [read_lease(name) for name in names]
+        leases = await build_from(names, lambda: [read_lease(name) for name in names])
         found: list[int] = []
         for at in range(0, len(leases), COMMAND_KEYS_MAX):
             found += await _keep_alive(req.store, leases[at : at + COMMAND_KEYS_MAX], timeout_s)
-        rows = [{"lease": name, "ttl_s": ttl_ms / 1_000} for name, ttl_ms in zip(names, found, strict=True)]
-        respond(req, resp, {"leases": rows})
+        rows = ({"lease": name, "ttl_s": ttl_ms / 1_000} for name, ttl_ms in zip(names, found, strict=True))
+        await respond_with(req, resp, names, lambda: {"leases": [*rows]})
 
 
 async def _keep_alive(store: Store, leases: list[int], timeout_s: float | None) -> list[int]:

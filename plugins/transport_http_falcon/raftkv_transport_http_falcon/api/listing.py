@@ -14,6 +14,7 @@ from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import key_row, put_bytes, read_headers, respond, row_of, wants_msgpack
 from raftkv_transport_http_falcon.api.description import SEEN, document, reads, writes
 from raftkv_transport_http_falcon.api.folders import Folders
+from raftkv_transport_http_falcon.api.large import respond_with
 from raftkv_transport_http_falcon.api.pages import newest, read_page
 from raftkv_transport_http_falcon.api.parameters import RANGE, READ
 from raftkv_transport_http_falcon.api.ranges import above, continued, read_range
@@ -74,7 +75,7 @@ class RangeResource(Resource):
             put_bytes(answer, "after", last, binary=binary)
             answer["next"] = _next_link(query, last, as_of)
         resp.set_headers(read_headers(page.info))
-        respond(req, resp, answer)
+        await respond_with(req, resp, page.rows, lambda: answer)
 
     on_head = on_get
 

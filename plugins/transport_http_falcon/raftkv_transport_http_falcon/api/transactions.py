@@ -26,9 +26,10 @@ from raftkv_core.machine.query import only_reads
 from raftkv_core.machine.records import decode_record
 from raftkv_core.values import carried_out
 from raftkv_transport_http_falcon.api import shapes
-from raftkv_transport_http_falcon.api.answers import CONTENT_TYPE, JSON, MSGPACK, respond, row_of, wants_msgpack
+from raftkv_transport_http_falcon.api.answers import CONTENT_TYPE, JSON, MSGPACK, row_of, wants_msgpack
 from raftkv_transport_http_falcon.api.description import document, writes
 from raftkv_transport_http_falcon.api.documents import read_document
+from raftkv_transport_http_falcon.api.large import respond_with
 from raftkv_transport_http_falcon.api.leases import lease_id, read_lease
 from raftkv_transport_http_falcon.api.parameters import TTL_S_MAX
 from raftkv_transport_http_falcon.api.requests import Request
@@ -94,7 +95,7 @@ class TransactionResource(Resource):
                 for operation, result in zip(then if succeeded else otherwise, results, strict=True)
             ]
         resp.set_header("raftkv-revision", str(outcome.revision))
-        respond(req, resp, answer)
+        await respond_with(req, resp, outcome.payload, lambda: answer)
 
 
 class _Table:

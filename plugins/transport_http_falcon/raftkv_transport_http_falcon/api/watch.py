@@ -23,9 +23,10 @@ from raftkv_core.errors import InvalidRequest, NotApplied, RequestError
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import ChangesPage, LeaderMonitor, Store
 from raftkv_transport_http_falcon.api import shapes
-from raftkv_transport_http_falcon.api.answers import EVENTS, change_row, respond, wants_msgpack
+from raftkv_transport_http_falcon.api.answers import EVENTS, change_row, wants_msgpack
 from raftkv_transport_http_falcon.api.description import Answer, document, reads
 from raftkv_transport_http_falcon.api.events import Events, event, resume_point
+from raftkv_transport_http_falcon.api.large import STEP_BYTES, respond_with
 from raftkv_transport_http_falcon.api.parameters import RANGE
 from raftkv_transport_http_falcon.api.ranges import read_range
 from raftkv_transport_http_falcon.api.requests import REVISION_MAX, Request
@@ -122,9 +123,9 @@ class ChangesResource(Resource):
                 page = await _wait(page, pages, wait_s)
         binary = wants_msgpack(req)
         with_previous = query.flag("previous")
-        rows = [change_row(change, binary=binary, with_previous=with_previous) for change in page.changes]
+        rows = (change_row(change, binary=binary, with_previous=with_previous) for change in page.changes)
         resp.set_header("raftkv-revision", str(page.revision))
-        respond(req, resp, {"revision": page.revision, "changes": rows})
+        await respond_with(req, resp, page, lambda: {"revision": page.revision, "changes": [*rows]})
 
 
 def _resumed(last: str) -> int:
@@ -189,16 +190,20 @@ async def _events(
 
     Pages are dropped before they are sent, because a slow client would keep them in memory for long."""
     try:
-        part = [_RETRY + events.of(page, with_previous=with_previous) + resume_point(page)]
-        del page
-        yield part.pop()
+        parts = [_RETRY]
+        if page.changes:
+            parts += await events.of(page, with_previous=with_previous)
+        parts.append(resume_point(page))
         guard = leader.guard()
         while True:
+            del page
+            while parts:
+                if len(parts[0]) >= STEP_BYTES:  # all watchers of a large event would write it in the same turn
+                    await events.pause()
+                yield parts.pop(0)
             with guard:
-                following = await anext(pages)
-            part.append(events.of(following, with_previous=with_previous) or resume_point(following))
-            del following
-            yield part.pop()
+                page = await anext(pages)
+            parts += await events.of(page, with_previous=with_previous)
     except RequestError as error:
         yield event("error", from_error(error).body())
     finally:
