@@ -18,6 +18,7 @@ T = TypeVar("T")
 PAGE: Final = 1_000
 WAIT_S: Final = 15.0
 """How long a node may wait for changes before it answers. This also limits how late a hung node is noticed."""
+RETRY_INTERVAL_S: Final = 0.5
 ANSWER_S: Final = 1.0
 """How long after the caller's time limit an answer may still arrive."""
 
@@ -96,7 +97,9 @@ class Watching:
             try:
                 yield from self._begin()
             except RequestError as error:
-                yield self._pause(error)
+                if not self._may_retry(error):
+                    raise
+                yield Pause(RETRY_INTERVAL_S)
 
     def following(self, wait: float = math.inf) -> Steps[list[Change] | None]:
         self.revision = self._next
@@ -113,14 +116,14 @@ class Watching:
                         raise
                     return (yield from self._difference(patience))
             except RequestError as error:
-                yield self._pause(error, until - clock())
+                if not self._may_retry(error):
+                    raise
+                yield Pause(max(0.0, min(RETRY_INTERVAL_S, until - clock())))
         return []
 
-    def _pause(self, error: RequestError, left: float = math.inf) -> Pause:
-        """The pause before a retry. Raises the error if a retry would not help, or if no node has ever answered."""
-        if not error.retryable or not self._operations.nodes.have_answered:
-            raise error
-        return Pause(max(0.0, min(0.5, left)))
+    def _may_retry(self, error: RequestError) -> bool:
+        """Return whether a retry may help. If no node has ever answered, the address may be wrong."""
+        return error.retryable and self._operations.nodes.have_answered
 
     def _begin(self, timeout: float | None = None) -> Steps[None]:
         if self.has_begun and self.revision == 0:  # the store was empty
