@@ -9,7 +9,7 @@ import pytest
 from google.protobuf import json_format
 from raftkv_transport_etcd.calls import gateway
 from raftkv_transport_etcd.calls.documents import document_of, message_of
-from raftkv_transport_etcd.connections.exchange import AHEAD_BYTES, Exchange
+from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
 from plugins.transport_etcd.tests.clients import read_all
@@ -175,10 +175,14 @@ def test_an_unfinished_document_of_a_stream_times_out(server):
 def test_a_stream_that_sends_ahead_is_slowed_and_not_failed(server):
     """The server stops reading while it is busy with earlier documents."""
     body = b'{"create_request":{"key":"YQ=="}}' + b" " * (4 << 20) + b'{"create_request":{"key":"Yg=="}}'
+
+    def is_held_back():
+        return any(connection.input._is_paused for connection in server.worker.connections)
+
     server.call(server.store.hold)
     with ThreadPoolExecutor(1) as pool:
         asking = pool.submit(ask, server, "POST", "/v3/watch", body)
-        eventually(lambda: server.worker.bodies_bytes > AHEAD_BYTES, "the documents")
+        eventually(lambda: server.store.held and server.call(is_held_back), "a pause")
         server.let_pass(3_600)
         server.call(server.store.calm)
         assert all(json.loads(asking.result().readline())["result"]["created"] for _ in range(2))

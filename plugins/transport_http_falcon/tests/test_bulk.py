@@ -142,7 +142,7 @@ class TestExport:
             connection.sendall(b"GET /v1/export HTTP/%b\r\nHost: localhost\r\n\r\n" % version)
             if event == "half-closed at once":
                 connection.shutdown(socket.SHUT_WR)
-            eventually(lambda: for_each(lambda each: each.is_write_paused) == [True], "a full buffer")
+            eventually(lambda: for_each(lambda each: each.output.is_full) == [True], "a full buffer")
             if event == "half-closed later":
                 connection.shutdown(socket.SHUT_WR)
             elif event == "the node stops":
@@ -150,7 +150,7 @@ class TestExport:
             tail = b""
             while part := connection.recv(1 << 20):
                 tail = tail[-50:] + part
-                for_each(lambda each: each.is_write_paused or each.expire(served.loop.time() + 5))
+                for_each(lambda each: each.output.is_full or each.expire(served.loop.time() + 5))
         assert b'"rows":100}\n' in tail
 
 
