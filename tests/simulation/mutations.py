@@ -25,7 +25,6 @@ from raftkv_consensus_pysyncobj.raft import Raft
 from raftkv_consensus_pysyncobj.rounds import Rounds
 from raftkv_consensus_pysyncobj.snapshot_transfer import Streams
 from raftkv_consensus_pysyncobj.votes import Votes
-from raftkv_core.reading.stretches import Stretch
 
 from raftkv_client import attempts
 from raftkv_core import standstill
@@ -47,6 +46,7 @@ from raftkv_core.node.machine import NodeMachine
 from raftkv_core.node.proposer import Proposer
 from raftkv_core.node.watched import Watched
 from raftkv_core.reading.feed import Feed
+from raftkv_core.reading.stretches import Stretch
 from tests.simulation.watchers import Planted
 from tests.simulation.world import HOLDERS, WATCHERS, WRITERS
 
