@@ -28,8 +28,10 @@ WRITERS: Final = 6
 DELETED_KEYS: Final = 50_000
 LEASED_KEYS: Final = 5_000
 RANGES: Final = 5_000
-PUTS: Final = 125
-"""Puts in each transaction that makes keys; etcd allows 128."""
+PUTS: Final = 1_000
+"""Puts in each transaction that makes keys."""
+PARTS: Final = 20
+"""Nested transactions that share those puts, because etcd allows 128 operations in one."""
 WATCHED_WRITES: Final = 300
 PASSING: Final = frozenset({0, 429, 503, 504})
 """Statuses after which a request is repeated; 0 stands for no answer."""
@@ -106,7 +108,9 @@ def watch_many_ranges(run: Run) -> None:
 def _fill(run: Run, count: int, lease: int = 0) -> None:
     for first in range(0, count, PUTS):
         keys = (f"{AUDITED}{number:06}" for number in range(first, first + PUTS))
-        _served(run, "kv/txn", {"success": [{"request_put": {"key": _text(key), "lease": lease}} for key in keys]})
+        puts = [{"request_put": {"key": _text(key), "lease": lease}} for key in keys]
+        parts = [{"request_txn": {"success": puts[part::PARTS]}} for part in range(PARTS)]
+        _served(run, "kv/txn", {"success": parts})
 
 
 def _served(run: Run, path: str, request: dict[str, Any], *, repeated: str | None = None) -> dict[str, Any]:
