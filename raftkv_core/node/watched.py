@@ -18,7 +18,7 @@ from typing import Final, Protocol
 
 from raftkv_core.node.early import ReadChange, early_pages
 from raftkv_core.reading.ranges import Range, Ranges
-from raftkv_core.reading.stretches import Stretch, Stretches
+from raftkv_core.reading.stretches import Stretch, Stretches, stretches_of
 from raftkv_core.values import ChangesPage
 
 __all__ = ["Watched", "Watcher"]
@@ -149,9 +149,10 @@ class Watched:
                 self._note(self._search(changes), {})
             elif places:
                 early = {wanted: some for wanted, some in places.items() if self._wants_early(wanted)}
-                stretches = [
-                    Stretch(wanted, changes[some[0]][0] - 1, changes[some[-1]][0]) for wanted, some in places.items()
-                ]
+                stretches = {
+                    wanted: stretches_of(wanted, [changes[place][0] for place in some])
+                    for wanted, some in places.items()
+                }
                 self._note(stretches, early_pages(changes, early, read))
         except Exception:
             _logger.exception("changes were not passed to watches, which read them from storage instead")
@@ -171,32 +172,33 @@ class Watched:
                 return None
         return places
 
-    def _search(self, changes: Sequence[tuple[int, bytes]]) -> list[Stretch]:
-        """Return a stretch for each range that has changes."""
+    def _search(self, changes: Sequence[tuple[int, bytes]]) -> dict[Range, list[Stretch]]:
+        """Return the stretches of each range that has changes."""
         by_key = sorted(changes, key=itemgetter(1))
         revisions, keys = [*map(itemgetter(0), by_key)], [*map(itemgetter(1), by_key)]
-        found = []
+        found = {}
         for wanted in self.ranges:
             start, end = wanted
             low = bisect_left(keys, start)
             high = len(keys) if end is None else bisect_left(keys, end, low)
-            if low < high:
-                some = revisions[low:high] if high - low <= EXACT_CHANGES_MAX else [changes[0][0], changes[-1][0]]
-                found.append(Stretch(wanted, min(some) - 1, max(some)))
+            if high - low > EXACT_CHANGES_MAX:
+                found[wanted] = [Stretch(wanted, changes[0][0] - 1, changes[-1][0])]
+            elif low < high:
+                found[wanted] = stretches_of(wanted, sorted(revisions[low:high]))
         return found
 
     def _wants_early(self, wanted: Range) -> bool:
         return any(subscriber.ranges[wanted] for subscriber in self.ranges[wanted].watchers.values())
 
-    def _note(self, stretches: Sequence[Stretch], pages: dict[Range, ChangesPage]) -> None:
+    def _note(self, stretches: dict[Range, list[Stretch]], pages: dict[Range, ChangesPage]) -> None:
         """Keep the stretches for the next report, and send the early pages."""
         needs_commit = False
-        for stretch in stretches:
-            wanted = stretch.wanted
+        for wanted, some in stretches.items():
             watched, page = self.ranges[wanted], pages.get(wanted)
-            after, watched.last = watched.last, max(watched.last, stretch.last)
+            after, watched.last = watched.last, max(watched.last, some[-1].last)
             for watcher, subscriber in watched.watchers.items():
-                subscriber.due.add(stretch)
+                for stretch in some:
+                    subscriber.due.add(stretch)
                 if page is not None and subscriber.ranges[wanted]:
                     watcher.applied(wanted, after, page)
                 else:
@@ -206,7 +208,7 @@ class Watched:
 
     def _note_unknown(self, after: int, last: int) -> None:
         """Note revisions in which any key may have changed."""
-        self._note([Stretch(wanted, after, last) for wanted in self.ranges], {})
+        self._note({wanted: [Stretch(wanted, after, last)] for wanted in self.ranges}, {})
 
     # ---------------------------------------------------------------- after a commit
 

@@ -9,11 +9,12 @@ Once history is compacted, only this record tells a watch that has missed someth
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raftkv_core.reading.ranges import Range
 
-__all__ = ["Stretch", "Stretches"]
+__all__ = ["Stretch", "Stretches", "stretches_of"]
 
 STRETCHES_MAX: Final = 16
 """Limit on the stretches of one range. Beyond it, the oldest two become one."""
@@ -25,6 +26,12 @@ class Stretch(NamedTuple):
     wanted: Range
     after: int
     last: int
+
+
+def stretches_of(wanted: Range, revisions: Sequence[int]) -> list[Stretch]:
+    """Return the stretches of a range that changed at these revisions, which are in order and may repeat."""
+    newest = [*dict.fromkeys(revisions)][-STRETCHES_MAX:]
+    return [Stretch(wanted, revisions[0] - 1, newest[0]), *[Stretch(wanted, each - 1, each) for each in newest[1:]]]
 
 
 class Stretches:

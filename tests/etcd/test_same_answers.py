@@ -99,3 +99,18 @@ def test_random_requests_get_the_same_answers(tmp_path: Path, engine: str, seed:
         assert seen["watches"]
         assert len(disputed) <= steps / 500, disputed
         assert len(seen) >= 8, f"too few kinds of errors were compared: {seen}"
+
+
+def test_only_we_send_the_deletes_of_the_compacted_revision(tmp_path: Path) -> None:
+    """An intended difference: etcd 3.4 skips them in silence, and etcd 3.7 sends them."""
+    found = []
+    with etcd(tmp_path) as (url,), served_by(tmp_path / "raftkv", "solo") as node:
+        for each in url, node.url:
+            with closing(Gateway(each)) as gateway:
+                gateway.post("/v3/kv/range", {"key": EDGE})
+                for path in "put", "deleterange", "put":
+                    gateway.post(f"/v3/kv/{path}", {"key": "aw=="})
+                assert gateway.post("/v3/kv/compaction", {"revision": 3, "physical": True})[0] == 200
+                events = gateway.events({"key": "aw==", "start_revision": 3}, 4)
+                found.append([(event.get("type"), int(event["kv"]["mod_revision"])) for event in events])
+    assert found == [[(None, 4)], [("DELETE", 3), (None, 4)]]

@@ -9,7 +9,7 @@ from raftkv_core.interfaces.transport import Record
 from raftkv_core.machine import commands, reads
 from raftkv_core.machine.records import change_key
 from tests.machine.checks import Pending
-from tests.machine.harness import Node
+from tests.machine.harness import Node, Storages, small_bounds
 
 
 def value(node: Node, key: bytes, revision: int | None = None) -> bytes | None:
@@ -141,3 +141,51 @@ def test_a_store_that_contradicts_itself_is_named_as_such(begun: Node) -> None:
             reads.get(txn, b"a", 1)
         with pytest.raises(StorageError, match="contradicts itself"):
             reads.changes(txn, 0)
+
+
+def test_the_compacted_revision_keeps_its_changes_without_old_values(storages: Storages) -> None:
+    """They are readable at every stage of trimming, also after a restart. A store made from a stream lacks them, and
+    says so."""
+    keys = [b"%d" % number for number in range(9)]
+    with small_bounds(keys=20, size=100_000, trim_rows=2), Node(storages) as node, Node(storages) as other:
+        node.begin()
+        node.do(commands.txn([], commands.op_puts(keys, [b"secret"] * 9)))
+        node.do(commands.txn([], [*map(commands.op_delete, keys[1:]), commands.op_put(keys[0], b"new")]))
+        node.commit()
+        node.do(commands.compact(2))
+        stream = None
+        while node.machine.commit_pending or node.machine.trim_pending:
+            node.commit()
+            with node.storage.read() as txn:
+                page = reads.changes(txn, 1, b"0", b"8", from_compacted=True)
+            found = [(each.key, each.record and each.record.value, each.previous) for each in page.changes]
+            assert found == [*((key, None, None) for key in keys[1:8]), (b"0", b"new", None)]
+            stream = stream or node.stream()
+            assert node.stream() == stream
+        node.restart()
+        with node.storage.read() as txn:
+            assert reads.changes(txn, 1, b"0", b"8", from_compacted=True) == page
+            assert not any(b"secret" in row for _key, row in txn.scan("changes"))
+            assert [*txn.scan("tombstones"), *txn.scan("next")] == []
+        other.install(stream)
+        with pytest.raises(Compacted):
+            reads.changes(Pending(other.machine), 1, from_compacted=True)
+
+
+def test_a_compacted_revision_that_an_older_release_began_to_trim_is_refused(begun: Node) -> None:
+    """Its remaining deletes would look like all of them."""
+    begun.do(commands.txn([], commands.op_puts([b"a", b"b"], [b"", b""])))
+    begun.do(commands.txn([], [commands.op_delete(b"a"), commands.op_delete(b"b")]), commands.compact(2))
+    begun.commit()
+    with begun.storage.write() as txn:
+        txn.delete("changes", change_key(2, 0))
+        txn.commit()
+    with begun.storage.read() as txn, pytest.raises(Compacted):
+        reads.changes(txn, 1, from_compacted=True)
+
+
+def test_one_wide_revision_is_not_quick_to_read(begun: Node) -> None:
+    """A store then reads the page in a thread."""
+    keys = [b"%d" % number for number in range(1_010)]
+    begun.do(commands.txn([], commands.op_puts(keys, keys)), commands.put(b"a", b""))
+    assert [reads.has_few_changes(Pending(begun.machine), after, 5) for after in range(3)] == [False, True, True]

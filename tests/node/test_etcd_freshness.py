@@ -4,6 +4,7 @@ import asyncio
 from contextlib import closing
 from copy import copy
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -86,5 +87,42 @@ def test_a_serializable_read_sees_what_another_worker_answered(run, connected):
                 await writer.put(store, pb.PutRequest(key=b"a", value=value))
                 assert (await reader.range(store, pb.RangeRequest(key=b"a", serializable=True))).kvs[0].value == value
             assert figures.totals() == {}
+
+    run(work())
+
+
+def test_progress_needs_no_quorum_and_no_history(run, connected):
+    """Quiet watches reach the newest revision although only other keys changed, and these changes are compacted."""
+    from raftkv_transport_etcd.plugin import EtcdSettings
+
+    from plugins.transport_etcd.tests.clients import Grpc
+    from plugins.transport_etcd.tests.hosting import Hosted
+
+    settings = EtcdSettings(bind=f"127.0.0.1:{free_ports(1)[0]}", progress_s=3_600.0)
+
+    def client(node):
+        with closing(Grpc(Address.parse(settings.bind))) as etcd:
+            stream = etcd.stream("Watch/Watch")
+            for number in range(10):
+                assert next(stream.send(create_request={"key": b"quiet%d" % number})).created
+            assert next(stream.send(progress_request={})).watch_id == -1
+            node.store._reading = reading = Mock(wraps=node.store._reading)
+            for _ in range(3):
+                revision = etcd("KV/Put", key=b"other").header.revision
+                etcd("KV/Compact", revision=revision)
+                revision = etcd("KV/Put", key=b"other").header.revision
+                reading.reset_mock()
+                answer = next(stream.send(progress_request={}))
+                assert (answer.watch_id, answer.header.revision, reading.mock_calls) == (-1, revision, [])
+
+    async def work():
+        async with connected() as (node, store):
+            node.parts.committer._delay_s = 3_600.0
+            transport = Hosted(store, settings)
+            await transport.start()
+            try:
+                await asyncio.to_thread(client, node)
+            finally:
+                await transport.stop(1.0)
 
     run(work())

@@ -7,8 +7,10 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
+from itertools import pairwise
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,7 +18,7 @@ from raftkv_core.errors import Compacted, Unavailable
 from raftkv_core.node import early, watched
 from raftkv_core.node.watched import Watched
 from raftkv_core.reading import feed
-from raftkv_core.reading.ranges import Range
+from raftkv_core.reading.ranges import Range, Ranges
 from raftkv_core.reading.stretches import Stretch
 from raftkv_core.testing.virtual import run_virtual
 from raftkv_core.values import Change, ChangesPage
@@ -250,3 +252,81 @@ def test_watches_of_a_range_share_their_pages_and_get_heartbeats_on_time() -> No
         assert [times[1] - times[0], times[2] - times[1]] == pytest.approx([100, 100])
 
     run_virtual(run())
+
+
+async def subscribed(world: World, ranges: Sequence[Range]) -> list[asyncio.Future[ChangesPage]]:
+    """Begin a watch of each range. Return the futures of their first pages."""
+    options = {"is_patient": True, "heartbeat_s": 1e9, "is_early": False}
+    pages = [asyncio.ensure_future(anext(world.feed.follow(0, *wanted, **options))) for wanted in ranges]
+    await asyncio.sleep(1)
+    return pages
+
+
+@pytest.mark.parametrize("compacted", [3, 4])
+def test_a_snapshot_ends_a_quiet_watch_only_if_it_skips_compacted_revisions(compacted: int) -> None:
+    """The watch's own last page is older than the snapshot's history, but the feed knows that it lacks nothing."""
+
+    async def run() -> None:
+        world = World(1)
+        [page] = await subscribed(world, [(b"quiet", b"quiet0")])
+        world.history = [Change(revision, 0, b"a/0", None, None) for revision in range(1, 6)]
+        world.history.append(Change(6, 0, b"quiet", None, None))
+        world.shown = 3
+        world.watched.shown(3)
+        world.shown, world.compacted = 6, compacted
+        world.watched.shown(6, compacted, is_other_store=True)
+        if compacted == 3:
+            assert (await page).changes == world.history[-1:]
+        else:
+            assert await page == ([], 3)
+            with pytest.raises(Compacted):
+                await anext(world.feed.follow(3, b"quiet", b"quiet0", is_patient=True, heartbeat_s=1, is_early=False))
+
+    run_virtual(run())
+
+
+def test_a_wide_revision_is_read_once_and_distributed_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is larger than what a slow watch may hold, but prompt ones all take it, a few in each turn of the loop."""
+    monkeypatch.setattr(feed, "HELD_BYTES", 100 * feed.CHANGE_BYTES)
+
+    async def run() -> None:
+        world, reads = World(1), []
+        pages = await subscribed(world, [(b"a", b"b")] * 1_000)
+        changes = [Change(1, sub, b"a%d" % sub, None, None) for sub in range(10_000)]
+
+        async def read(after: int, **_options: Any) -> ChangesPage:
+            reads.append(after)
+            return ChangesPage(changes, 1)
+
+        world.feed.changes = read
+        world.feed.changed(1, [Stretch((b"a", b"b"), 0, 1)])
+        done = [0]
+        while done[-1] < len(pages):
+            await asyncio.sleep(0)
+            done.append(sum(page.done() for page in pages))
+        assert reads == [0]
+        assert all(page.result() is pages[0].result() for page in pages)
+        assert pages[0].result().changes == changes
+        assert done.count(0) > 5
+        assert max(now - before for before, now in pairwise(done)) < 300
+
+    run_virtual(run())
+
+
+def test_nested_ranges_do_not_multiply_the_nodes_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    """500 changes in each of 2,000 ranges are noted without visiting each pair."""
+    matches, of = [], Ranges.of
+    monkeypatch.setattr(Ranges, "of", lambda *arguments: matches.append(of(*arguments)) or matches[-1])
+
+    async def run() -> None:
+        reported: list[Stretch] = []
+        watcher = Mock(changed=lambda _revision, stretches: reported.extend(stretches))
+        node = Watched(0, lambda: 0, lambda: None)
+        nested = [(b"a%d" % number, b"c%d" % number) for number in range(2_000)]
+        node.subscribe(watcher, [*nested, (b"a", b"b")], [], False, False)
+        node.changed(0, lambda _after: [(1, b"b%d" % number) for number in range(500)], Mock())
+        node.shown(1)
+        assert reported == [Stretch(wanted, 0, 1) for wanted in nested]
+
+    run_virtual(run())
+    assert sum(map(len, matches)) < 20_000

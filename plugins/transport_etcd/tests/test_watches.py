@@ -1,5 +1,6 @@
 """Many watches on a stream each get every change once and in order, whatever the others and their client do."""
 
+import asyncio
 import random
 from collections import defaultdict
 from itertools import islice
@@ -10,6 +11,8 @@ from raftkv_transport_etcd.services import events
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core.errors import Unavailable
 from raftkv_core.machine import commands
+from raftkv_core.machine.records import change_key
+from raftkv_core.reading import pacing
 from raftkv_core.testing.transport_kit import eventually
 from raftkv_core.values import LeaderState
 
@@ -147,6 +150,70 @@ def test_a_watch_may_begin_at_the_compacted_revision_but_not_before(server, stre
     assert (ended.canceled, ended.compact_revision) == (True, 3)
     create(stream, key=b"a", start_revision=3)
     assert revisions(gather(stream, 2)[1]) == [3, 4]
+
+
+def test_a_watch_from_the_compacted_revision_gets_its_deletes_or_is_told(server, stream):
+    """A node that lacks them names the first revision that it can serve."""
+    server.put(b"a")
+    server.apply(commands.delete(b"a"))
+    server.apply(commands.compact(3))
+    create(stream, key=b"a", start_revision=3)
+    assert [(event.type, event.kv.mod_revision) for event in gather(stream, 1)[0]] == [(1, 3)]
+
+    def lose_stub():
+        with server.store._storage.write() as txn:
+            txn.delete("changes", change_key(3, 0))
+            txn.commit()
+
+    server.call(lose_stub)
+    create(stream, key=b"a", start_revision=3)
+    ended = next(stream)
+    assert (ended.watch_id, ended.canceled, ended.compact_revision) == (1, True, 4)
+
+
+def test_a_compaction_below_its_start_does_not_end_a_watch(server, stream):
+    """A client has resumed on a node that lags, which then catches up."""
+    create(stream, key=b"a", start_revision=5)
+    store = server.store
+    server.call(lambda: ([store.put(b"a", b"") for _ in range(5)], store.compact(4)))
+    response = next(stream)
+    assert (response.canceled, revisions(response.events)) == (False, [5, 6])
+
+
+def test_events_in_a_steady_flow_neither_prevent_nor_pass_a_progress_answer(server, etcd, stream):
+    """Each answer lies between the events before it and those after it, for two busy watches beside a quiet one."""
+    for key in b"a", b"b", b"quiet":
+        create(stream, key=key)
+    seen = []
+    for _ in range(20):
+        for key in b"a", b"b":
+            etcd.stream("KV/Put").send(key=key, end=True)
+        stream.send(progress_request={})
+        while (response := next(stream)).watch_id != -1:
+            seen += revisions(response.events)
+        assert sorted(seen) == [*range(2, response.header.revision + 1)]
+
+
+def test_a_wide_revision_is_encoded_once_and_in_steps(server, stream, monkeypatch):
+    """Other clients of the worker get their turn meanwhile."""
+    for _ in range(3):
+        create(stream, **ALL)
+    assert next(stream.send(progress_request={})).watch_id == -1
+    encode, in_turn, most = events.key_value, [], []
+
+    def counted(*row):
+        if not in_turn:
+            asyncio.get_running_loop().call_soon(lambda: most.append(len(in_turn)) or in_turn.clear())
+        in_turn.append(row)
+        return encode(*row)
+
+    monkeypatch.setattr(events, "key_value", counted)
+    monkeypatch.setattr(pacing, "STEP_COST", 100 * events.EVENT_COST)
+    keys = [b"%d" % number for number in range(1_000)]
+    server.apply(commands.txn([], commands.op_puts(keys, keys)))
+    gather(stream, 3_000)
+    assert server.call(lambda: sum(most) + len(in_turn)) == 1_000
+    assert max(most) <= 100
 
 
 def test_progress_comes_after_all_events_up_to_its_revision(server, stream):
