@@ -22,22 +22,23 @@ FRAMES = 4
 
 
 def install(path: Path) -> None:
-    """Begin with the last steps of a start, because no client waits for the imports and replays before it."""
+    """Begin once a node has started or a worker admits a caller, because no client waits for a start's imports."""
     from raftkv_core.node.runtime import NodeRuntime
-    from raftkv_core.rights import Access
+    from raftkv_core.rights import Door
 
-    serve, make = NodeRuntime.serve_until_stopped, Access.__init__
+    serve, enter = NodeRuntime.serve_until_stopped, Door.enter
 
     def serving(self: NodeRuntime, *arguments: Any) -> Any:
         Probe(path, "node")
         return serve(self, *arguments)
 
-    def making(self: Access, store: Any) -> None:
+    def entering(self: Door, *credentials: Any) -> Any:
+        Door.enter = enter  # type: ignore[method-assign]
         Probe(path, sys._getframe(1).f_globals["__name__"].partition(".")[0])
-        make(self, store)
+        return enter(self, *credentials)
 
     NodeRuntime.serve_until_stopped = serving  # type: ignore[method-assign]
-    Access.__init__ = making  # type: ignore[method-assign]
+    Door.enter = entering  # type: ignore[method-assign]
 
 
 class Probe:
