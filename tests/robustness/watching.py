@@ -34,8 +34,8 @@ NO_LEADER = "etcdserver: no leader"
 class Plan(NamedTuple):
     prefix: str
     moves: float = 0
-    """Probability that it begins a new watch after a poll. With 0 only its client resumes the watch, so one that
-    hangs is noticed."""
+    """Probability that it begins a new watch after a poll with news. With 0 only its client resumes the watch, so
+    one that hangs is noticed."""
     previous: bool = False
     is_from_now: bool = False
     """Each new watch names no revision."""
@@ -142,8 +142,10 @@ class EtcdWatcher(Watcher):
                 else:
                     self._end(f"{answer['ended']}, on {node.node_id}")
                 return
+            if all(response["created"] for response in answer["responses"]):
+                continue  # a watcher that moved now might never get a large revision
             if polls > 2:  # earlier responses may have waited in the client since the last stream
-                reports += sum(not response["created"] for response in answer["responses"])
+                reports += 1
             if choice.random() < plan.moves:
                 return
 
