@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
 from raftkv_core.machine.authors import name_of
 from raftkv_core.machine.buffer import Refusal, WriteBuffer
-from raftkv_core.machine.entries import WIDE_WEIGHT_MAX
+from raftkv_core.machine.entries import COMMAND_WEIGHT_MAX, WIDE_WEIGHT_MAX
 from raftkv_core.machine.meta import State
 from raftkv_core.machine.names import Author
 from raftkv_core.machine.operations import Op, format_of
@@ -126,7 +126,8 @@ class Leases:
             )
 
     def needs_format_5(self, lease: int, by: Author | None = None) -> bool:
-        """Return whether ending the lease now, in the name of `by`, has another result from format 5 on."""
+        """Return whether ending the lease now, in the name of `by`, has another result from format 5 on. It may
+        be called while an entry is paused."""
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             return False
@@ -135,9 +136,11 @@ class Leases:
                 return False
             if self._has_foreign_key(lease, by):
                 return row.author == by.encoded
+        if self.weight(lease) < COMMAND_WEIGHT_MAX:
+            return False
         size = 0
-        for count, (_tkey, record) in enumerate(self.records(lease), 1):
-            size += len(record)
+        for count, key in enumerate(self.keys(lease), 1):
+            size += len(self._buffer.get("kv", table_key(key)) or b"")  # a paused roll-back may have removed it
             if count > COMMAND_KEYS_MAX or size > COMMAND_REPLACED_BYTES_MAX:
                 return True
         return False

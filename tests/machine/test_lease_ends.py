@@ -65,6 +65,20 @@ def test_only_a_lease_beyond_the_older_limits_needs_format_5(begun: Node, count:
     assert (begun.machine.state.keys > 0) == needs
 
 
+@pytest.mark.parametrize("others", range(3))
+def test_a_lease_can_be_looked_at_while_a_refused_transaction_is_undone(begun: Node, others: int) -> None:
+    """A pause may come between the rows of one key; `others` shifts it."""
+    machine = begun.machine
+    begun.do(c.lease_grant(7, 9_000), *attach(20))
+    puts = [c.op_put(b"new/%d" % number, b"", lease=7) for number in range(700)]
+    puts += [c.op_put(b"other/%d" % number, b"") for number in range(others)]
+    entry = begun.entry([c.txn([], [*puts, c.op_range(b"a", revision=99)])])
+    assert machine.apply(entry.index - 1, [entry], may_pause=True) == []
+    while (applied := machine.resume()) is None:
+        assert not machine.leases.needs_format_5(7)
+    assert applied.outcomes[0].status == Status.FUTURE_REVISION
+
+
 @pytest.mark.parametrize("key", [None, b"once", b"me;turn=1"])
 def test_a_retry_is_recognised_across_the_switch(begun: Node, key: bytes | None) -> None:
     """It gets the first outcome if it has an idempotency key."""
