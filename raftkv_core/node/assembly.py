@@ -264,18 +264,19 @@ class Assembly:
         )
         self.node_machine.on_applied.append(self.digest_check.poll)
         self.barrier = ReadBarrier(self._read_index, self.committer.visible)
+        self.revokes = Revokes(
+            machine,
+            self.proposer,
+            ReadBarrier(self._read_index, self._applied),
+            can_raise_format=self._can_raise_format,
+            now=self.around.clock.boottime,
+        )
         self.admission = Admission(
             self.proposer,
             machine,
             self.space,
             self.digest_check,
-            Revokes(
-                machine,
-                self.proposer,
-                self.barrier,
-                can_raise_format=self._can_raise_format,
-                now=self.around.clock.boottime,
-            ),
+            self.revokes,
             value_bytes=config.limits.value_bytes,
             check_format=partial(check_format, machine, self._member_ids),
         )
@@ -457,6 +458,10 @@ class Assembly:
                 code="bad_parameter",
             )
         return self.engine.read_index(level, timeout_s)
+
+    def _applied(self, index: int) -> Awaitable[None]:
+        """Wait until `index` is applied. That takes a storage commit only if it is not applied yet."""
+        return self.committer.visible(0 if self.machine.applied.index >= index else index)
 
     async def _begin_backup(self) -> Snapshot:
         self.digest_check.refuse()

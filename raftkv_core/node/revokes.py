@@ -13,10 +13,11 @@ from contextlib import suppress
 
 from raftkv_core.errors import RequestError
 from raftkv_core.machine import commands
+from raftkv_core.machine.entries import COMMAND_WEIGHT_MAX
 from raftkv_core.machine.state import StateMachine
 from raftkv_core.node.barrier import ReadBarrier
 from raftkv_core.node.batches import Batch
-from raftkv_core.node.proposer import Proposer
+from raftkv_core.node.proposer import AGAIN_S, Proposer
 
 __all__ = ["Revokes"]
 
@@ -31,7 +32,8 @@ class Revokes:
         can_raise_format: Callable[[], bool],
         now: Callable[[], float],
     ) -> None:
-        """`now` is the clock of the batches' deadlines."""
+        """`barrier` waits for apply, not for storage, and is closed with this object. `now` is the clock of the
+        batches' deadlines."""
         self._machine = machine
         self._proposer = proposer
         self._barrier = barrier
@@ -45,22 +47,43 @@ class Revokes:
         if not self._can_raise_format():
             self._proposer.add(batch)
             return
-        task = asyncio.get_running_loop().create_task(self._look_and_add(batch, lease, author))
+        task = asyncio.get_running_loop().create_task(self._look(lease, author, batch.deadline))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _task: self._proposer.add(batch))  # it refuses a late batch, or at a stop
 
-    async def _look_and_add(self, batch: Batch, lease: int, author: bytes) -> None:
-        """A failed step does not refuse the revoke: if the cause lasts, the proposer reports it."""
+    async def close(self) -> None:
+        """End all waits. Stop the proposer first, so that it refuses the revokes."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._barrier.close()
+
+    async def _look(self, lease: int, author: bytes, deadline: float) -> None:
+        """Raise the format if the revoke needs it."""
         machine = self._machine
-        timeout_s = batch.deadline - self._now()
-        with suppress(RequestError, asyncio.TimeoutError):
-            await asyncio.wait_for(self._barrier.reach("linearizable", timeout_s), timeout_s)
-        try:
-            async with self._looking:
-                await asyncio.sleep(0)  # a look may take milliseconds, and many revokes share a barrier
-                by = machine.names.authors.get(author)
-                if self._can_raise_format() and machine.leases.needs_format_5(lease, by):
-                    with suppress(RequestError):
-                        await self._proposer.propose(commands.format_5(), batch.deadline - self._now())
-        finally:
-            self._proposer.add(batch)
+
+        def needs_format() -> bool:
+            return self._can_raise_format() and machine.leases.needs_format_5(
+                lease, machine.names.authors.get(author)
+            )
+
+        if not await self._catch_up(deadline):
+            return
+        if machine.leases.weight(lease) < COMMAND_WEIGHT_MAX and not needs_format():
+            return
+        async with self._looking:
+            await asyncio.sleep(0)  # a look at a large lease takes milliseconds, and many revokes share a barrier
+            if needs_format():
+                with suppress(RequestError):  # if the cause lasts, the proposer reports it for the revoke
+                    await self._proposer.propose(commands.format_5(), deadline - self._now())
+
+    async def _catch_up(self, deadline: float) -> bool:
+        """Return whether all acknowledged writes were applied here before the deadline. Like the proposer, it tries
+        again after a failure, as during an election."""
+        while (timeout_s := deadline - self._now()) > 0:
+            with suppress(RequestError, asyncio.TimeoutError):
+                await asyncio.wait_for(self._barrier.reach("linearizable", timeout_s), timeout_s)
+                return True
+            await asyncio.sleep(min(AGAIN_S, deadline - self._now()))
+        return False

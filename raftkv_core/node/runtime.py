@@ -302,6 +302,7 @@ class NodeRuntime:
         """Answer all waiting clients truthfully, and close the connections."""
         parts = self.parts
         await parts.proposer.stop()
+        await parts.revokes.close()
         await parts.barrier.close()
         await parts.store.close()
         await parts.server.close()

@@ -8,14 +8,17 @@ from typing import Any
 
 import pytest
 
+from raftkv_core.errors import Unavailable
 from raftkv_core.machine import commands as c
 from raftkv_core.machine.authors import author_of, head_of
 from raftkv_core.machine.commands import Status
 from raftkv_core.machine.state import StateMachine
+from raftkv_core.node.barrier import ReadBarrier
 from raftkv_core.node.batches import Batch
 from raftkv_core.node.revokes import Revokes
 from tests.machine.test_lease_ends import attach
 from tests.node.conftest import Run
+from tests.node.test_proposer import Bench, ticks
 
 
 @pytest.mark.parametrize(
@@ -57,10 +60,13 @@ def test_a_key_outside_the_rules(run: Run, start_node: Any, eventually: Any) -> 
 
 
 def test_a_member_that_is_behind_catches_up_before_it_looks(machine: StateMachine, tape: Any, virtual: Any) -> None:
-    """The keys may have been attached through another member."""
+    """The keys may have been attached through another member. An engine that is restarting fails at once."""
     proposed: list[bytes] = []
+    failures = [Unavailable("restarting")] * 2
 
     async def reach(_level: str, _timeout_s: float) -> None:
+        if failures:
+            raise failures.pop()
         await asyncio.sleep(1)
         machine.apply(tape.index, [tape.entry(c.lease_grant(7, 9_000), *attach(1_025))])
 
@@ -75,3 +81,55 @@ def test_a_member_that_is_behind_catches_up_before_it_looks(machine: StateMachin
 
     virtual(work())
     assert proposed == [c.format_5(), c.lease_revoke(7)]
+
+
+def test_revokes_of_small_leases_go_together(machine: StateMachine, virtual: Any) -> None:
+    """One per turn of the event loop would be a few hundred a second on a busy node."""
+    proposed: list[Batch] = []
+
+    async def work() -> None:
+        barrier = SimpleNamespace(reach=lambda *_: asyncio.sleep(0))
+        revokes = Revokes(
+            machine, SimpleNamespace(add=proposed.append), barrier, can_raise_format=lambda: True, now=float
+        )
+        for lease in range(1, 101):
+            revokes.add(Batch(None, 0, [c.lease_revoke(lease)], 5.0), lease, b"")
+        await ticks(20)
+        assert len(proposed) == 100
+
+    virtual(work())
+
+
+def test_a_revoke_needs_no_storage_commit(run: Run, start_node: Any, eventually: Any) -> None:
+    """It looks at what is applied."""
+
+    async def work() -> None:
+        async with start_node() as node:
+            await eventually(lambda: node.parts.machine.members)
+            await node.parts.committer.pause()
+            try:
+                await node.store.propose(c.lease_grant(7, 600_000))
+                assert (await node.store.propose(c.lease_revoke(7))).status == Status.OK
+            finally:
+                node.parts.committer.resume()
+
+    run(work())
+
+
+def test_without_a_quorum_a_revoke_ends_at_its_deadline_or_at_a_stop(machine: StateMachine, virtual: Any) -> None:
+    """It was not applied."""
+
+    async def work() -> None:
+        bench = Bench()
+        barrier = ReadBarrier(lambda *_: asyncio.Future(), asyncio.sleep)
+        revokes = Revokes(machine, bench.proposer, barrier, can_raise_format=lambda: True, now=bench.now)
+        for token, timeout_s in enumerate((1, 60)):
+            revokes.add(Batch(bench.sink, token, [c.lease_revoke(7)], bench.now() + timeout_s), 7, b"")
+        await asyncio.sleep(2)
+        assert [*bench.sink.ends] == [0]
+        await bench.proposer.stop()
+        await revokes.close()
+        assert [error.outcome for error in bench.sink.ends.values()] == ["not_applied"] * 2
+        assert bench.engine.entries == []
+
+    virtual(work())
