@@ -25,6 +25,8 @@ from raftkv_core.interfaces.transport import (
     Standing,
     Store,
 )
+from raftkv_core.machine.query import only_reads
+from raftkv_core.machine.turns import TURN_HEAD
 from raftkv_core.rights.callers import Caller, Forbidden, Right
 from raftkv_core.rights.following import Follower
 from raftkv_core.rights.needs import check_command, key_of_put
@@ -201,7 +203,7 @@ class LimitedStore:
                 (key := key_of_put(command)) and bisect_right(caller.writable.bounds, key) & 1
             ):
                 if not caller.writable.bounds:  # it may only read, so it never reaches the log
-                    return await self.query(command, timeout_s=timeout_s)
+                    return await self._propose_as_reader(caller, command, timeout_s)
                 try:
                     check_command(caller, command)
                 except Forbidden as error:
@@ -214,6 +216,16 @@ class LimitedStore:
             if outcome.status != Status.RIGHTS_CHANGED:
                 return outcome
             await self._outlive(caller)  # nothing was applied: check the command against the new rights
+
+    async def _propose_as_reader(self, caller: Caller, command: bytes, timeout_s: float | None) -> Outcome:
+        """Answer the command as a query, but refuse to give up a write: success would say that it was never applied,
+        which only apply knows. A turn succeeds, because older clients settle their reading transactions too."""
+        outcome = await self.query(command, timeout_s=timeout_s)
+        if only_reads(command) or command.startswith(TURN_HEAD):
+            return outcome
+        raise self._refusal(
+            caller.lacks("write", f"{caller.name} may not write any key, so it cannot give up a write")
+        )
 
     async def _outlive(self, caller: Caller) -> None:
         """Wait until this process knows the new rights for which apply refused the command."""

@@ -130,6 +130,14 @@ async def test_a_name_that_cannot_write_never_reaches_the_log(teams):
     assert teams.store.commands == []
 
 
+async def test_a_name_that_lost_its_write_rules_is_not_told_that_its_write_was_not_applied(teams):
+    """That is what the success of an empty transaction with the write's idempotency key means."""
+    await teams.red.propose(c.put(b"red/a", b"", idempotency_key=b"once"))
+    await teams.names.remove("red", write=["red/*", "locks/red*"])
+    with pytest.raises(Forbidden, match="cannot give up a write"):
+        await teams.red.propose(c.txn([], [], idempotency_key=b"once"))
+
+
 async def test_a_query_is_checked_again_before_it_returns(teams):
     """A name that lost its rights while the query waited gets no data."""
     teams.store.hold()
