@@ -71,8 +71,8 @@ class Watch:
         self.name = WatchResponse(watch_id=watch_id).SerializeToString()
         self.skips = request.start_revision - 1
         """The client wants no event up to this revision, which may lie in the future."""
-        self.after = min(self.skips, revision) if request.start_revision > 0 else revision
-        """The client has every event that it wants up to this revision of the store."""
+        self.after = self.skips if request.start_revision > 0 else revision
+        """The client has every event that it wants up to this revision, which this node may not have yet."""
         self.sent = 0
         """The revision of the last event or progress notification."""
         self.quiet_since = monotonic()
@@ -121,13 +121,20 @@ class Followers:
         self._events = Events()
         self._groups: dict[tuple[Store, Range], _Group] = {}
 
-    async def follow(self, store: Store, watch: Watch) -> None:
-        """Deliver changes as they happen. Returns when the watch must read by itself; raises the store's errors."""
+    async def follow(self, store: Store, watch: Watch, revision: int) -> None:
+        """Deliver changes as they happen. Returns when the watch must read by itself; raises the store's errors.
+
+        `revision` is a recent one of this node. A watch that starts beyond it gets a group of its own, which the
+        changes before its start do not concern."""
         name = store, watch.span
         group = self._groups.get(name)
-        if group is None or watch.after < group.revision:  # under steady writes, reading never overtakes early pages
-            group = self._groups[name] = _Group(watch.after)
-            group.task = asyncio.ensure_future(self._lead(store, watch.span, group))
+        is_ahead = watch.after > revision and watch.after == watch.skips
+        # Under steady writes, a watch that reads never overtakes a group with early pages, so it begins a new one.
+        if is_ahead or group is None or watch.after < group.revision:
+            group = _Group(watch.after)
+            group.task = asyncio.ensure_future(self._lead(store, watch.span, group, is_ahead=is_ahead))
+            if not is_ahead:
+                self._groups[name] = group
         watch.left = asyncio.get_running_loop().create_future()
         watch.is_following = True
         watch.moved.set()
@@ -150,8 +157,8 @@ class Followers:
         for watch in watches:
             while True:  # the watch may move on while its events are encoded
                 known = 0
-                if watch.after >= first or watch.skips >= first:
-                    known = bisect_right(changes, max(watch.after, watch.skips), key=_revision_of)
+                if watch.after >= first:
+                    known = bisect_right(changes, watch.after, key=_revision_of)
                 if (runs := shared.get((watch.taste, known))) is not None:
                     break
                 shared[watch.taste, known] = await self._events.runs(changes[known:], watch.taste, pacer)
@@ -165,7 +172,7 @@ class Followers:
                     cost += len(run) >> 10
             elif (
                 watch.wants_progress
-                and max(watch.after, watch.skips) <= page.revision
+                and watch.after <= page.revision
                 and now - watch.quiet_since >= self._progress_s / 2
             ):
                 watch.sent, watch.quiet_since = page.revision, now
@@ -188,8 +195,9 @@ class Followers:
                 part = page.changes[: bisect_right(page.changes, revision, key=_revision_of)]
                 await self.deliver(ChangesPage(part, revision), [watch], pacer)
 
-    async def _lead(self, store: Store, span: Range, group: _Group) -> None:
+    async def _lead(self, store: Store, span: Range, group: _Group, *, is_ahead: bool) -> None:
         (start, end), pacer = span, Pacer()
+        future = group.revision if is_ahead else -1
         try:
             pages = store.watch(
                 group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s, is_early=True
@@ -197,6 +205,8 @@ class Followers:
             async for page in pages:
                 if not group.watches:  # before Python 3.12, a store that waits with a timeout may miss a cancellation
                     return
+                if page.revision == future:  # a heartbeat; no response may name a revision that the node lacks
+                    continue
                 group.revision = page.revision
                 await self.deliver(page, _keeping_up(group, page), pacer)
         except Exception as error:  # noqa: BLE001 - each watch reports it to its client

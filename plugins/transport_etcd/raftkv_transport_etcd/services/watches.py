@@ -142,13 +142,12 @@ class _Stream:
             while True:
                 while await self._read(watch) and watch.after < revision:  # noqa: ASYNC110 - no polling
                     await asyncio.sleep(0)  # reading may never have had to wait
-                await self._shared.followers.follow(self._store, watch)
+                await self._shared.followers.follow(self._store, watch, revision)
                 revision = await self._node.local_revision()
-                watch.after = max(watch.after, min(watch.skips, revision))  # this node may have been behind its start
         except Compacted as error:
             self._forget(watch_id)
             # Clients resume at this revision, so it must be one that this node can serve.
-            oldest = max(error.compacted, watch.after + 2, watch.skips + 2)
+            oldest = max(error.compacted, watch.after + 2)
             ended = pb.WatchResponse(watch_id=watch_id, canceled=True, compact_revision=oldest)
             self._send(self._node.newest_told, ended)
         except Forbidden:
@@ -164,7 +163,7 @@ class _Stream:
         that starts exactly at the compacted revision."""
         async with self._reading:
             await self._call.drained()
-            after, (start, end) = max(watch.after, watch.skips), watch.span
+            after, (start, end) = watch.after, watch.span
             page = await self._store.changes(after, start=start, end=end, from_compacted=True)
             if page.revision > after:
                 await self._shared.followers.deliver(page, [watch], self._pacer)
