@@ -168,6 +168,7 @@ class SpaceWatch:
         """This member is below its threshold."""
         self.may_refuse = False
         """A member has reported low space, or this one is low: ask `growth_refused` before admitting growth."""
+        self._is_low_reported = False
         self._leases_most = 0
         """Limit on leases while growth is refused."""
         self._live_bytes_max = 0
@@ -231,10 +232,11 @@ class SpaceWatch:
         """Update `may_refuse`, which is read for each command, and when to `look` again: after the next entry, unless
         all is well."""
         machine = self._machine
-        if not self.may_refuse:
+        if not self._is_low_reported:  # until then, a replay may bring what was added before space ran low
             self._leases_most = machine.state.leases + CLAIMS_MORE
             self._live_bytes_max = machine.state.live_bytes + max(self._store_low_bytes, LOW_BYTES_LEAST) // 2
-        self.may_refuse = self.low or any(report.low_space for report in machine.members.values())
+        self._is_low_reported = any(report.low_space for report in machine.members.values())
+        self.may_refuse = self.low or self._is_low_reported
         is_well = machine.takes_commands and not self.may_refuse and not self._reporting
         self._committer.look_at_bytes = self._measured_at_bytes + self._look_every_bytes if is_well else 0
 

@@ -110,6 +110,10 @@ def test_while_space_is_low_so_many_more_locks_are_taken(virtual: Virtual, tape:
         bench.space.poll()
         bench.storage.free = 10
         bench.space.poll()
+        await bench.apply()
+        bench.space.poll()
+        await bench.apply()
+        bench.space.poll()
         state.leases += CLAIMS_MORE - 1
         bench.space.poll()
         assert bench.space.takes_claims()
@@ -118,6 +122,24 @@ def test_while_space_is_low_so_many_more_locks_are_taken(virtual: Virtual, tape:
         state.leases -= 1
         state.live_bytes += 5 << 20
         assert not bench.space.takes_claims(), "many claims on few leases"
+
+    virtual(work())
+
+
+def test_a_node_that_starts_full_takes_locks_after_its_replay(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """The leases and keys in its log are not additional ones."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.storage.free = 10
+        bench.space.measure()
+        bench.machine.state.leases += CLAIMS_MORE
+        bench.machine.state.live_bytes += 5 << 20
+        bench.space.look()
+        await bench.apply()
+        bench.space.look()
+        assert bench.space.growth_refused()
+        assert bench.space.takes_claims()
 
     virtual(work())
 
