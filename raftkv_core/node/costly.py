@@ -29,7 +29,8 @@ _RANGES: Final = frozenset((Op.DELETE, Op.GET, Op.RANGE, Op.DELETE_RANGE))
 
 
 def cost_of(command: Sequence[Any], state: State) -> int:
-    """Return how many rows a checked command may examine; 0 if they are too few to hold it back."""
+    """Return how many rows a checked command may examine; 0 if they are too few to hold it back. It may
+    exceed `COST_MAX`, so that in a large store, one range and a hundred still get different lines."""
     if command[0] != Op.TXN_WIDE:
         return 0
     range_cost = max(COST_MIN, state.keys + state.live_bytes // ROW_BYTES)
@@ -40,7 +41,7 @@ def cost_of(command: Sequence[Any], state: State) -> int:
             if operation[0] == Op.RANGE and operation[3]:  # an old revision, behind any number of changes
                 return COST_MAX
             cost += range_cost if operation[0] in _RANGES and operation[2] is not None else _KEY_COST
-    return min(cost, COST_MAX) if cost >= COST_MIN else 0
+    return cost if cost >= COST_MIN else 0
 
 
 class CostlyQueue:
@@ -57,6 +58,7 @@ class CostlyQueue:
     def add(self, batch: Batch) -> None:
         name = name_of(split_author(batch.commands[0])[0])
         self.lines.setdefault((name, batch.cost.bit_length()), deque()).append(batch)
+        batch.cost = min(batch.cost, COST_MAX)
 
     def take(self, flying_cost: int) -> deque[Batch]:
         """Remove and return the batches that may join those in flight. A line whose first batch does not fit keeps

@@ -29,7 +29,7 @@ ALL_EXIST = c.compare(b"pub/", Target.VERSION, Operator.GREATER, 0, end=b"pub0")
         (c.txn([], [PUT] * 1_000), 0),
         (c.txn([], [c.op_range(b"a"), PUT]), 0),
         (c.txn([ALL_EXIST], []), 50_100),
-        (c.txn([], [], [c.op_txn([ALL_EXIST] * 128, [PUT])]), COST_MAX),
+        (c.txn([], [], [c.op_txn([ALL_EXIST] * 128, [PUT])]), 128 * 50_100 + 256),
         (c.txn([], [c.op_range(b"a", b"b", limit=0, count=True), PUT]), 50_228),
         (c.txn([], [c.op_delete_range(b"a", b"b")]), 50_100),
         (c.txn([], [c.op_range(b"a", revision=1), PUT]), COST_MAX),
@@ -62,6 +62,22 @@ def test_lines_take_turns_and_other_commands_pass(virtual: Any) -> None:
             await ticks()
         assert bench.engine.commands[2:] == [[b"lock", b"lock"], [b"large"], [b"large"]]
         assert (len(bench.sink.ends), bench.proposer.waiting_commands) == (6, 0)
+
+    virtual(work())
+
+
+def test_in_a_large_store_a_lock_still_has_a_line_of_its_own(virtual: Any) -> None:
+    """One range may then cost as much as the largest transaction."""
+    lock, large = c.txn([], [PUT, c.op_range(b"lock/", b"lock0")]), c.txn([ALL_EXIST] * 128, [PUT])
+
+    async def work() -> None:
+        bench = Bench()
+        for command in (large, large, large, lock):
+            add(bench, command, cost_of(decode_command(command), State(keys=1_000_000)))
+        await ticks()
+        bench.proposer.applied([bench.engine.applied(1)], Position(1, 1))
+        await ticks()
+        assert bench.engine.commands == [[large], [lock]]
 
     virtual(work())
 
