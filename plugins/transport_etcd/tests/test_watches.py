@@ -216,6 +216,29 @@ def test_a_wide_revision_is_encoded_once_and_in_steps(server, stream, monkeypatc
     assert max(most) <= 100
 
 
+def test_a_write_while_held_events_are_encoded_loses_none_of_them(server, stream, monkeypatch):
+    """A wide revision arrives during a progress request, and the next page during a pause of its encoding."""
+    create(stream, **ALL)
+    store, encode, keys = server.store, events.key_value, [b"%d" % number for number in range(50)]
+
+    async def progress():
+        return store.apply(commands.txn([], commands.op_puts(keys, keys))).revision
+
+    def encode_and_write(key, record):
+        if key == keys[0]:
+            store.put(b"next", b"")
+        return encode(key, record)
+
+    monkeypatch.setattr(store, "progress", progress)
+    monkeypatch.setattr(events, "key_value", encode_and_write)
+    monkeypatch.setattr(pacing, "STEP_COST", events.EVENT_COST)
+    stream.send(progress_request={})
+    seen = []
+    while 3 not in seen:
+        seen += revisions(next(stream).events)
+    assert seen == [2] * 50 + [3]
+
+
 def test_progress_comes_after_all_events_up_to_its_revision(server, stream):
     """Clients resume all watches of the stream from it."""
     server.put(*[b"a"] * 250, b"other")

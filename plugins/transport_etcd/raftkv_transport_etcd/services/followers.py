@@ -190,7 +190,8 @@ class Followers:
             if watch.call.is_congested:
                 watch.leave()
             elif (page := held[0]).revision <= revision:
-                await self.deliver(held.popleft(), [watch], pacer)
+                await self.deliver(page, [watch], pacer)
+                held.popleft()  # not earlier: `skip_quiet_part` of the next page would skip this one's events
             else:
                 part = page.changes[: bisect_right(page.changes, revision, key=_revision_of)]
                 await self.deliver(ChangesPage(part, revision), [watch], pacer)
