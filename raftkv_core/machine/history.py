@@ -106,10 +106,13 @@ def _without_preimage(row: bytes) -> bytes:
 
 def trim_rows(txn: WriteTransaction, compacted: int, rows_most: int) -> bool:
     """Remove changes below `compacted` and turn its own into stubs. Remove the rows that belong to both. Returns
-    whether more may be left."""
-    kept = change_key(compacted, 0)
+    whether more may be left.
+
+    If an older release removed the first change of `compacted`, the others are of no use and are removed too."""
+    has_first = txn.get("changes", change_key(compacted, 0)) is not None
+    kept = change_key(compacted if has_first else compacted + 1, 0)
     rows = [*txn.scan("changes", b"", kept, limit=rows_most)]
-    if len(rows) < rows_most:
+    if has_first and len(rows) < rows_most:
         first = change_key(compacted, _count_stubs(txn, compacted))
         rows += txn.scan("changes", first, change_key(compacted + 1, 0), limit=rows_most - len(rows))
     stubs: list[tuple[bytes, bytes]] = []

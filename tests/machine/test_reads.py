@@ -7,6 +7,7 @@ import pytest
 from raftkv_core.errors import Compacted, InvalidRequest, StorageError
 from raftkv_core.interfaces.transport import Record
 from raftkv_core.machine import commands, reads
+from raftkv_core.machine.history import trim_rows
 from raftkv_core.machine.records import change_key
 from tests.machine.checks import Pending
 from tests.machine.harness import Node, Storages, small_bounds
@@ -182,6 +183,17 @@ def test_a_compacted_revision_that_an_older_release_began_to_trim_is_refused(beg
         txn.commit()
     with begun.storage.read() as txn, pytest.raises(Compacted):
         reads.changes(txn, 1, from_compacted=True)
+
+
+def test_trimming_finishes_what_an_older_release_left_of_the_compacted_revision(begun: Node) -> None:
+    """More rows are left than one commit removes."""
+    keys = [b"%d" % number for number in range(9)]
+    begun.do(commands.txn([], commands.op_puts(keys, keys)))
+    begun.commit()
+    with begun.storage.write() as txn:
+        txn.delete("changes", change_key(1, 0))
+        assert [trim_rows(txn, 1, 3) for _ in range(3)] == [True, True, False]
+        assert [*txn.scan("changes")] == []
 
 
 def test_one_wide_revision_is_not_quick_to_read(begun: Node) -> None:
