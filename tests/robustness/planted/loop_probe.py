@@ -23,21 +23,34 @@ FRAMES = 4
 
 def install(path: Path) -> None:
     """Begin once a node has started or a worker admits a caller, because no client waits for a start's imports."""
-    from raftkv_core.node.runtime import NodeRuntime
-    from raftkv_core.rights import Door
+    if "raftkv_core.node" in sys.orig_argv:
+        _in_node(path)
+    elif "raftkv_core.cli" not in sys.orig_argv:
+        _in_workers(path)
 
-    serve, enter = NodeRuntime.serve_until_stopped, Door.enter
+
+def _in_node(path: Path) -> None:
+    from raftkv_core.node.runtime import NodeRuntime
+
+    serve = NodeRuntime.serve_until_stopped
 
     def serving(self: NodeRuntime, *arguments: Any) -> Any:
         Probe(path, "node")
         return serve(self, *arguments)
+
+    NodeRuntime.serve_until_stopped = serving  # type: ignore[method-assign]
+
+
+def _in_workers(path: Path) -> None:
+    from raftkv_core.rights import Door
+
+    enter = Door.enter
 
     def entering(self: Door, *credentials: Any) -> Any:
         Door.enter = enter  # type: ignore[method-assign]
         Probe(path, sys._getframe(1).f_globals["__name__"].partition(".")[0])
         return enter(self, *credentials)
 
-    NodeRuntime.serve_until_stopped = serving  # type: ignore[method-assign]
     Door.enter = entering  # type: ignore[method-assign]
 
 
