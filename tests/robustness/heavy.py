@@ -79,8 +79,10 @@ def revoke_many_keys(run: Run) -> None:
 
 
 def watch_many_ranges(run: Run) -> None:
-    """Watch ranges that overlap and are no prefixes, on one stream, while other keys are written."""
-    node, first = run.one(), run.workload.revision
+    """Watch ranges that overlap and are no prefixes, on one stream, while other keys are written. They begin in the
+    future, so that they need no quorum and no compaction ends them.
+    """
+    node, first = run.one(), run.workload.revision + 10**9
     ranges = ({"key": _text(f"a/{number:05}"), "range_end": _text(f"a/{number + 7:05}")} for number in range(RANGES))
     body = "".join(json.dumps({"create_request": {**each, "start_revision": first}}) for each in ranges)
 
@@ -94,7 +96,8 @@ def watch_many_ranges(run: Run) -> None:
                 created = 0
                 with connection.getresponse() as lines:
                     for line in lines:
-                        created += b'"created"' in line and b'"canceled"' not in line
+                        assert b'"canceled"' not in line, line
+                        created += b'"created"' in line
                         if created == RANGES:
                             run.workload.wait_for(WATCHED_WRITES)
                             return True
