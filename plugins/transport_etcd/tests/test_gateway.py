@@ -1,6 +1,7 @@
 """The JSON gateway: its documents, and HTTP/1.1 with its limits."""
 
 import json
+import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http.client import HTTPConnection, HTTPResponse
@@ -9,7 +10,7 @@ import pytest
 from google.protobuf import json_format
 from raftkv_transport_etcd.calls import gateway
 from raftkv_transport_etcd.calls.documents import document_of, message_of
-from raftkv_transport_etcd.connections.exchange import Exchange
+from raftkv_transport_etcd.connections.exchange import AHEAD_BYTES, Exchange
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
 from plugins.transport_etcd.tests.clients import read_all
@@ -249,6 +250,33 @@ def test_unfinished_headers_time_out(server):
     response.read()
     server.let_pass(31)
     assert connection.recv(100).startswith(b"HTTP/1.1 408 ")
+
+
+def test_a_client_that_has_closed_its_side_gets_its_write_and_the_answer(server):
+    """As with `nc -N`. The worker finds the end of the input together with the request."""
+    connection = server.keep(open_socket(server.address))
+    server.call(server.store.hold)
+    server.call(lambda: (connection.sendall(PUT), connection.shutdown(socket.SHUT_WR)))
+    eventually(lambda: server.store.held, "the write")
+    ask(server, "GET", "/version").read()  # by now the worker has read the end of the input
+    server.call(server.store.release)
+    assert read_all(connection).startswith(b"HTTP/1.1 200 ")
+    assert len(server.store.commands) == 1
+
+
+@pytest.mark.parametrize("blanks", [0, AHEAD_BYTES])
+def test_a_watch_ends_when_its_client_closes(server, blanks):
+    """Also if the end of its request was so far ahead that the worker stopped reading."""
+    body = b'{"create_request":{"key":"YQ=="}}' + b" " * blanks
+    request = b"POST /v3/watch HTTP/1.1\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+    with open_socket(server.address) as connection:
+        eventually(lambda: server.worker.connections, "the connection")
+        (accepted,) = server.worker.connections
+        server.call(
+            lambda: [accepted.data_received(request[at : at + 4_096]) for at in range(0, len(request), 4_096)]
+        )
+        assert connection.recv(100).startswith(b"HTTP/1.1 200 ")
+    eventually(lambda: not server.call(server.in_use), "the end of the watch")
 
 
 def test_a_client_cannot_pile_up_requests(server):

@@ -10,7 +10,7 @@ from typing import Final, Protocol, cast
 from raftkv_core.rights import subject_of
 from raftkv_core.serving.flow import STEP_BYTES, Input, Output
 from raftkv_core.serving.shared import Figures
-from raftkv_core.serving.tcp import ESTABLISHED, RECENT_S, state_of
+from raftkv_core.serving.tcp import ESTABLISHED, RECENT_S, RESET, state_of
 from raftkv_core.serving.unread import Unread
 from raftkv_core.standstill import DISTRUST_S, Standstill
 from raftkv_transport_etcd.connections.frames import PREFACE
@@ -48,6 +48,9 @@ class Version(Protocol):
         """Whether no exchange is open."""
 
     def feed(self, data: bytes) -> None: ...
+
+    def half_close(self) -> bool:
+        """The client has closed its side. Return whether it may still wait for an answer, which is then the last."""
 
     def resume(self) -> None:
         """Go on sending: the socket has room again."""
@@ -110,6 +113,10 @@ class ClientSocket(asyncio.Protocol):
         else:
             self._feed(data)
 
+    def eof_received(self) -> bool:
+        is_tls = self.transport.get_extra_info("sslcontext") is not None
+        return not is_tls and self._version is not None and self._version.half_close()
+
     def pause_writing(self) -> None:
         self.input.pause()
         self.output.pause()
@@ -153,9 +160,9 @@ class ClientSocket(asyncio.Protocol):
         """Before a write: raise Unavailable if it may be old, and end the connection if the client has left it."""
         if self._is_stale:
             raise Standstill.refusal()
-        if state_of(self.transport) == ESTABLISHED:
+        if (state := state_of(self.transport)) == ESTABLISHED:
             self.checked_until = self.worker.loop.time() + RECENT_S
-        else:
+        elif state == RESET or not self.eof_received():
             self.close()
 
     def close(self) -> None:

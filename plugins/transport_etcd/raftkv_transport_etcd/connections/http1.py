@@ -60,9 +60,14 @@ class Request(Exchange):
         super().feed(data)
         self.hold_back()
 
+    def complete(self) -> None:
+        if self.route.is_stream:  # only reading shows that the client has left
+            self.ask_for_more()
+        super().complete()
+
     def hold_back(self) -> None:
         """Stop reading while the client is far ahead of the route."""
-        if self.route.is_stream and len(self.body) > AHEAD_BYTES and not self.is_answered:
+        if self.route.is_stream and len(self.body) > AHEAD_BYTES and not (self.is_answered or self.is_complete):
             self.connection.input.pause()
 
     def ask_for_more(self) -> None:
@@ -113,6 +118,14 @@ class Http1:
                 self._reject(413, "the client sent too much without reading the answer")
             if self.connection.is_closing:
                 return
+
+    def half_close(self) -> bool:
+        """A watch or a wait for a lock ends, because a client that is gone looks the same."""
+        request = self._request
+        if request is None or not request.is_complete or request.route.waits:
+            return False
+        self._is_ending = True
+        return True
 
     def resume(self) -> None:
         if self._request is not None:

@@ -116,6 +116,9 @@ class Http2(Sender):
             self.connection.close()
         self._rest = data[at:]
 
+    def half_close(self) -> bool:
+        return False
+
     def expire(self, now: float) -> None:
         for stream in [*self._streams.values()]:
             stream.expire(now)
