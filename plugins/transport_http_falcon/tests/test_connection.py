@@ -561,6 +561,23 @@ class TestConnections:
         assert (status, headers["connection"]) == (200, "close")
         assert (served.store.commands, served.call(lambda: served.hub.bodies_bytes)) == ([], 0)
 
+    @pytest.mark.parametrize(("closes", "statuses"), [(False, [404, 204]), (True, [404, 503])])
+    def test_a_write_that_waited_long_in_a_pipeline_needs_an_open_connection(
+        self, served: Any, eventually: Callable[..., Any], monkeypatch: Any, closes: bool, statuses: list[int]
+    ) -> None:
+        """A client that has closed may have given up, and written something newer elsewhere."""
+        monkeypatch.setattr("raftkv_transport_http_falcon.connections.connection.STILL_S", -1.0)
+        served.call(served.store.hold)
+        with served.connect() as connection:
+            write = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Connection: close\r\nContent-Length: 20000\r\n\r\n"
+            connection.sendall(b"GET /v1/kv/a HTTP/1.1\r\n" + HOST + b"\r\n" + write + bytes(20_000))
+            eventually(lambda: served.store.held and any(each._queue for each in served.state.connections), "both")
+            if closes:
+                connection.shutdown(socket.SHUT_WR)
+            served.call(served.store.release)
+            assert [status for status, _headers, _body in answers(read_all(connection))] == statuses
+        assert (len(served.store.commands), served.call(lambda: served.hub.bodies_bytes)) == (not closes, 0)
+
     def test_half_closed_clients_get_their_answer(self, served: Any) -> None:
         """A client may shut down its sending side after the request."""
         received = served.raw(b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Content-Length: 1\r\n\r\nx")

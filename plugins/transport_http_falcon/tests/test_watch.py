@@ -291,20 +291,23 @@ def test_a_watcher_that_never_reads_is_cut_off(serve: Callable[..., Any], eventu
 
 
 def test_many_who_never_read_share_a_limit(serve: Callable[..., Any], eventually: Callable[..., Any]) -> None:
-    """The client that has read nothing for the longest time is disconnected. One that reads stays."""
+    """Of eight different events, four fit. The clients of the others are disconnected, and one that reads stays."""
     served = serve(answers_bytes_max=4 << 20)
-    for number in range(9):  # more than the kernel buffers
-        served.request("PUT", f"/v1/kv/a{number}", Random(number).randbytes(1_000_000))
+    for number in range(8):
+        served.request("PUT", f"/v1/kv/a{number}", Random(number).randbytes(500_000).hex().encode())
     with ExitStack() as stack, watching(served, "/v1/watch?after=0") as stream:
-        assert [stream.event()[1]["key"] for _ in range(9)] == [f"a{number}" for number in range(9)]
-        idle = [stack.enter_context(served.connect()) for _ in range(6)]
-        eventually(lambda: served.connections() == 7, "the connections")
+        assert [stream.event()[1]["key"] for _ in range(8)] == [f"a{number}" for number in range(8)]
+        idle = [stack.enter_context(served.connect()) for _ in range(8)]
+        eventually(lambda: served.connections() == 9, "the connections")
+        for connection in served.state.connections:
+            connection.transport.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_SNDBUF, 4_096)
         for number, connection in enumerate(idle):
             connection.setsockopt(SOL_SOCKET, SO_RCVBUF, 4_096)
-            connection.sendall(b"GET /v1/watch?after=%d HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % (number // 2))
-        eventually(lambda: served.connections() < 7, "the limit")
+            connection.sendall(b"GET /v1/watch?after=0&prefix=a%d HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % number)
+        eventually(lambda: served.connections() <= 5, "the limit")
         served.request("PUT", "/v1/kv/b", b"")
         assert stream.event()[1]["key"] == "b"
+        assert served.call(lambda: len(served.hub.unread.behind)) == 4
 
 
 def test_one_large_event_for_many_watchers_drops_none(serve: Callable[..., Any]) -> None:

@@ -17,8 +17,8 @@ from typing import Any, Final, cast
 from raftkv_core.errors import RequestOutcome, node_stopping
 from raftkv_core.rights import subject_of
 from raftkv_core.serving.flow import STEP_BYTES, Input, Output
-from raftkv_core.serving.tcp import RECENT_S, RESET, state_of
-from raftkv_core.standstill import Standstill
+from raftkv_core.serving.tcp import ESTABLISHED, RECENT_S, RESET, state_of
+from raftkv_core.standstill import STILL_S, Standstill
 from raftkv_transport_http_falcon.connections.common import Application, Common
 from raftkv_transport_http_falcon.connections.exchange import (
     ADDRESS,
@@ -294,10 +294,23 @@ class ServerConnection(asyncio.Protocol):
         if isinstance(following, bytes):
             self._say_last(following)
             return
+        if following.age_s > STILL_S and state_of(self.transport) != ESTABLISHED:
+            self._is_stale = True  # the client may have given up, also on the requests that are still unread
+        if self._is_stale and following.scope["method"] not in SAFE:
+            self._refuse_queued(following)
+            return
         if not self._queue and self._reader.phase != DEAF:
             self._input.resume()
         self._exchange = following
         following.task = begin(self._application(following), loop=self.loop)
+
+    def _refuse_queued(self, write: Exchange) -> None:
+        """Refuse a write that may be out of date, and forget the requests behind it."""
+        self.common.bodies_bytes -= sum(each.reserved for each in (write, *self._queue) if isinstance(each, Exchange))
+        self._queue.clear()
+        problem = from_error(Standstill.refusal())
+        self.common.metrics.observe(0, problem.status, 0.0)
+        self._say_last(closing_response(problem, self.common.standing_headers(), write.scope["method"]))
 
     def _refuse(self, problem: Problem) -> None:
         """Stop reading requests, and answer with an error once the previous requests are answered."""

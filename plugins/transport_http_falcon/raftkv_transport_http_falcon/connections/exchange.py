@@ -135,6 +135,11 @@ class Exchange:
         self._began = perf_counter()
 
     @property
+    def age_s(self) -> float:
+        """The time since the request was read."""
+        return perf_counter() - self._began
+
+    @property
     def is_revocable(self) -> bool:
         """Whether it can be cancelled: it changes nothing, or undoes its changes when the client disconnects."""
         return self.scope["method"] in SAFE or GIVES_UP in self.scope
