@@ -31,6 +31,8 @@ LOOK_S: Final = 1.0
 """Maximum time between checks of the deadlines."""
 TELL_S: Final = 1.0
 """Time between reports of the figures to the node."""
+FAREWELL_S: Final = 1.0
+"""Time for which the socket of a refused client may stay open."""
 
 _logger = logging.getLogger("raftkv.transport")
 
@@ -191,18 +193,22 @@ class StreamTransport(InProcessTransport):
             return
         if len(self._clients) >= self._connections_max:
             self.figures.count_refused()
-            writer.write(self.failure(Overloaded(f"too many clients ({self._connections_max}); retry later")))
-            writer.close()
+            self._turn_away(writer, Overloaded(f"too many clients ({self._connections_max}); retry later"))
             return
         if is_stale:  # only the protocol knows which requests are writes
-            writer.write(self.failure(Standstill.refusal()))
-            writer.close()
+            self._turn_away(writer, Standstill.refusal())
             return
         client.subject = subject_of(writer.get_extra_info("peercert"))
         client.address = (writer.get_extra_info("peername") or ("",))[0]
         client.task = asyncio.get_running_loop().create_task(self._serve(client))
         self._clients.add(client)
         self.figures["connections"] += 1
+
+    def _turn_away(self, writer: asyncio.StreamWriter, error: RequestError) -> None:
+        writer.write(self.failure(error))
+        writer.close()
+        if writer.get_extra_info("sslcontext") is not None:  # TLS waits for the client to close its side too
+            asyncio.get_running_loop().call_later(FAREWELL_S, writer.transport.abort)
 
     async def _serve(self, client: Client) -> None:
         try:

@@ -6,6 +6,7 @@ import socket
 import ssl
 import struct
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -15,6 +16,7 @@ from raftkv_core.config import load_config
 from raftkv_core.errors import ConfigError, NoSpace, OutcomeUnknown, Refused, StorageError
 from raftkv_core.schema import convert_table
 from raftkv_core.serving import carried_out, told
+from raftkv_core.serving.tcp import ESTABLISHED
 from raftkv_core.testing.deployment import wait_for
 from raftkv_core.testing.registry import registry_of
 from raftkv_core.testing.transport import Served
@@ -87,6 +89,23 @@ def test_with_a_certificate_only_tls_is_spoken(tmp_path: Path) -> None:
         with pytest.raises(ConnectionError):
             served.client().put(b"k", b"w")
         assert served.call(lambda: served.store.value(b"k")) == b"v"
+
+
+def test_a_refused_tls_client_cannot_keep_its_socket(tmp_path: Path) -> None:
+    """It counts towards no limit, and TLS would wait for it to close its side too."""
+    certificate = str(Path(__file__).parents[2] / "plugins/transport_http_falcon/tests/certificate.pem")
+    settings = {"tls_cert_file": certificate, "tls_key_file": certificate}
+    trusting = ssl.create_default_context(cafile=certificate)
+    with (
+        ReferenceContract().serving(tmp_path, connections_max=1, **settings) as served,
+        trusting.wrap_socket(served.connect(), server_hostname="localhost") as first,
+    ):
+        first.sendall(frame({"op": "put", "token": "", "key": b"k", "value": b"v"}))
+        assert first.recv(1_024)
+        with trusting.wrap_socket(served.connect(), server_hostname="localhost") as refused:
+            assert b"too many clients" in refused.recv(1_024)
+            state = partial(refused.getsockopt, socket.IPPROTO_TCP, socket.TCP_INFO, 1)
+            wait_for(lambda: state()[0] != ESTABLISHED, "the end of the connection")
 
 
 def test_settings_are_not_on_the_command_line() -> None:
