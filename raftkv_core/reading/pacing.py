@@ -1,4 +1,4 @@
-"""Divides long work on an event loop into steps of a few milliseconds. It counts work and reads no clock.
+"""Keeps long work from blocking an event loop, by steps of a few milliseconds or a thread. It reads no clock.
 
 pacer = Pacer()
 for change in changes:
@@ -9,11 +9,18 @@ for change in changes:
 
 from __future__ import annotations
 
-from typing import Final
+import asyncio
+from collections.abc import Callable
+from typing import Final, TypeVar
 
-__all__ = ["Pacer"]
+__all__ = ["Pacer", "build_from", "is_small"]
 
 STEP_COST: Final = 5_000
+_SMALL_BYTES: Final = 1 << 20
+_ELEMENT_BYTES: Final = 50
+"""Encoding an element of a list or tuple takes about as long as this many bytes of a value."""
+
+ResultT = TypeVar("ResultT")
 
 
 class Pacer:
@@ -31,3 +38,22 @@ class Pacer:
             return False
         self._cost = 0
         return True
+
+
+def is_small(data: object) -> bool:
+    """Return whether rows, changes or other nested lists and tuples are few enough to encode on the event loop."""
+    left, found = _SMALL_BYTES, [data]
+    for each in found:
+        if isinstance(each, bytes):
+            left -= len(each)
+        elif isinstance(each, (tuple, list)):
+            left -= _ELEMENT_BYTES * len(each)
+            if left < 0:
+                break
+            found += each
+    return left >= 0
+
+
+async def build_from(data: object, build: Callable[[], ResultT]) -> ResultT:
+    """Call `build`, which makes an answer of `data`: in a thread if that is large."""
+    return build() if is_small(data) else await asyncio.to_thread(build)

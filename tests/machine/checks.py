@@ -29,6 +29,7 @@ class Pending(ReadTransaction):
         self._machine = machine
 
     def get(self, table: str, key: bytes) -> bytes | None:
+        self._machine.remembered.write_turns()  # as every reader of these rows and their counters must
         if (table, key) == ("meta", STATE_KEY):
             return self._machine.state.encode()
         return self._machine._buffer.get(table, key)
@@ -42,6 +43,7 @@ class Pending(ReadTransaction):
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[tuple[bytes, bytes]]:
+        self._machine.remembered.write_turns()
         rows = dict(self._machine._buffer.scan(table, start, end))
         assert list(rows) == sorted(rows)
         if table == "meta":

@@ -239,9 +239,11 @@ def test_a_watch_of_a_quiet_range_says_how_far_it_got(run: Run, start_node: Any)
     async def work() -> None:
         async with start_node() as node:
             await put(node, b"a", b"b", b"c")
-            watch = node.store.watch(0, start=b"x", end=b"y")
-            page = await watch.__anext__()
-            assert (page.changes, page.revision) == ([], 3)
+            watch = node.store.watch(0, start=b"x", end=b"y", heartbeat_s=0.01)
+            async for page in watch:
+                assert page.changes == []
+                if page.revision == 3:
+                    break
             await watch.aclose()
 
     run(work())

@@ -78,7 +78,7 @@ def test_what_the_state_machine_refuses(served: Any, status: Status) -> None:
         ("DELETE", "/v1/kv/a", {}),
         ("DELETE", "/v1/kv/a", {"If-Match": '"1"'}),
         ("DELETE", "/v1/kv?prefix=a", {}),
-        ("POST", "/v1/txn", {"Content-Type": "application/json"}),
+        ("POST", "/v1/txn", {"Content-Type": "application/json", "Idempotency-Key": "a write"}),
     ):
         # A turn that has passed may be a copy of what was applied.
         said = ("unknown", "remembered_s") if status is Status.TURN_PASSED else ("not_applied",)

@@ -16,8 +16,8 @@ from raftkv_transport_http_falcon.api.answers import change_row
 from raftkv_transport_http_falcon.api.documents import decode_json, decode_msgpack
 
 from plugins.transport_http_falcon.tests.test_watch import watching
-from raftkv_core import pauses
 from raftkv_core.interfaces.transport import Change, ChangesPage
+from raftkv_core.reading import pacing
 
 GETS = b'{"then": [{"op": "get", "key": "a", "end": "z"}, {"op": "get", "key": "none"}]}'
 
@@ -38,7 +38,7 @@ def test_a_large_document_has_the_same_bytes(
         return answer.body, answer.headers["content-type"], "content-length" in answer.headers
 
     small = ask()
-    monkeypatch.setattr(pauses, "_SMALL_BYTES", 0)
+    monkeypatch.setattr(pacing, "_SMALL_BYTES", 0)
     assert ask() == small
     monkeypatch.setattr(large, "PART_BYTES", 50)
     assert ask() == (small[0], accept, False)

@@ -11,7 +11,7 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_core.machine import commands
 from raftkv_core.machine.query import only_reads
 from raftkv_core.machine.records import decode_record
-from raftkv_core.pauses import build_from
+from raftkv_core.reading.pacing import build_from
 from raftkv_core.rights import LimitedStore
 from raftkv_core.values import carried_out
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
