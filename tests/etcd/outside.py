@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -35,9 +36,11 @@ def python_clients() -> Path:
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
         pip = [sys.executable, "-m", "pip", "--python", folder / "bin" / "python", "--quiet"]
         subprocess.run([*pip, "install", "--no-deps", "--no-compile", "--requirement", pins], check=True)
+        # These projects pin their own build tools, which our pins would contradict.
+        environ = {name: value for name, value in os.environ.items() if name != "PIP_BUILD_CONSTRAINT"}
         for name, version in SOURCES.items():
             wanted = ["--no-deps", "--no-binary", name, f"{name}=={version}"]
-            subprocess.run([*pip, "download", "--dest", folder, *wanted], check=True)
+            subprocess.run([*pip, "download", "--dest", folder, *wanted], env=environ, check=True)
             subprocess.run(
                 ["tar", "-xzf", f"{name}-{version}.tar.gz", f"{name}-{version}/tests"], cwd=folder, check=True
             )
