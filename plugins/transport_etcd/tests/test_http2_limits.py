@@ -242,12 +242,14 @@ def test_an_unfinished_message_of_a_stream_times_out(server, etcd):
     message = framed(pb.WatchRequest(create_request={"key": b"a", "filters": [0] * ((2 << 20) - 20)}))
     etcd.send(watch.id, message[:10_000])
     eventually(lambda: server.worker.bodies_bytes == 10_000, "its start")
-    server.let_pass(0)
-    server.call(lambda: [setattr(each, "_seen_at", each._seen_at - 3_600) for each in server.worker.running])
+    (exchange,) = server.worker.running
+    eventually(lambda: server.let_pass(0) or exchange._seen_at, "the start of its time")
+    first_seen_at = exchange._seen_at
     etcd.send(watch.id, message[10_000:] + message[:300_000])
     assert next(watch).created
     eventually(lambda: server.call(lambda: server.worker.bodies_bytes) == 300_000, "the start of the next")
-    server.let_pass(20)
+    eventually(lambda: server.let_pass(0) or exchange._seen_at, "the start of its time")
+    assert exchange._seen_at > first_seen_at
     assert server.worker.bodies_bytes == 300_000
     eventually(lambda: server.let_pass(31) or not server.worker.bodies_bytes, "the release")
     with pytest.raises(Failed, match="not complete after 30 s"):
