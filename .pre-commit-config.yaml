@@ -21,7 +21,7 @@ repos:
         pass_filenames: false
       - id: docs
         name: links and examples of the documentation
-        entry: .venv/bin/python -m tools.check_docs
+        entry: .venv/bin/python -m tools.docs.check
         language: system
         types: [markdown]
         pass_filenames: false

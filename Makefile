@@ -29,14 +29,14 @@ up: $(INSTALLED) ## set up and run three nodes until Ctrl-C; make up ARGS="--nod
 
 test: $(TOX) ## set up and run the tests, in minutes; make test ARGS="lint py313-gate" runs only these environments
 	@$(VENV)/bin/python -m tools.sidecar
-	@exec $(VENV)/bin/python -m tools.test_matrix $(ARGS)
+	@exec $(VENV)/bin/python -m tools.testing.matrix $(ARGS)
 
 matrix: $(TOX) ## run every test with every installed Python, before a release; takes an hour or more
 	@$(VENV)/bin/python -m tools.sidecar
-	@exec $(VENV)/bin/python -m tools.test_matrix --all
+	@exec $(VENV)/bin/python -m tools.testing.matrix --all
 
 soak: $(TOX) ## test for long under faults: make soak ARGS="--minutes 60 --engine sidecar", or --seeds, or --rounds
-	@exec $(VENV)/bin/python -m tools.soak $(ARGS)
+	@exec $(VENV)/bin/python -m tools.testing.soak $(ARGS)
 
 bench: $(INSTALLED) ## compare speed with etcd, on one node and three, then measure the cost of a growing store
 	@$(VENV)/bin/python -m benchmarks.versus_etcd
@@ -58,7 +58,7 @@ docs: $(TOX) ## check the documentation and build it as a site: site/index.html
 dev: $(INSTALLED) $(DEV) ## install pytest, ruff, mypy and the rest into .venv, for work on the project
 
 constraints: $(TOX) ## choose new versions of all dependencies, one file per Python
-	@exec $(VENV)/bin/python -m tools.constraints
+	@exec $(VENV)/bin/python -m tools.packaging.constraints
 
 clean: ## remove everything that make created, except data directories
 	rm -rf $(VENV) .tox .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist site

@@ -1,6 +1,6 @@
 """Rules for every test of the repository, in the core and in the plugins.
 
-- An environment must have exactly the plugins that TEST_REQUIRE names, else no test runs (tools/needs.py).
+- An environment must have exactly the plugins that TEST_REQUIRE names, else no test runs (tools/testing/needs.py).
 - A test of a plugin carries the plugin's marker; tests under plugins/X get it here.
 - A skip without one of the permitted reasons fails the run. So does an expected failure: repair or remove the test.
 - Tests must leave no process behind.
@@ -27,7 +27,7 @@ import psutil
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tools.needs import EXAMPLES, MACHINE, PLUGINS, environment_faults, missing
+from tools.testing.needs import EXAMPLES, MACHINE, PLUGINS, environment_faults, missing
 
 settings.register_profile(
     "patient", deadline=None, derandomize=True, database=None, suppress_health_check=[HealthCheck.too_slow]
@@ -36,10 +36,10 @@ settings.register_profile("short", settings.get_profile("patient"), max_examples
 settings.register_profile("long", max_examples=1_500, deadline=None, print_blob=True)
 settings.load_profile("patient")  # unless --hypothesis-profile says otherwise
 
-pytest_plugins = ["pytester", "raftkv_core.testing.plugin"]
+pytest_plugins = ["pytester", "raftkv_testing.plugin"]
 
 ROOT = Path(__file__).parent
-PARTS = {"kit": ("testing", "test_policy.py"), "robustness": ("robustness",)}
+PARTS = {"kit": ("testing", "tools/test_policy.py"), "robustness": ("robustness",)}
 """Markers of tests that take long and run in fewer environments (tox.ini), with their folders and files. `kit` marks
 the tests of the test kit itself."""
 WORKERS_MOST = 4
@@ -57,7 +57,7 @@ def pytest_configure(config: pytest.Config) -> None:
         if signal.getsignal(number) is signal.SIG_IGN:  # child processes would inherit that
             signal.signal(number, default)
     for marker in (
-        "needs(*names): what a machine may lack, see tools/needs.py; skipped where it is lacking",
+        "needs(*names): what a machine may lack, see tools/testing/needs.py; skipped where it is lacking",
         "smoke: runs on every interpreter, with all plugins",
         "install: installs wheels or other projects, in an environment of its own",
         "long: takes many seconds, or is a matter of chance; `make matrix` runs it, `make test` does not",
@@ -176,7 +176,9 @@ class Policy:
         self.outcomes["skipped"] += 1
         self.skips[reason] += 1
         if reason not in {need.reason for need in MACHINE.values()}:
-            self.faults.append(f"{nodeid}: skipped, but '{reason}' is not a permitted reason (tools/needs.py)")
+            self.faults.append(
+                f"{nodeid}: skipped, but '{reason}' is not a permitted reason (tools/testing/needs.py)"
+            )
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node: Any) -> None:

@@ -66,13 +66,13 @@ class Wheel(bdist_wheel):
         super().run()
 
     def _add_client(self, built: Path) -> None:
-        """Add the client's modules in a folder that `raftkv-client` does not have; see tools/client_module.py."""
+        """Add the client's modules in a folder that `raftkv-client` lacks; see tools/packaging/client_module.py."""
         folder = f"{CLIENT}-stubs"
         self.distribution.packages = [name.replace(CLIENT, folder) for name in self.distribution.packages]
         self.distribution.package_dir[folder] = CLIENT
         Path(built, folder).mkdir(parents=True)
         shutil.copy(ROOT / CLIENT / "__init__.py", built / folder / "__init__.pyi")  # else mypy reads the module
-        shutil.copy(ROOT / "tools" / "client_module.py", built / f"{CLIENT}.py")
+        shutil.copy(ROOT / "tools" / "packaging" / "client_module.py", built / f"{CLIENT}.py")
 
     def _add_sources(self, folder: Path) -> None:
         for path in (path for pattern in SOURCES for path in ROOT.glob(pattern)):

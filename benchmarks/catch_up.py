@@ -19,7 +19,7 @@ from pathlib import Path
 from benchmarks.growth import KEYS_A_TRANSACTION, load
 from benchmarks.peers import answer, need, raftkv, wrk
 from benchmarks.processes import cpu_seconds, processes
-from raftkv_core.python_build import this_python
+from raftkv_server.process.python_build import this_python
 
 PATIENCE_S = 600.0
 SLICE_S = 2.0

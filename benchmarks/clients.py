@@ -33,8 +33,8 @@ from urllib.parse import urlsplit
 
 from benchmarks.peers import etcd, need, raftkv
 from raftkv_client import Client
-from raftkv_core.python_build import this_python
-from raftkv_core.testing.ports import free_ports
+from raftkv_server.process.python_build import this_python
+from raftkv_testing.ports import free_ports
 
 CLIENTS = {
     "raftkv_client": (

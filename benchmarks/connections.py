@@ -24,7 +24,7 @@ from rich.table import Table
 from benchmarks.growth import load
 from benchmarks.peers import Measured, answer, median, need, raftkv, wrk
 from benchmarks.processes import members, own_memory_mib
-from raftkv_core.python_build import this_python
+from raftkv_server.process.python_build import this_python
 
 KEYS = 10_000
 LOOK_S = 0.5

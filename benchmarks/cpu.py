@@ -27,7 +27,7 @@ from rich.table import Table
 
 from benchmarks.peers import answer, need, raftkv, wrk
 from benchmarks.processes import cpu_seconds, members
-from raftkv_core.python_build import this_python
+from raftkv_server.process.python_build import this_python
 
 KINDS: Final = ("leader", "a follower", "workers", "all")
 WARM_UP_S: Final = 2.0

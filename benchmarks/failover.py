@@ -24,8 +24,8 @@ from pathlib import Path
 
 from benchmarks.peers import VALUE, answer, raftkv
 from benchmarks.processes import processes
-from raftkv_core.python_build import this_python
-from raftkv_core.testing.deployment import wait_for
+from raftkv_server.process.python_build import this_python
+from raftkv_testing.deployment import wait_for
 
 ATTEMPT_S = 0.25
 """Timeout after which the client tries again."""

@@ -26,7 +26,7 @@ from rich.table import Table
 
 from benchmarks.peers import VALUE, need, raftkv, wrk
 from benchmarks.processes import command_line, own_memory_mib, processes
-from raftkv_core.python_build import this_python
+from raftkv_server.process.python_build import this_python
 
 KEYS_A_TRANSACTION = 500
 COPIES = ("loading, in transactions of 1,000, s", "`raftkv backup`, s", "`raftkv up --restore`, s")
@@ -82,7 +82,7 @@ def seconds_to_copy(keys: int) -> tuple[float, ...]:
             load(url, keys, 1_000, VALUE[:100])
             loaded = time.monotonic()
             config = folder / "lmdb" / "node1" / "raftkv.toml"
-            command = [sys.executable, "-m", "raftkv_core.cli", "backup", str(backup), "--config", str(config)]
+            command = [sys.executable, "-m", "raftkv_server.cli", "backup", str(backup), "--config", str(config)]
             subprocess.run(command, check=True, capture_output=True)
             saved = time.monotonic()
         (folder / "restored").mkdir()
@@ -145,7 +145,7 @@ def main() -> None:
                     )
                     rates[size].append(measured.rate)
             for size, (_urls, process) in nodes.items():
-                for what in ("raftkv_core.node", "raftkv_transport_http_falcon"):
+                for what in ("raftkv_server.node", "raftkv_transport_http_falcon"):
                     memory[size, what] = largest_memory_mib(process.pid, what)
         starts: dict[int, list[float]] = {size: [] for size in sizes}
         for _ in range(arguments.rounds):
@@ -158,7 +158,7 @@ def main() -> None:
         ("puts a second", ",.0f", statistics.median(rates[few]), statistics.median(rates[many])),
         ("start, s", ".2f", statistics.median(starts[few]), statistics.median(starts[many])),
     ]
-    for name, what in (("node", "raftkv_core.node"), ("HTTP worker", "raftkv_transport_http_falcon")):
+    for name, what in (("node", "raftkv_server.node"), ("HTTP worker", "raftkv_transport_http_falcon")):
         rows.append((f"private memory of the {name}, MiB", ".0f", memory[few, what], memory[many, what]))
     show(sizes, rows if arguments.no_copies else rows + copies(sizes, arguments.rounds))
     print(f"from `raftkv up` to the first answered write: {statistics.median(first_write):.2f} s")

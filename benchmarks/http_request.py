@@ -24,12 +24,12 @@ from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.app import Site
 from raftkv_transport_http_falcon.serving.routes import names
 
+from raftkv_core.commands import Outcome
 from raftkv_core.config import Config, Selected
 from raftkv_core.interfaces.transport import ReadInfo, Record, Store
-from raftkv_core.machine.commands import Outcome
-from raftkv_core.python_build import this_python
-from raftkv_core.rights import Administration
-from raftkv_core.testing.machine_store import MachineStore
+from raftkv_server.auth import Administration
+from raftkv_server.process.python_build import this_python
+from raftkv_testing.machine_store import MachineStore
 
 CONNECTIONS = 64
 VALUE = b"v" * 256

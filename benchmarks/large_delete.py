@@ -21,8 +21,8 @@ from pathlib import Path
 
 from benchmarks.peers import VALUE, answer, raftkv
 from raftkv_core.limits import WIDE_KEYS_MAX
-from raftkv_core.python_build import this_python
-from raftkv_core.testing.ports import free_block
+from raftkv_server.process.python_build import this_python
+from raftkv_testing.ports import free_block
 
 AT_ONCE = 1_000
 PATIENCE_S = 60

@@ -24,7 +24,7 @@ from typing import Any
 
 from benchmarks.peers import VALUE, Measured, answer, median, need, raftkv, wrk
 from benchmarks.processes import cpu_seconds, members
-from raftkv_core.python_build import this_python
+from raftkv_server.process.python_build import this_python
 
 CLIENTS = 100
 PUTS = 500

@@ -28,9 +28,9 @@ from pathlib import Path
 import uvloop
 
 from raftkv_core.interfaces.consensus import Entry
-from raftkv_core.log import DurableLog, ThreadExecutor
-from raftkv_core.log.format import encode_frame
-from raftkv_core.python_build import this_python
+from raftkv_server.process.python_build import this_python
+from raftkv_server.wal import DurableLog, ThreadExecutor
+from raftkv_server.wal.format import encode_frame
 
 SHAPES = [(1, 300), (1, 6_000), (5, 6_000), (20, 6_000), (20, 300), (1, 1 << 20)]
 """Entries in a group, and bytes in an entry."""

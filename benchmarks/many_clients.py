@@ -34,7 +34,7 @@ from benchmarks.etcd_watch import CREATED, EtcdClient, watch_request
 from benchmarks.leases import PUTS, Client
 from benchmarks.peers import etcd, need, raftkv, wrk
 from benchmarks.processes import command_line, cpu_seconds, members, own_memory_mib, processes
-from raftkv_core.python_build import this_python
+from raftkv_server.process.python_build import this_python
 
 TTL_S: Final = 3_600
 OPENED_AT_ONCE: Final = 200

@@ -26,7 +26,7 @@ from rich.table import Table
 
 from benchmarks.peers import HERE, answer, need, raftkv
 from benchmarks.processes import members, own_memory_mib
-from raftkv_core.python_build import this_python
+from raftkv_server.process.python_build import this_python
 
 CONNECTIONS = 64
 GROWTH_MIB = 16.0

@@ -19,10 +19,10 @@ from typing import Final
 
 from benchmarks.peers import need, wrk
 from raftkv_core.config import Config
-from raftkv_core.directories.datadir import Layout
-from raftkv_core.python_build import this_python
-from raftkv_core.testing.deployment import Deployment
-from raftkv_core.worker import administration
+from raftkv_server.frontend.worker import administration
+from raftkv_server.process.datadir import Layout
+from raftkv_server.process.python_build import this_python
+from raftkv_testing.deployment import Deployment
 
 RULES: Final = ["bench/*", *(f"team{number}/*" for number in range(20))]
 

@@ -25,14 +25,15 @@ from typing import Any
 
 import uvloop
 
-from raftkv_core import worker
+from raftkv_core import commands
 from raftkv_core.config import Config, LimitSettings, LogSettings, NodeSettings, Selected
-from raftkv_core.directories.datadir import DataDirectory, Layout, write_file
-from raftkv_core.machine import commands
-from raftkv_core.node import assembly, proposer, runtime
-from raftkv_core.observability import configure_logging
-from raftkv_core.python_build import this_python
 from raftkv_core.registry import Registry
+from raftkv_server.frontend import worker
+from raftkv_server.node import assembly, runtime
+from raftkv_server.node.writes import proposer
+from raftkv_server.process.datadir import DataDirectory, Layout, write_file
+from raftkv_server.process.observability import configure_logging
+from raftkv_server.process.python_build import this_python
 
 
 def make_config(arguments: argparse.Namespace, directory: Path) -> Config:

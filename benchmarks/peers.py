@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raftkv_core.testing.ports import free_http_port, free_ports
+from raftkv_testing.ports import free_http_port, free_ports
 from tools.go_programs import GoProgram, run_program
 
 __all__ = ["GRPC", "VALUE", "Measured", "etcd", "etcd_grpc", "median", "need", "raftkv", "wrk"]
@@ -95,7 +95,7 @@ def raftkv(
     storage, _, change = peer.partition(" ")
     port = free_http_port(nodes)
     name = f"{peer} {engine}".strip()
-    argv = [sys.executable, "-m", "raftkv_core.cli", "up", "--nodes", str(nodes), "--storage", storage]
+    argv = [sys.executable, "-m", "raftkv_server.cli", "up", "--nodes", str(nodes), "--storage", storage]
     argv += ["--data-dir", str(folder / name), "--http-port", str(port)]
     argv += ["--consensus", engine] if engine else []
     argv += ["--restore", str(backup)] if backup else []

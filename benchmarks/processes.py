@@ -30,11 +30,11 @@ def members(root: int) -> dict[str, int]:
         if "RAFTKV_RESOLVED" not in environ:
             continue
         node = Path(environ["RAFTKV_RESOLVED"]).parents[2].name
-        if "raftkv_core.node" in command_line(pid):
+        if "raftkv_server.node" in command_line(pid):
             named[node] = pid
         elif _parent(pid) == root:
             named[f"{node} gunicorn"] = pid
-        elif "raftkv_core.node" in command_line(_parent(pid)):
+        elif "raftkv_server.node" in command_line(_parent(pid)):
             named[f"{node} engine"] = pid
         else:
             workers.setdefault(node, []).append(pid)

@@ -25,7 +25,7 @@ from rich.table import Table
 from benchmarks.peers import VALUE, raftkv
 from benchmarks.processes import members
 from benchmarks.timeline_marks.sitecustomize import RECORD
-from raftkv_core.python_build import this_python
+from raftkv_server.process.python_build import this_python
 
 SOURCE = Path(__file__).parents[1]
 WARM_UP = 200

@@ -41,9 +41,9 @@ from rich.table import Table
 
 from benchmarks.peers import GRPC, VALUE, Measured, answer, etcd, etcd_grpc, median, need, raftkv, wrk
 from benchmarks.processes import command_line, cpu_seconds, processes
-from raftkv_core.python_build import this_python
 from raftkv_core.registry import Registry
-from raftkv_core.testing.ports import free_block
+from raftkv_server.process.python_build import this_python
+from raftkv_testing.ports import free_block
 from tools.go_programs import build
 
 KEYS = 10_000

@@ -11,7 +11,7 @@ import re
 from typing import Any
 
 from raftkv_core import __version__
-from tools.generated_docs import built
+from tools.docs.generated import built
 
 project = "RaftKV"
 author = "the RaftKV authors"
@@ -31,7 +31,7 @@ include_patterns = [
     "CHANGELOG.md",
     "CONTRIBUTING.md",
 ]
-exclude_patterns = [".*", "build", "dist", "site", "data", "raftkv_core", "tests", "tools"]
+exclude_patterns = [".*", "build", "dist", "site", "data", "raftkv_*", "tests", "tools"]
 templates_path = ["_templates"]
 
 nitpicky = True

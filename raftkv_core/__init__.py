@@ -1,8 +1,77 @@
-"""RaftKV's core: the plugin kernel, the state machine, the durable log and the node.
+"""RaftKV's core: what a plugin is, and how it is found and configured.
 
-The core runs without any other plugin: it includes a memory storage and consensus for a single node.
+    from raftkv_core import Register, StoragePlugin, hookimpl
+
+    @hookimpl
+    def raftkv_register_storage(register: Register) -> None:
+        register(StoragePlugin("mine", load="my_package:MyStorage", capabilities=lambda _settings: frozenset()))
+
+The core implements no storage, consensus or transport. `raftkv_server` runs plugins; `raftkv_testing` tests them.
 """
+
+import sys
+from importlib import import_module
+
+from raftkv_core._moved import Finder
+
+TYPE_CHECKING = False  # importing `typing` would slow down the start of every command
+if TYPE_CHECKING:
+    from raftkv_core.errors import ConfigError, RequestError, StorageError
+    from raftkv_core.hookspecs import (
+        CommandPlugin,
+        ConsensusPlugin,
+        Listener,
+        Register,
+        StoragePlugin,
+        TransportPlugin,
+        hookimpl,
+    )
+    from raftkv_core.interfaces.consensus import Consensus, ConsensusContext
+    from raftkv_core.interfaces.storage import (
+        ReadTransaction,
+        Restore,
+        Space,
+        Storage,
+        StorageReader,
+        WriteTransaction,
+    )
+    from raftkv_core.interfaces.transport import InProcessTransport, Store
 
 __version__ = "0.1.3"
 
-__all__ = ["__version__"]
+__all__ = [
+    "CommandPlugin",
+    "ConfigError",
+    "Consensus",
+    "ConsensusContext",
+    "ConsensusPlugin",
+    "InProcessTransport",
+    "Listener",
+    "ReadTransaction",
+    "Register",
+    "RequestError",
+    "Restore",
+    "Space",
+    "Storage",
+    "StorageError",
+    "StoragePlugin",
+    "StorageReader",
+    "Store",
+    "TransportPlugin",
+    "WriteTransaction",
+    "__version__",
+    "hookimpl",
+]
+
+_HOMES = ("hookspecs", "errors", "interfaces.storage", "interfaces.consensus", "interfaces.transport")
+
+sys.meta_path.insert(0, Finder())
+
+if not TYPE_CHECKING:  # type checkers must still report a misspelt name
+
+    def __getattr__(name: str) -> object:
+        """Import the public names on first use."""
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        homes = (import_module(f"{__name__}.{home}") for home in _HOMES)
+        return next(getattr(home, name) for home in homes if hasattr(home, name))

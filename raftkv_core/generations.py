@@ -45,8 +45,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from raftkv_core._util.files import sync, write_file
 from raftkv_core.errors import StorageDamaged, StorageError, StorageFull
-from raftkv_core.files import sync, write_file
 
 __all__ = ["Current", "Generations", "HeldGeneration", "os_errors"]
 

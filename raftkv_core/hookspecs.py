@@ -109,7 +109,7 @@ class TransportPlugin:
     """Schema of `[transport.<name>]`, as for storage."""
     command: Callable[[Any], Sequence[str]] | None = None
     """Returns the command line for these settings. The supervisor runs it with RAFTKV_RESOLVED set to the path of the
-    resolved configuration, and its processes call `raftkv_core.worker.connect()`. A process that does
+    resolved configuration, and its processes call `raftkv_server.frontend.worker.connect()`. A process that does
     so ends with the supervisor; it must stop its own children."""
     load: str = ""
     """The path of an `InProcessTransport`."""
@@ -122,7 +122,7 @@ class TransportPlugin:
     stop_s: Callable[[Any], float] = field(default=lambda _settings: 30.0)
     """Seconds that its processes may take to end after SIGTERM, including running requests; then they are killed."""
     waits: bool = False
-    """Whether its first process calls `raftkv_core.processes.children.wait_for_node()` before it listens. The
+    """Whether its first process calls `raftkv_server.process.children.wait_for_node()` before it listens. The
     supervisor then starts it together with the node, so that both import at the same time."""
     check: Callable[[Any], None] = field(default=lambda _settings: None)
     """Raises ConfigError, with a remedy, if this machine lacks something that these settings name, such as a token

@@ -1,7 +1,7 @@
 """Limits of the format. They are equal on all nodes and engines: a smaller limit on one node would stop its replay.
 
-Configuration and replicated settings can only lower them (see `config` and `machine/settings.py`). Sizes are in
-bytes.
+Configuration and replicated settings can only lower them (see `config` and `commands/cluster_settings.py`). Sizes are
+in bytes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ FORMAT: Final = 1
 FORMATS_READABLE: Final = (1,)
 
 FORMATS_REPORTED: Final = (1, 3, 4, 5)
-"""Formats that a member reports as readable; 3 to 5 stand for entries of those formats (`machine/operations.py`)."""
+"""Formats that a member reports as readable; 3 to 5 stand for entries of those formats (`commands/operations.py`)."""
 
 KEY_BYTES_MAX: Final = 480
 """Longest user key; the shortest has one byte."""
@@ -48,7 +48,7 @@ COMMAND_REPLACED_BYTES_MAX: Final = 16 << 20
 """Bytes of records that a command may replace, remove or return. Its compares may read as much again."""
 
 WIDE_KEYS_MAX: Final = 100_000
-"""Keys that a wide transaction (`machine/wide.py`) may change or return."""
+"""Keys that a wide transaction (`fsm/keys/wide.py`) may change or return."""
 
 WIDE_BYTES_MAX: Final = 48 << 20
 """Bytes of those keys and their records."""

@@ -1,7 +1,7 @@
 """Plain values that the log, state machine, engines and transports share.
 
 They have their own module, so that none of those parts depends on another. Plugins import them from
-`raftkv_core.interfaces` and `raftkv_core.machine.commands`.
+`raftkv_core.interfaces` and `raftkv_core.commands`.
 """
 
 from __future__ import annotations
@@ -153,7 +153,7 @@ class LeaderState(IntEnum):
 
 
 class NamesNews(NamedTuple):
-    """The callers' names as a node reports them to `raftkv_core.rights`."""
+    """The callers' names as a node reports them to `raftkv_server.auth`."""
 
     number: int
     """The number of changes to the names so far."""

@@ -37,7 +37,7 @@ if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
         version=$(version_of "$candidate") || { [ -z "$version" ] || seen=${seen:-" $candidate ($version)"}; continue; }
         "$candidate" -c 'import ensurepip, venv' 2>/dev/null || { no_venv=${no_venv:-$candidate}; continue; }
         python=${python:-$candidate}
-        if "$candidate" -I raftkv_core/python_build.py 2>/dev/null; then
+        if "$candidate" -I raftkv_server/process/python_build.py 2>/dev/null; then
             python=$candidate
             break
         fi
@@ -74,7 +74,7 @@ case " $* " in *" --no-compile "*) compiled='' ;; esac
 compile() {
     [ -z "$compiled" ] || {
         echo "Compiling"
-        "$venv/bin/python" -m compileall -qq -j 0 "$venv/lib" raftkv_client raftkv_core plugins || :
+        "$venv/bin/python" -m compileall -qq -j 0 "$venv/lib" raftkv_* plugins || :
     }
 }
 

@@ -23,12 +23,15 @@ _RAFT: Final = "raftkv_consensus_pysyncobj."
 
 MARKS: Final[dict[str, list[tuple[str, str]]]] = {
     _HTTP + "connections.connection": [("ServerConnection.data_received", "request read")],
-    "raftkv_core.node_socket.client": [("NodeClient.flush", "to the node"), ("NodeClient.received", "from the node")],
-    "raftkv_core.node.server": [("_Connection._propose", "command read"), ("_Connection.resolved", "outcome known")],
-    "raftkv_core.node.proposer": [("Proposer._launch", "entry packed")],
-    "raftkv_core.log.log": [("DurableLog.append", "entry to the log"), ("DurableLog._heard", "entry synced")],
-    "raftkv_core.log.disk": [("_RealFile.write", "write begins"), ("ThreadExecutor.call_soon", "write ended")],
-    "raftkv_core.node.machine": [("NodeMachine.apply", "applied")],
+    "raftkv_server.ipc.client": [("NodeClient.flush", "to the node"), ("NodeClient.received", "from the node")],
+    "raftkv_server.node.server": [
+        ("_Connection._propose", "command read"),
+        ("_Connection.resolved", "outcome known"),
+    ],
+    "raftkv_server.node.writes.proposer": [("Proposer._launch", "entry packed")],
+    "raftkv_server.wal.log": [("DurableLog.append", "entry to the log"), ("DurableLog._heard", "entry synced")],
+    "raftkv_server.wal.disk": [("_RealFile.write", "write begins"), ("ThreadExecutor.call_soon", "write ended")],
+    "raftkv_server.node.machine": [("NodeMachine.apply", "applied")],
     _RAFT + "wire": [("Wire.send", "to a peer")],
     _RAFT + "guard": [
         ("Guard.begin_round", "send entries"),

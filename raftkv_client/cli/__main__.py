@@ -18,7 +18,7 @@ __all__ = ["main"]
 def main() -> int:
     """Run the command in the process's arguments, and return the exit code or exit with it."""
     if find_spec("raftkv_core"):
-        return int(import_module("raftkv_core.cli").main())
+        return int(import_module("raftkv_server.cli").main())
     try:
         import typer  # noqa: PLC0415 - an optional dependency
     except ModuleNotFoundError:

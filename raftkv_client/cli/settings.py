@@ -57,7 +57,7 @@ def settings(
 def _meanings() -> dict[str, str]:
     """The descriptions of the settings, if the server is installed."""
     try:
-        from raftkv_core.machine.settings import SETTINGS  # noqa: PLC0415
+        from raftkv_core.commands.cluster_settings import SETTINGS  # noqa: PLC0415
     except ModuleNotFoundError:
         return {}
     return {name: setting.doc for name, setting in SETTINGS.items()}

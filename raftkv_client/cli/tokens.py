@@ -23,7 +23,7 @@ from raftkv_client.errors import InvalidRequest, OutcomeUnknown
 from raftkv_client.operations import quoted
 
 if TYPE_CHECKING:
-    from raftkv_core.rights import Administration
+    from raftkv_server.auth import Administration
 
 __all__ = ["app"]
 
@@ -189,7 +189,7 @@ def _on_this_machine(path: Path, call: Callable[[Administration], Awaitable[dict
     try:
         from raftkv_core.config import load_config  # noqa: PLC0415 - the client can be installed without the server
         from raftkv_core.registry import Registry  # noqa: PLC0415
-        from raftkv_core.worker import administration  # noqa: PLC0415
+        from raftkv_server.frontend.worker import administration  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise InvalidRequest("--config needs the server's `raftkv`, on the node's machine; use --url here") from error
 

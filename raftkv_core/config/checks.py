@@ -10,16 +10,16 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import combinations
 from typing import Any, Final
 
+from raftkv_core._util.suggest import did_you_mean
 from raftkv_core.addresses import Address
-from raftkv_core.cluster_secret import read_secret
+from raftkv_core.commands.cluster_settings import check_settings
 from raftkv_core.config import Config
+from raftkv_core.config.cluster_secret import read_secret
 from raftkv_core.config.sources import variable
 from raftkv_core.errors import ConfigError, InvalidRequest
 from raftkv_core.hookspecs import Listener
 from raftkv_core.limits import NODE_ID_BYTES_MAX, NODE_ID_PATTERN
-from raftkv_core.machine.settings import check_settings
 from raftkv_core.registry import Registry
-from raftkv_core.suggest import did_you_mean
 
 __all__ = [
     "capabilities",

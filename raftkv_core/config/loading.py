@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from raftkv_core._util.schema import choices, convert_value, leaves
 from raftkv_core.config import PLUGIN_SECTIONS, SECTIONS, Config, Resolution, Selected
 from raftkv_core.config.checks import check_config
 from raftkv_core.config.sources import (
@@ -28,7 +29,6 @@ from raftkv_core.config.sources import (
 )
 from raftkv_core.errors import ConfigError, PluginError
 from raftkv_core.registry import Registry
-from raftkv_core.schema import choices, convert_value, leaves
 
 __all__ = ["Loader", "choose_plugins", "settings_of"]
 

@@ -15,10 +15,10 @@ from typing import Any, Final, NamedTuple, Union
 
 import msgspec
 
+from raftkv_core._util.schema import Field, choices, expected, fields, is_secret
+from raftkv_core._util.suggest import did_you_mean
+from raftkv_core._util.text_files import read_text
 from raftkv_core.errors import ConfigError
-from raftkv_core.schema import Field, choices, expected, fields, is_secret
-from raftkv_core.suggest import did_you_mean
-from raftkv_core.text_files import read_text
 
 __all__ = [
     "INTERNAL_VARIABLES",

@@ -16,10 +16,10 @@ from typing import Any
 
 import msgspec
 
+from raftkv_core._util.schema import MASK, Field, choices, convert_value, fields, hint, is_secret, size_text
 from raftkv_core.config import PLUGIN_SECTIONS, SECTIONS, Config, Resolution
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
-from raftkv_core.schema import MASK, Field, choices, convert_value, fields, hint, is_secret, size_text
 
 __all__ = ["as_tables", "default_of", "fresh_cluster_id", "render", "show", "toml_value"]
 

@@ -354,7 +354,7 @@ class Consensus(ABC):
 
         End within `timeout_s`. Raise NotApplied only if the entry can never be applied, so not after it may have left
         this node, else OutcomeUnknown. Raise NotApplied for an entry that `check_entry`
-        (`raftkv_core.machine.entries`) refuses, and for all entries before `start` and after `stop`.
+        (`raftkv_core.commands.entries`) refuses, and for all entries before `start` and after `stop`.
         """
 
     def place(self, entry: bytes) -> Position | None:  # noqa: ARG002

@@ -2,10 +2,10 @@
 
 A transport receives a `Store` and offers it over a protocol. It never opens a storage engine, sees no tables, and
 does not talk to consensus. It runs either in the node's process (`InProcessTransport`) or in its own processes. The
-plugin's descriptor provides their command line; they call `raftkv_core.worker.connect()`, and must exit with status 0
-after SIGTERM. `raftkv_core.serving` has helpers for both kinds.
+plugin's descriptor provides their command line; they call `raftkv_server.frontend.worker.connect()`, and must exit
+with status 0 after SIGTERM. `raftkv_server.frontend` has helpers for both kinds.
 
-Every transport must guarantee the following to its clients (`raftkv_core.testing.transport` tests it):
+Every transport must guarantee the following to its clients (`raftkv_testing.transport` tests it):
 
 - Keys and values are bytes and pass through unchanged; sizes beyond the format's limits are refused.
 - The level and revisions of a read are passed on, and the response reports those that the store used.
@@ -124,7 +124,7 @@ class Store(Protocol):
         """Answer a transaction without a write in any branch, as a linearizable read of one revision.
 
         The outcome is the one that `propose` would give, but no log entry is written and no idempotency key is used
-        up. Raises InvalidRequest for any other command; `raftkv_core.machine.query.only_reads` tells them apart.
+        up. Raises InvalidRequest for any other command; `raftkv_server.fsm.keys.query.only_reads` tells them apart.
         """
 
     async def lease(
@@ -194,7 +194,7 @@ class Store(Protocol):
         none is known. It reads nothing, and never raises."""
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        """Propose an encoded command (`raftkv_core.machine.commands`) and wait for its outcome.
+        """Propose an encoded command (`raftkv_core.commands`) and wait for its outcome.
 
         Returns the state machine's answer, which may be a refusal. Raises NotApplied (or its subclasses Overloaded,
         NoSpace and Unavailable), InvalidRequest or OutcomeUnknown.
@@ -224,7 +224,7 @@ class Store(Protocol):
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
         """Return the names of callers that this node has applied. This and the next method serve
-        `raftkv_core.rights`, which transports use instead.
+        `raftkv_server.auth`, which transports use instead.
 
         If the number of their last change is `known`, wait up to a second for another. A `follower` is a random id;
         it confirms that its process enforces the change `known`.

@@ -11,7 +11,7 @@ import uvloop
 
 from plugins.transport_http_falcon.tests.conftest import serve, served  # noqa: F401 - fixtures
 from raftkv_client import Client
-from raftkv_core.testing.deployment import DEADLINE_S
+from raftkv_testing.deployment import DEADLINE_S
 
 
 @pytest.fixture

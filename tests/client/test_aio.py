@@ -17,7 +17,7 @@ import uvloop
 from raftkv_client import AsyncClient, Change, Client, Entry, Held, Lost, Unavailable, async_pool, sockets, streams
 from raftkv_client.aio import AsyncLease, AsyncStream
 from raftkv_client.client import Lock, Stream
-from raftkv_core.testing.deployment import DEADLINE_S, wait_for
+from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.http
 RunLoop = Callable[..., Any]

@@ -37,7 +37,7 @@ from raftkv_client import (
 from raftkv_client import transactions as t
 from raftkv_client.wire import Incoming
 from raftkv_core import errors as core
-from raftkv_core.testing.deployment import DEADLINE_S, wait_for
+from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.http
 

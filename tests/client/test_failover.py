@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftkv_client import Client
-from raftkv_core.testing.deployment import wait_for
+from raftkv_testing.deployment import wait_for
 from tests.integration.real_nodes import PATIENCE_S, Node, Nodes
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.pysyncobj]

@@ -15,9 +15,9 @@ from raftkv_client import transactions as t
 from raftkv_client.nodes import Nodes
 from raftkv_client.operations import Operations
 from raftkv_client.wire import Incoming
+from raftkv_core import commands
 from raftkv_core.errors import OutcomeUnknown
-from raftkv_core.machine import commands
-from raftkv_core.testing.deployment import DEADLINE_S, wait_for
+from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.http
 

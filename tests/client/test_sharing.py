@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from raftkv_core.testing.deployment import Deployment, wait_for
+from raftkv_testing.deployment import Deployment, wait_for
 from tests.client import sharing
 from tests.robustness.cluster import PATIENCE_S, Cluster
 from tests.robustness.holders import Shared, broken
-from tools.check_docs import ROOT
+from tools.docs.check import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.http, pytest.mark.lmdb, pytest.mark.pysyncobj]
 

@@ -12,7 +12,7 @@ from raftkv_client import Change, Client, Compacted, batches
 from raftkv_client import transactions as t
 from raftkv_client.attempts import Pause
 from raftkv_core.errors import Unavailable
-from raftkv_core.testing.deployment import DEADLINE_S, wait_for
+from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.http
 

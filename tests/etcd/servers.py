@@ -10,8 +10,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from raftkv_core.testing.deployment import DEADLINE_S, Deployment, wait_for
-from raftkv_core.testing.ports import free_ports
+from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for
+from raftkv_testing.ports import free_ports
 
 
 class Node(Deployment):

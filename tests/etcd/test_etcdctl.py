@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from benchmarks.peers import etcd
-from raftkv_core.testing.deployment import wait_for
+from raftkv_testing.deployment import wait_for
 from tests.etcd.outside import ETCDCTL
 from tests.etcd.servers import Gateway, Node, leader_of, text, three_nodes
 from tools.go_programs import build

@@ -13,10 +13,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from raftkv_core.testing.deployment import wait_for
-from raftkv_core.testing.ports import free_ports
+from raftkv_testing.deployment import wait_for
+from raftkv_testing.ports import free_ports
 from tests.etcd.servers import Node, leader_of
-from tools.needs import postgresql_programs
+from tools.testing.needs import postgresql_programs
 
 pytestmark = [
     pytest.mark.install,

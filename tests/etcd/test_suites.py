@@ -16,7 +16,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from raftkv_core.testing.namespaces import Network
+from raftkv_testing.namespaces import Network
 from tests.etcd.outside import HERE, concurrency_tests
 from tests.etcd.servers import Node
 

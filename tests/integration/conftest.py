@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv_core.testing.deployment import Deployment
+from raftkv_testing.deployment import Deployment
 
 pytest.register_assert_rewrite("tests.integration.rude")
 

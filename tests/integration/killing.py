@@ -45,7 +45,7 @@ def watch(event, arguments):
 
 
 sys.addaudithook(watch)
-from raftkv_core.cli import main
+from raftkv_server.cli import main
 
 sys.exit(main())
 """

@@ -17,9 +17,9 @@ from typing import ClassVar
 
 import pytest
 
-from raftkv_core.cli.errors import ExitCode
 from raftkv_core.registry import Registry
-from raftkv_core.testing.deployment import wait_for
+from raftkv_server.cli.errors import ExitCode
+from raftkv_testing.deployment import wait_for
 from tests.integration.real_nodes import Node, Nodes, raftkv
 
 __all__ = ["Operations"]

@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from raftkv_core.testing.deployment import Deployment, wait_for
-from raftkv_core.testing.ports import free_ports
+from raftkv_testing.deployment import Deployment, wait_for
+from raftkv_testing.ports import free_ports
 
 __all__ = ["PATIENT", "Node", "Nodes", "raftkv"]
 
@@ -31,7 +31,7 @@ disk_timeout_ms = 60000
 
 def raftkv(*words: str | Path) -> subprocess.CompletedProcess[str]:
     """Run the command line, with its output as text."""
-    command = [sys.executable, "-m", "raftkv_core.cli", *map(str, words)]
+    command = [sys.executable, "-m", "raftkv_server.cli", *map(str, words)]
     return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
 
 

@@ -8,18 +8,18 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from raftkv_core import commands
 from raftkv_core.config import Config, LimitSettings, LogSettings, NodeSettings, Selected
-from raftkv_core.directories.datadir import DataDirectory
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Member
-from raftkv_core.machine import commands
-from raftkv_core.node.copies import backup, restore
-from raftkv_core.node.runtime import NodeRuntime
-from raftkv_core.offline.recovery import Survivor, recover
 from raftkv_core.registry import Registry
-from raftkv_core.testing.consensus_cluster import until
-from raftkv_core.testing.context import recorded_logger
-from raftkv_core.testing.ports import free_ports
+from raftkv_server.cli.offline.recovery import Survivor, recover
+from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.node.storage.backup import backup, restore
+from raftkv_server.process.datadir import DataDirectory
+from raftkv_testing.consensus.cluster import until
+from raftkv_testing.ports import free_ports
+from raftkv_testing.simulation.context import recorded_logger
 
 __all__ = ["add", "do_recover", "fill", "join", "look", "make_config", "restore_from_solo", "running"]
 

@@ -12,8 +12,8 @@ from contextlib import contextmanager, suppress
 import psutil
 
 from plugins.transport_http_falcon.tests.bad_requests import HOST
-from raftkv_core.testing.deployment import Answer, Deployment, wait_for
-from raftkv_core.testing.transport_sockets import end_sending
+from raftkv_testing.deployment import Answer, Deployment, wait_for
+from raftkv_testing.transport.sockets import end_sending
 
 __all__ = [
     "HOST",

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_core.node.copies import read_backup
-from raftkv_core.testing.deployment import Deployment
-from tests.commands import run_here, said_here
+from raftkv_server.node.storage.backup import read_backup
+from raftkv_testing.deployment import Deployment
 from tests.integration.real_nodes import raftkv
+from tests.support.commands import run_here, said_here
 
 pytestmark = [pytest.mark.lmdb, pytest.mark.http]
 
@@ -146,8 +146,8 @@ def test_a_restore_that_was_killed_begins_no_cluster(backup: Path, tmp_path: Pat
     target = Deployment(tmp_path / "target", storage="lmdb")
     program = """if True:
         import os, sys
-        from raftkv_core.cli import main
-        from raftkv_core.node import copies
+        from raftkv_server.cli import main
+        from raftkv_server.node import copies
         copies.install = lambda *_, **_named: os._exit(9)
         main()
     """

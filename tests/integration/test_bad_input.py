@@ -15,7 +15,7 @@ import msgpack
 import pytest
 
 from plugins.transport_http_falcon.tests import bad_requests as bad
-from raftkv_core.testing.deployment import Deployment
+from raftkv_testing.deployment import Deployment
 from tests.integration.rude import (
     HOST,
     JSON,

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from raftkv_core.interfaces.storage import ReadTransaction
-from raftkv_core.machine.meta import read_meta, read_state
 from raftkv_core.registry import Registry
-from raftkv_core.testing.deployment import wait_for
-from raftkv_core.testing.verify import contradictions
+from raftkv_server.fsm.storage.meta import read_meta, read_state
+from raftkv_testing.deployment import wait_for
+from raftkv_testing.verify import contradictions
 from tests.integration.killing import killed_at
 from tests.integration.real_nodes import PATIENT, Node, Nodes, raftkv
 
@@ -27,7 +27,7 @@ SETTINGS = f"[log]\nsegment_bytes = 16777216{PATIENT}"
 STEPS_MOST = 120
 """Upper bound on the steps of one `migrate`. The test ends earlier, once a run completes without a kill."""
 SKIPPED = 1 if os.environ.get("KILL_AT_EVERY_STEP") else 4
-"""Steps from one kill to the next. tests/node/test_migration.py interrupts every step, in one process."""
+"""Steps from one kill to the next. tests/server/node/test_migration.py interrupts every step, in one process."""
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from functools import cache
 
 import pytest
 
-from raftkv_core.testing.deployment import Deployment, wait_for
+from raftkv_testing.deployment import Deployment, wait_for
 from tests.integration.rude import (
     HOST,
     VALUE_BYTES_MAX,

@@ -13,7 +13,7 @@ import msgpack
 import psutil
 import pytest
 
-from raftkv_core.testing.deployment import Deployment, wait_for
+from raftkv_testing.deployment import Deployment, wait_for
 
 pytestmark = [pytest.mark.lmdb, pytest.mark.http]
 

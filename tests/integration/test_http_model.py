@@ -14,10 +14,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv_core.testing.deployment import wait_for
+from raftkv_testing.deployment import wait_for
 from tests.integration.http_model import ROUTES, Answer, Api, Request
 from tests.integration.real_nodes import PATIENT, Node, Nodes
-from tests.machine.strategies import examples, weighted
+from tests.server.fsm.strategies import examples, weighted
 
 pytestmark = [pytest.mark.lmdb, pytest.mark.http, pytest.mark.pysyncobj]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_core.testing.deployment import Deployment
+from raftkv_testing.deployment import Deployment
 
 pytestmark = [pytest.mark.lmdb, pytest.mark.http]
 
@@ -23,7 +23,7 @@ def test_a_path_of_200_characters_works_throughout(tmp_path: Path) -> None:
         assert node.request("PUT", "/v1/kv/a", b"1").status == 204
         node.kill_all()
         node.start()
-        command = [sys.executable, "-m", "raftkv_core.cli", "backup", str(backup), "--config", str(node.config)]
+        command = [sys.executable, "-m", "raftkv_server.cli", "backup", str(backup), "--config", str(node.config)]
         subprocess.run(command, check=True, timeout=60)
         assert b"a" in backup.read_bytes()
         assert node.request("GET", "/v1/kv/a").body == b"1"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_core.testing.deployment import wait_for
+from raftkv_testing.deployment import wait_for
 from tests.integration.real_nodes import PATIENCE_S, PATIENT, Node, Nodes
 from tests.robustness.examine import rows
 from tests.robustness.load import Ledger, Load

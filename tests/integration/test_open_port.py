@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.commands import said_here
 from tests.released.release import Node
+from tests.support.commands import said_here
 
 pytestmark = [pytest.mark.http, pytest.mark.etcd]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.start_write_restart import start_write_restart
+from tools.testing.start_write_restart import start_write_restart
 
 
 @pytest.mark.lmdb

@@ -11,7 +11,7 @@ from urllib.parse import quote
 import pytest
 
 from plugins.transport_http_falcon.tests import bad_requests as bad
-from raftkv_core.testing.deployment import Deployment, wait_for
+from raftkv_testing.deployment import Deployment, wait_for
 from tests.integration.rude import HOST, JSON, assert_problem, connect, raw, unharmed
 
 pytestmark = [pytest.mark.lmdb, pytest.mark.http]

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_core.log.disk import RealDisk
-from raftkv_core.log.pointer import PointerFile
-from raftkv_core.testing.deployment import Deployment
+from raftkv_server.wal.disk import RealDisk
+from raftkv_server.wal.pointer import PointerFile
+from raftkv_testing.deployment import Deployment
 
 pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http]
 
@@ -38,7 +38,7 @@ def lives(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def raftkv(*words: str | Path) -> None:
-    subprocess.run([sys.executable, "-m", "raftkv_core.cli", *map(str, words)], check=True, timeout=60)
+    subprocess.run([sys.executable, "-m", "raftkv_server.cli", *map(str, words)], check=True, timeout=60)
 
 
 @pytest.fixture

@@ -10,8 +10,9 @@ import sys
 from pathlib import Path
 
 from raftkv_core.builtin.memory import MemoryStorage
-from raftkv_core.interfaces.consensus import Entry, EntryKind
 from raftkv_core.machine.state import StateMachine
+
+from raftkv_core.interfaces.consensus import Entry, EntryKind
 
 
 def main() -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from raftkv_core.machine import commands
 
 from raftkv_core.errors import RequestError, StorageError, Unavailable
 from raftkv_core.hookspecs import ConsensusPlugin, Listener, Register, StoragePlugin, TransportPlugin, hookimpl
@@ -30,7 +31,6 @@ from raftkv_core.interfaces.consensus import (
 from raftkv_core.interfaces.storage import TABLES, ReadTransaction, Restore, Space, Storage, WriteTransaction
 from raftkv_core.interfaces.transport import InProcessTransport, Store
 from raftkv_core.limits import ENTRY_BYTES_MAX
-from raftkv_core.machine import commands
 
 Tables = dict[str, dict[bytes, bytes]]
 

@@ -6,14 +6,14 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-
 from raftkv_core.machine import arguments
 from raftkv_core.machine.authors import author_of, head_of
 from raftkv_core.machine.entries import ProposalId, encode_entry
 from raftkv_core.machine.operations import Op, Operator, Target, format_of
 from raftkv_core.machine.settings import SETTINGS
 from raftkv_core.machine.turns import TURN_HEAD
-from tests.machine.harness import HISTORY
+
+from tests.server.fsm.harness import HISTORY
 
 RELEASED: dict[int, dict[int, tuple[str, int | None]]] = {
     2: {

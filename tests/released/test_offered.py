@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any, get_args
 
 import pytest
-
 from raftkv_core.cli.errors import report
 from raftkv_core.cli.lazy import as_command
-from raftkv_core.config import load_config
 from raftkv_core.plugin_loading import load_object
-from raftkv_core.registry import Registry
 from raftkv_core.testing.deployment import Deployment
+
+from raftkv_core.config import load_config
+from raftkv_core.registry import Registry
 from tests.released.release import Node, talk, talk_etcd, within
 
 HERE = Path(__file__).parent

@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-
 from raftkv_core.testing.deployment import wait_for
 from raftkv_core.testing.ports import free_ports
 

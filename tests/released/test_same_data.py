@@ -12,13 +12,13 @@ from typing import Any
 
 import msgpack
 import pytest
-
 from raftkv_core.machine import commands
 from raftkv_core.machine.authors import author_of, head_of
 from raftkv_core.machine.entries import ProposalId, encode_entry
+
 from raftkv_core.values import Status
-from tests.machine.harness import HISTORY, genesis
 from tests.released.archives import unpack
+from tests.server.fsm.harness import HISTORY, genesis
 
 PROGRAM = Path(__file__).with_name("apply_entries.py")
 

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
 from raftkv_core.testing.deployment import DEADLINE_S
-from tests.commands import said_here
+
 from tests.released.archives import unpack
 from tests.released.release import ADMIN, EVERYTHING, Node, answers, for_gateway, within
 from tests.robustness.examine import unsound
+from tests.support.commands import said_here
 
 pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb]
 

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 
-from raftkv_core.testing.deployment import Deployment
+from raftkv_testing.deployment import Deployment
 
 __all__ = ["Changed", "Client", "Lost", "NotApplied", "NotSent", "Reply", "Row", "Session", "Unanswered"]
 

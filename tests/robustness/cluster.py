@@ -23,10 +23,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raftkv_core.testing.deployment import DEADLINE_S, Answer, Deployment, wait_for
-from raftkv_core.testing.mounts import Image, Mounts
-from raftkv_core.testing.namespaces import Network
-from raftkv_core.testing.ports import free_ports
+from raftkv_testing.deployment import DEADLINE_S, Answer, Deployment, wait_for
+from raftkv_testing.mounts import Image, Mounts
+from raftkv_testing.namespaces import Network
+from raftkv_testing.ports import free_ports
 from tests.robustness.client import ADMIN_TOKEN, AS_ADMIN
 from tests.robustness.examine import rivals, rows, unsound
 

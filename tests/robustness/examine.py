@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import msgpack
+from raftkv_storage_memory.memory_storage import MemoryStorage
 
-from raftkv_core.builtin.memory import MemoryStorage
 from raftkv_core.interfaces.storage import ReadTransaction
-from raftkv_core.machine.stream import install
-from raftkv_core.testing.deployment import Answer, Deployment, wait_for
-from raftkv_core.testing.verify import contradictions
+from raftkv_server.fsm.snapshots.snapshot import install
+from raftkv_testing.deployment import Answer, Deployment, wait_for
+from raftkv_testing.verify import contradictions
 
 __all__ = ["raftkv", "rivals", "rows", "unsound"]
 
@@ -27,7 +27,7 @@ LED = re.compile(r" role node=(\S+) role=leader term=(\d+) ")
 
 def raftkv(node: Deployment, *words: str | Path) -> subprocess.CompletedProcess[str]:
     """Run the `raftkv` command where it sees the node's file systems."""
-    command = [*node.enter, sys.executable, "-m", "raftkv_core.cli", *map(str, words)]
+    command = [*node.enter, sys.executable, "-m", "raftkv_server.cli", *map(str, words)]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 

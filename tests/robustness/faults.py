@@ -20,9 +20,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftkv_core.files import sync
-from raftkv_core.testing.deployment import Deployment, Who, wait_for
-from raftkv_core.testing.namespaces import Host, Network
+from raftkv_core._util.files import sync
+from raftkv_testing.deployment import Deployment, Who, wait_for
+from raftkv_testing.namespaces import Host, Network
 from tests.robustness.cluster import PATIENCE_S, Cluster, last_words
 from tests.robustness.heavy import HEAVY
 from tests.robustness.workload import Workload

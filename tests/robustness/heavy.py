@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv_core.testing.deployment import DEADLINE_S, wait_for
+from raftkv_testing.deployment import DEADLINE_S, wait_for
 from tests.robustness.client import AS_ADMIN
 from tests.robustness.cluster import AUDITED
 

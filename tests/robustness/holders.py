@@ -29,8 +29,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple
 
-from raftkv_core.testing.deployment import Deployment
-from raftkv_core.testing.namespaces import entered
+from raftkv_testing.deployment import Deployment
+from raftkv_testing.namespaces import entered
 from tests.robustness.client import EXPECTED, Lost, NotApplied, NotSent, Reply, Session
 
 __all__ = ["Holders", "broken"]

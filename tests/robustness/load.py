@@ -18,7 +18,7 @@ import time
 from collections.abc import Mapping
 from types import TracebackType
 
-from raftkv_core.testing.deployment import DEADLINE_S, Deployment, wait_for
+from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for
 
 Value = bytes | None
 

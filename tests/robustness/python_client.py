@@ -15,7 +15,7 @@ from unittest import mock
 from raftkv_client import Client, sockets
 from raftkv_client.nodes import Node
 from raftkv_client.wire import NotSent
-from raftkv_core.testing.deployment import Deployment
+from raftkv_testing.deployment import Deployment
 from tests.robustness.client import ADMIN_TOKEN
 
 __all__ = ["add_new_members", "client_of", "reaching"]

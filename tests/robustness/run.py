@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raftkv_core.testing.deployment import Deployment
+from raftkv_testing.deployment import Deployment
 from tests.robustness.checker import Verdict, check
 from tests.robustness.cluster import PATIENCE_S, Cluster
 from tests.robustness.faults import Run

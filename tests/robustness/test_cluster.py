@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_core.testing.deployment import wait_for
-from raftkv_core.testing.mounts import Mounts
-from raftkv_core.testing.namespaces import Network
+from raftkv_testing.deployment import wait_for
+from raftkv_testing.mounts import Mounts
+from raftkv_testing.namespaces import Network
 from tests.robustness.cluster import NAMES, Cluster
 from tests.robustness.faults import COMPACTIONS, DISK, ENGINES, MEMBERS, NETWORK, PROCESSES, Run
 from tests.robustness.heavy import HEAVY

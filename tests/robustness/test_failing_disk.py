@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_core.testing.deployment import Deployment, wait_for
-from raftkv_core.testing.mounts import Mounts
+from raftkv_testing.deployment import Deployment, wait_for
+from raftkv_testing.mounts import Mounts
 from tests.robustness.examine import rows, unsound
 from tests.robustness.load import Load
 

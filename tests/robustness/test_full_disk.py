@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_core.testing.deployment import Answer, Deployment, wait_for
-from raftkv_core.testing.mounts import Image, Mounts
+from raftkv_testing.deployment import Answer, Deployment, wait_for
+from raftkv_testing.mounts import Image, Mounts
 from tests.robustness.examine import rows, unsound
 
 pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.timeout(300)]

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv_core.testing.deployment import Deployment, wait_for
+from raftkv_testing.deployment import Deployment, wait_for
 from tests.robustness.examine import rows, unsound
 from tests.robustness.load import Load
 

@@ -19,15 +19,15 @@ from typing import Any
 
 import pytest
 
-from raftkv_core.testing.mounts import Mounts
-from raftkv_core.testing.namespaces import Network
+from raftkv_testing.mounts import Mounts
+from raftkv_testing.namespaces import Network
 from tests.robustness.cluster import NAMES
 from tests.robustness.conftest import KILLS, MINUTES
 from tests.robustness.faults import COMPACTIONS, DISK, ENGINES, MEMBERS, NETWORK, PROCESSES, Run
 from tests.robustness.heavy import HEAVY
 from tests.robustness.run import Outcome, run, slow_restarts
 from tests.robustness.test_cluster import ALL, APART
-from tools.needs import missing
+from tools.testing.needs import missing
 
 pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.etcd, pytest.mark.timeout(600)]
 

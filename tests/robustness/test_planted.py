@@ -12,8 +12,8 @@ from unittest import mock
 
 import pytest
 
-from raftkv_core.testing.deployment import wait_for
-from raftkv_core.testing.mounts import Mounts
+from raftkv_testing.deployment import wait_for
+from raftkv_testing.mounts import Mounts
 from tests.robustness.faults import Run, cut_power
 from tests.robustness.run import Outcome, run
 from tests.robustness.stalls import BUDGET_S, PLANTED

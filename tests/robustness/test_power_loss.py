@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_core.testing.deployment import DEADLINE_S, Deployment
-from raftkv_core.testing.mounts import Image, Mounts
+from raftkv_testing.deployment import DEADLINE_S, Deployment
+from raftkv_testing.mounts import Image, Mounts
 from tests.integration.killing import killed_at
 from tests.robustness.examine import raftkv, rows, unsound
 from tests.robustness.load import Ledger, Load

@@ -24,7 +24,7 @@ from typing import Any
 
 import pytest
 
-from raftkv_core.testing.deployment import Answer, Deployment, wait_for
+from raftkv_testing.deployment import Answer, Deployment, wait_for
 from tests.released.archives import unpack
 from tests.released.release import JSON, for_gateway
 from tests.robustness.cluster import PATIENCE_S, Node

@@ -22,7 +22,7 @@ from functools import partial
 from types import TracebackType
 from typing import TypeVar
 
-from raftkv_core.testing.deployment import wait_for
+from raftkv_testing.deployment import wait_for
 from tests.robustness.client import Client, Session, Unanswered
 from tests.robustness.cluster import Node
 from tests.robustness.compactor import compacting

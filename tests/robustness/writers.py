@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import Final
 
 from raftkv_client import ClientError, OutcomeUnknown, RequestError
-from raftkv_core.testing.deployment import Deployment
+from raftkv_testing.deployment import Deployment
 from tests.robustness.python_client import add_new_members, client_of
 
 __all__ = ["Writers"]

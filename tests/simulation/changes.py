@@ -11,15 +11,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftkv_core import commands
+from raftkv_core.commands.entries import decode_entry
 from raftkv_core.errors import RequestError
-from raftkv_core.machine import commands
-from raftkv_core.machine.entries import decode_entry
-from raftkv_core.reading.ranges import Range
 from raftkv_core.values import Change, Outcome, Record
+from raftkv_server.reads.ranges import Range
 from tests.simulation.node import Died
 
 if TYPE_CHECKING:
-    from raftkv_core.node.assembly import Assembly
+    from raftkv_server.node.assembly import Assembly
     from tests.simulation.world import World
 
 KEYS = (b"k/a", b"k/c", b"k/e/1", b"k/e/2", b"k/g")

@@ -6,15 +6,15 @@ import asyncio
 import itertools
 from typing import TYPE_CHECKING, Any
 
+from raftkv_core import commands
+from raftkv_core.commands import Operator, Outcome, Status, Target
+from raftkv_core.commands.records import decode_record
 from raftkv_core.errors import RequestError
-from raftkv_core.machine import commands
-from raftkv_core.machine.commands import Operator, Outcome, Status, Target
-from raftkv_core.machine.records import decode_record
-from raftkv_core.testing.linearizability import Operation, Undecided, linearizable
+from raftkv_testing.linearizability import Operation, Undecided, linearizable
 from tests.simulation.node import Died
 
 if TYPE_CHECKING:
-    from raftkv_core.node.assembly import Assembly
+    from raftkv_server.node.assembly import Assembly
     from tests.simulation.node import Host
     from tests.simulation.world import World
 

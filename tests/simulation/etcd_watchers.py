@@ -17,13 +17,13 @@ from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.watches import NO_WATCH, Watches
 
-from raftkv_core.rights import Access, LimitedStore
-from raftkv_core.serving.shared import Figures
 from raftkv_core.values import Change, Record
+from raftkv_server.auth import Access, LimitedStore
+from raftkv_server.frontend.shared_metrics import Figures
 from tests.simulation.watchers import HEARTBEATS_S, Watch, Watcher, Watchers
 
 if TYPE_CHECKING:
-    from raftkv_core.node.assembly import Assembly
+    from raftkv_server.node.assembly import Assembly
     from tests.simulation.node import Host
 
 WATCHES = 4

@@ -13,17 +13,17 @@ import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from raftkv_core.claims import Claims, Who
+from raftkv_core import commands
+from raftkv_core.commands import Outcome, Status
 from raftkv_core.errors import RequestError
-from raftkv_core.machine import commands
-from raftkv_core.machine.commands import Outcome, Status
+from raftkv_server.locks import Claims, Who
 from tests.simulation.clients import Client
 from tests.simulation.node import Died
 
 if TYPE_CHECKING:
-    from raftkv_core.machine.state import StateMachine
-    from raftkv_core.node.assembly import Assembly
     from raftkv_core.values import Change
+    from raftkv_server.fsm.state import StateMachine
+    from raftkv_server.node.assembly import Assembly
     from tests.simulation.node import Host
     from tests.simulation.world import World
 

@@ -18,35 +18,36 @@ from typing import Any
 
 import msgspec
 from raftkv_consensus_pysyncobj.changes import Changes
-from raftkv_consensus_pysyncobj.guard import Guard
 from raftkv_consensus_pysyncobj.membership import encode_members
 from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 from raftkv_consensus_pysyncobj.raft import Raft
+from raftkv_consensus_pysyncobj.replication import Guard
 from raftkv_consensus_pysyncobj.rounds import Rounds
 from raftkv_consensus_pysyncobj.snapshot_transfer import Streams
 from raftkv_consensus_pysyncobj.votes import Votes
 
 from raftkv_client import attempts
-from raftkv_core import standstill
-from raftkv_core.claims import claims
+from raftkv_core.commands.operations import Op
+from raftkv_core.commands.records import change_key, decode_record, table_key
 from raftkv_core.config import LogSettings
 from raftkv_core.errors import NotApplied
 from raftkv_core.interfaces.consensus import EntryKind, Position
-from raftkv_core.machine import leases, reads
-from raftkv_core.machine.meta import STATE_KEY
-from raftkv_core.machine.operations import Op
-from raftkv_core.machine.records import change_key, decode_record, table_key
-from raftkv_core.machine.remembered import Remembered
-from raftkv_core.machine.state import StateMachine
-from raftkv_core.machine.stream import read_header
-from raftkv_core.node.assembly import Assembly
-from raftkv_core.node.digest_check import DigestCheck
-from raftkv_core.node.leading import Ticker
-from raftkv_core.node.machine import NodeMachine
-from raftkv_core.node.proposer import Proposer
-from raftkv_core.node.watched import Watched
-from raftkv_core.reading.feed import Feed
-from raftkv_core.reading.stretches import Stretch
+from raftkv_server._util import pause_detector as standstill
+from raftkv_server.fsm import leases
+from raftkv_server.fsm.idempotency import Remembered
+from raftkv_server.fsm.snapshots.snapshot import read_header
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.fsm.storage import reads
+from raftkv_server.fsm.storage.meta import STATE_KEY
+from raftkv_server.locks import claims
+from raftkv_server.node.assembly import Assembly
+from raftkv_server.node.machine import NodeMachine
+from raftkv_server.node.reads.watched import Watched
+from raftkv_server.node.storage.digest_check import DigestCheck
+from raftkv_server.node.writes.leader_tasks import Ticker
+from raftkv_server.node.writes.proposer import Proposer
+from raftkv_server.reads.feed import Feed
+from raftkv_server.reads.stretches import Stretch
 from tests.simulation.watchers import Planted
 from tests.simulation.world import HOLDERS, WATCHERS, WRITERS
 

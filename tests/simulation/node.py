@@ -10,29 +10,29 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from raftkv_consensus_pysyncobj.plugin import PYSYNCOBJ
 
 from raftkv_core.config import ClusterSettings, Config, LimitSettings, LogSettings, NodeSettings, Selected
-from raftkv_core.directories.datadir import FORMAT, DataDirectory, DirectoryIdentity
 from raftkv_core.errors import RaftkvError
 from raftkv_core.hookspecs import NoSettings, StoragePlugin
 from raftkv_core.interfaces.consensus import Member, Position
 from raftkv_core.interfaces.storage import ReadTransaction
-from raftkv_core.machine.stream import StreamSource
-from raftkv_core.node.assembly import Assembly, Surroundings
-from raftkv_core.node.runtime import NodeRuntime
 from raftkv_core.registry import Registry
-from raftkv_core.testing.clock import SimulatedClock
-from raftkv_core.testing.context import seeded
-from raftkv_core.testing.disk import SimDisk
-from raftkv_core.testing.executor import SimulatedCrash, SimulatedExecutor, SimulatedThread
-from raftkv_core.testing.processes import Process
-from raftkv_core.testing.registry import registry_of
-from raftkv_core.testing.simulated_storage import SimulatedStorage, StoreMedium
+from raftkv_server.fsm.snapshots.snapshot import StreamSource
+from raftkv_server.node.assembly import Assembly, Surroundings
+from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.process.datadir import FORMAT, DataDirectory, DirectoryIdentity
+from raftkv_testing.processes import Process
+from raftkv_testing.registry import registry_of
+from raftkv_testing.simulation.clock import SimulatedClock
+from raftkv_testing.simulation.context import seeded
+from raftkv_testing.simulation.disk import SimDisk
+from raftkv_testing.simulation.executor import SimulatedCrash, SimulatedExecutor, SimulatedThread
+from raftkv_testing.simulation.storage import SimulatedStorage, StoreMedium
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
 STORAGE = StoragePlugin(
     name="simulated",
-    load="raftkv_core.testing.simulated_storage:SimulatedStorage",
+    load="raftkv_testing.simulation.storage:SimulatedStorage",
     capabilities=lambda _settings: frozenset({"durable"}),
     settings=NoSettings,
     summary="in memory, with power losses",

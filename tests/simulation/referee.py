@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any
 from raftkv_consensus_pysyncobj.membership import decode_members
 
 from raftkv_core.interfaces.consensus import Entry, EntryKind
-from raftkv_core.log.format import FRAME_ALIGN
-from raftkv_core.machine.state import StateMachine
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.wal.format import FRAME_ALIGN
 
 if TYPE_CHECKING:
-    from raftkv_core.node.assembly import Assembly
+    from raftkv_server.node.assembly import Assembly
     from tests.simulation.node import Host
     from tests.simulation.world import World
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 
-from raftkv_core.testing.linearizability import linearizable
+from raftkv_testing.linearizability import linearizable
 from tests.simulation import clients
 from tests.simulation.__main__ import main
 from tests.simulation.mutations import LOST_WRITES

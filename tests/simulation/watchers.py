@@ -20,14 +20,14 @@ from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Any
 
 from raftkv_core.errors import Compacted, RequestError
-from raftkv_core.machine.state import Applied
-from raftkv_core.reading.ranges import Range
 from raftkv_core.values import Change, Position, Record
+from raftkv_server.fsm.state import Applied
+from raftkv_server.reads.ranges import Range
 from tests.simulation.changes import BUSY, QUIET, Changer, Model
 from tests.simulation.node import Died
 
 if TYPE_CHECKING:
-    from raftkv_core.node.assembly import Assembly
+    from raftkv_server.node.assembly import Assembly
     from tests.simulation.node import Host
     from tests.simulation.world import World
 

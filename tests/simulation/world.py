@@ -12,17 +12,20 @@ from importlib import import_module
 from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
-from raftkv_consensus_pysyncobj import guard
+from raftkv_consensus_pysyncobj import replication as guard
 
 from raftkv_client import attempts, turns
-from raftkv_core.claims import claims
 from raftkv_core.interfaces.consensus import Member
-from raftkv_core.machine import apply, state, wide
-from raftkv_core.node import assembly, committer, runtime, watched
-from raftkv_core.testing.context import seeded
-from raftkv_core.testing.network import SimulatedNetwork
-from raftkv_core.testing.processes import own_tasks
-from raftkv_core.testing.virtual import run_virtual
+from raftkv_server.fsm import apply, state
+from raftkv_server.fsm.keys import wide
+from raftkv_server.locks import claims
+from raftkv_server.node import assembly, runtime
+from raftkv_server.node.reads import watched
+from raftkv_server.node.storage import committer
+from raftkv_testing.processes import own_tasks
+from raftkv_testing.simulation.context import seeded
+from raftkv_testing.simulation.network import SimulatedNetwork
+from raftkv_testing.simulation.virtual import run_virtual
 from tests.simulation.clients import Client, History, write_once
 from tests.simulation.faults import Faults
 from tests.simulation.holders import Holdings
@@ -333,7 +336,7 @@ def small(world: World) -> Iterator[None]:
         (turns, "os", SimpleNamespace(urandom=plan.choice.randbytes, getpid=lambda: 1)),
     ]
     if plan.watch_streams:
-        followers = import_module("raftkv_transport_etcd.services.followers")
+        followers = import_module("raftkv_transport_etcd.services.watch_groups")
         constants.append((followers, "monotonic", asyncio.get_running_loop().time))
     saved = [(module, name, getattr(module, name)) for module, name, _value in constants]
     for module, name, value in constants:

@@ -18,14 +18,14 @@ from raftkv_client.attempts import Call, Pause, Steps, attempts
 from raftkv_client.errors import ClientError
 from raftkv_client.nodes import Nodes
 from raftkv_client.wire import Incoming, NotSent, Request
+from raftkv_core import commands
 from raftkv_core.errors import RequestError
-from raftkv_core.machine import commands
-from raftkv_core.standstill import STILL_S
 from raftkv_core.values import carried_out
+from raftkv_server._util.pause_detector import STILL_S
 from tests.simulation.node import Died
 
 if TYPE_CHECKING:
-    from raftkv_core.node.assembly import Assembly
+    from raftkv_server.node.assembly import Assembly
     from tests.simulation.node import Host
     from tests.simulation.world import World
 

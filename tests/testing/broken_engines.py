@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from raftkv_core.builtin.solo import SoloConsensus
+from raftkv_consensus_solo.solo_consensus import SoloConsensus
+
 from raftkv_core.errors import DataDirectoryError, InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import (
     Consensus,
@@ -23,7 +24,7 @@ from raftkv_core.interfaces.consensus import (
     Position,
 )
 from raftkv_core.limits import ENTRY_BYTES_MAX
-from tests.node.journal import Journal
+from tests.server.node.journal import Journal
 from tests.testing.reference_raft import ReferenceRaft
 from tests.testing.reference_state import ELECTION_S, LEASE_S
 

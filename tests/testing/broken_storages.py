@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any
 
 import msgpack
+from raftkv_storage_memory.memory_storage import MemoryStorage, _MemoryWrite
+from raftkv_storage_memory.tables import MemoryTables
 from raftkv_storage_sqlite.sqlite_storage import Database, SqliteReader, SqliteRestore, SqliteStorage, Write, create
 
-from raftkv_core.builtin.memory import MemoryStorage, _MemoryWrite
-from raftkv_core.builtin.memory_tables import MemoryTables
+from raftkv_core._util.files import write_file
 from raftkv_core.errors import StorageError, StorageFull
-from raftkv_core.files import write_file
 from raftkv_core.generations import Generations
 from raftkv_core.interfaces.storage import TABLES, StorageReader, WriteTransaction
 

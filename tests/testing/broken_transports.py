@@ -10,11 +10,11 @@ from typing import Any
 
 from msgspec import DecodeError, msgpack
 
+from raftkv_core import commands
+from raftkv_core.commands import Outcome
 from raftkv_core.errors import ConfigError, InvalidRequest, NoSpace, NotApplied, OutcomeUnknown, RequestError
 from raftkv_core.limits import VALUE_BYTES_MAX
-from raftkv_core.machine import commands
-from raftkv_core.machine.commands import Outcome
-from raftkv_core.serving import Client
+from raftkv_server.frontend import Client
 from tests.testing.reference_transport import Answer, ReferenceTransport, frame
 
 

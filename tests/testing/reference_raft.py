@@ -14,6 +14,7 @@ from typing import Any
 
 import msgpack
 
+from raftkv_core.commands.entries import check_entry
 from raftkv_core.errors import InvalidRequest, MachineFault, NotApplied, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import (
     Entry,
@@ -23,7 +24,6 @@ from raftkv_core.interfaces.consensus import (
     Member,
     Position,
 )
-from raftkv_core.machine.entries import check_entry
 from tests.testing.reference_peers import Peers
 from tests.testing.reference_state import LEASE_S
 

@@ -8,15 +8,14 @@ from typing import Any
 
 from msgspec import msgpack
 
-from raftkv_core import errors
+from raftkv_core import commands, errors
 from raftkv_core.addresses import Address
+from raftkv_core.commands import Operator, Outcome, Target
 from raftkv_core.errors import InvalidRequest, Refused, RequestError
 from raftkv_core.hookspecs import TransportPlugin
-from raftkv_core.machine import commands
-from raftkv_core.machine.commands import Operator, Outcome, Target
-from raftkv_core.serving import Client as Connection
-from raftkv_core.serving import ServingSettings, StreamTransport, carried_out, in_workers
-from raftkv_core.testing.transport_client import Client, Event, Got, open_socket
+from raftkv_server.frontend import Client as Connection
+from raftkv_server.frontend import ServingSettings, StreamTransport, carried_out, in_workers
+from raftkv_testing.transport.client import Client, Event, Got, open_socket
 
 FRAME_BYTES_MAX = 3 << 20
 

@@ -8,8 +8,8 @@ import pytest
 
 from raftkv_core.hookspecs import ConsensusPlugin
 from raftkv_core.interfaces.consensus import Consensus, ConsensusCapability
-from raftkv_core.testing.consensus import ConsensusContract
-from tests.node.journal import Journal
+from raftkv_testing.consensus import ConsensusContract
+from tests.server.node.journal import Journal
 from tests.testing import broken_engines as broken
 from tests.testing.reference_raft import ReferenceRaft
 

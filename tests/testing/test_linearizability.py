@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv_core.testing.linearizability import Operation, Undecided, linearizable
+from raftkv_testing.linearizability import Operation, Undecided, linearizable
 
 A, B, C = b"a", b"b", b"c"
 

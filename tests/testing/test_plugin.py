@@ -6,17 +6,18 @@ import pytest
 
 CONTRACT = """
 from raftkv_core.hookspecs import StoragePlugin
-from raftkv_core.testing.storage import StorageContract
+from raftkv_testing.storage import StorageContract
 
 class TestMine(StorageContract):
-    plugin = StoragePlugin("mine", "raftkv_core.builtin.memory:MemoryStorage", lambda _settings: frozenset())
+    plugin = StoragePlugin("mine", "raftkv_storage_memory.memory_storage:MemoryStorage", lambda _settings:
+    frozenset())
 """
 
 
 @pytest.fixture
 def author(pytester: pytest.Pytester) -> pytest.Pytester:
     """A folder of tests that uses the kit as the tutorial says, with none of our own settings."""
-    pytester.makeconftest('pytest_plugins = ["raftkv_core.testing.plugin"]')
+    pytester.makeconftest('pytest_plugins = ["raftkv_testing.plugin"]')
     return pytester
 
 
@@ -83,7 +84,7 @@ def test_a_transport_without_operations_of_its_own_is_told(author: pytest.Pytest
     author.makepyfile(
         """
 from raftkv_core.hookspecs import TransportPlugin
-from raftkv_core.testing.transport import Operation, TransportContract
+from raftkv_testing.transport import Operation, TransportContract
 
 class TestBare(TransportContract):
     plugin = TransportPlugin("mine", load="a:B")

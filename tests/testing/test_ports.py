@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_core.testing import ports
+from raftkv_testing import ports
 
 DRAW = """
 import sys
-from raftkv_core.testing import ports
+from raftkv_testing import ports
 ports.FIRST, ports.END, count = map(int, sys.argv[1:])
 print(*ports.free_ports(count))
 """

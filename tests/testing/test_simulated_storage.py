@@ -7,7 +7,7 @@ import random
 import pytest
 
 from raftkv_core.errors import StorageError
-from raftkv_core.testing.simulated_storage import SimulatedStorage, StoreMedium
+from raftkv_testing.simulation.storage import SimulatedStorage, StoreMedium
 
 
 def put(storage: SimulatedStorage, *keys: bytes) -> None:

@@ -12,12 +12,12 @@ import pytest
 
 from raftkv_core.errors import DataDirectoryError
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Position
-from raftkv_core.testing.clock import SimulatedClock
-from raftkv_core.testing.context import SEGMENT_BYTES, Simulation, Stored
-from raftkv_core.testing.executor import SimulatedThread
-from raftkv_core.testing.network import HIGH_WATER_BYTES, Endpoint, SimulatedNetwork
-from raftkv_core.testing.processes import Process, own_tasks
-from raftkv_core.testing.virtual import run_virtual
+from raftkv_testing.processes import Process, own_tasks
+from raftkv_testing.simulation.clock import SimulatedClock
+from raftkv_testing.simulation.context import SEGMENT_BYTES, Simulation, Stored
+from raftkv_testing.simulation.executor import SimulatedThread
+from raftkv_testing.simulation.network import HIGH_WATER_BYTES, Endpoint, SimulatedNetwork
+from raftkv_testing.simulation.virtual import run_virtual
 
 ADDRESS = "127.0.0.1:7002"
 

@@ -18,13 +18,13 @@ import msgspec
 import pytest
 from hypothesis import Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
+from raftkv_storage_memory import memory_storage as memory
+from raftkv_storage_memory.memory_storage import MemoryStorage
 
-from raftkv_core.builtin import memory
-from raftkv_core.builtin.memory import MemoryStorage
 from raftkv_core.hookspecs import NoSettings, StoragePlugin
 from raftkv_core.interfaces.storage import StorageCapability
-from raftkv_core.testing.storage import StorageContract, storage_machine
-from raftkv_core.testing.storage_model import _copy_at_one_moment
+from raftkv_testing.storage import StorageContract, storage_machine
+from raftkv_testing.storage.model import _copy_at_one_moment
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -44,7 +44,7 @@ FAILED = (AssertionError, pytest.fail.Exception)
 
 def _contract(
     *claims: StorageCapability,
-    load: str = "raftkv_core.builtin.memory:MemoryStorage",
+    load: str = "raftkv_storage_memory.memory_storage:MemoryStorage",
     schema: type[msgspec.Struct] = NoSettings,
 ) -> Any:
     """The contract for an engine, with claims that may be false."""
@@ -395,9 +395,9 @@ def test_what_is_not_claimed_is_not_tested() -> None:
     assert _contract("durable").test_a_reader_elsewhere_sees_each_commit is None
 
 
-@pytest.mark.parametrize("module", ["storage_child", "storage_crashes", "storage_filters", "storage_steps"])
+@pytest.mark.parametrize("module", ["child", "crashes", "storage_filters", "storage_steps"])
 def test_the_programs_for_other_processes_need_no_test_library(module: str) -> None:
     """They must run where only the core and the engine are installed, and start quickly."""
-    program = f"import sys, raftkv_core.testing.{module}; print({{'pytest', 'hypothesis'}} & set(sys.modules))"
+    program = f"import sys, raftkv_testing.{module}; print({{'pytest', 'hypothesis'}} & set(sys.modules))"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "set()"

@@ -13,14 +13,14 @@ import pytest
 
 from raftkv_client import Client
 from raftkv_client.transactions import put
-from raftkv_core.testing.deployment import DEADLINE_S, wait_for
-from raftkv_core.testing.store import Store
+from raftkv_testing.deployment import DEADLINE_S, wait_for
+from raftkv_testing.store import Store
 
 pytestmark = [pytest.mark.http, pytest.mark.pysyncobj]
 
 KILLED = """
 import os, signal
-from raftkv_core.testing.store import Store
+from raftkv_testing.store import Store
 
 store = Store().__enter__()
 store.client.put("a", "1")

@@ -13,12 +13,14 @@ from typing import Any, ClassVar, get_args
 import pytest
 
 from raftkv_core.addresses import Address
+from raftkv_core.commands import Status
 from raftkv_core.errors import NoSpace, OutcomeUnknown
 from raftkv_core.hookspecs import Listener
 from raftkv_core.interfaces.transport import InProcessTransport
-from raftkv_core.machine.commands import Status
-from raftkv_core.testing import transport_client, transport_host, transport_kit
-from raftkv_core.testing.transport import Client, Operation, TransportClaim, TransportContract
+from raftkv_testing.transport import Client, Operation, TransportClaim, TransportContract
+from raftkv_testing.transport import client as transport_client
+from raftkv_testing.transport import host as transport_host
+from raftkv_testing.transport import kit as transport_kit
 from tests.testing import broken_transports as broken
 from tests.testing.reference_transport import IN_PROCESS, PROCESS, ReferenceClient
 
@@ -210,7 +212,7 @@ def test_a_false_claim_of_protection_is_caught(tmp_path: Path) -> None:
             "test_a_stop_does_not_wait_for_those_who_want_nothing",
             "nothing must be left running",
         ),
-        ("import raftkv_core.builtin.memory", "test_it_opens_no_storage", "must not open a storage engine"),
+        ("import raftkv_storage_memory.memory_storage", "test_it_opens_no_storage", "must not open a storage engine"),
         (
             "import atexit, os; atexit.register(os._exit, 3)",
             "test_it_opens_no_storage",

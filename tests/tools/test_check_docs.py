@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.check_docs import check_file, documents
+from tools.docs.check import check_file, documents
 
 GOOD = """# A page
 

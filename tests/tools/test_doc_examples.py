@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from sybil.example import SybilFailure
 
-from tools.doc_examples import Reader, blocks, same_document, same_text
+from tools.docs.examples import Reader, blocks, same_document, same_text
 
 GOOD = """# A page
 

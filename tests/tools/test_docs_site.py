@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.docs_site import outside_fetches
+from tools.docs.site import outside_fetches
 
 GOOD = """<html><head><title>A page</title><link rel="stylesheet" href="../style.css?v=1">
 <script>let url = "https://example.com/not-loaded"</script></head>

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tools.interpreters import find_interpreters
+from tools.testing.interpreters import find_interpreters
 
 
 def fake_python(path: Path, answer: str) -> Path:

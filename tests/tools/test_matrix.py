@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tools import test_matrix
-from tools.interpreters import Interpreter
-from tools.matrix_report import Result, print_summary, read_result, summary_faults
-from tools.test_matrix import CHECKS, GATE_CHECKS, ROOT, how_far, plan
+from tools.testing import matrix as test_matrix
+from tools.testing.interpreters import Interpreter
+from tools.testing.matrix import CHECKS, GATE_CHECKS, ROOT, how_far, plan
+from tools.testing.matrix_report import Result, print_summary, read_result, summary_faults
 
 PYTHONS = [Interpreter((3, minor), f"3.{minor}.0", Path(f"/python3.{minor}")) for minor in (10, 11, 12)]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tools.soak import runs
+from tools.testing.soak import runs
 
 
 def test_an_engine_is_run_for_as_long_as_is_asked() -> None:

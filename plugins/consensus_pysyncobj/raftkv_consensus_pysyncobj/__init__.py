@@ -27,3 +27,5 @@ and then as needed:
     beginning, changes, membership   checks before bootstrap; membership changes and leadership transfer
     statuses                         status of the members
 """
+
+import raftkv_core  # noqa: F401 - serves the old paths of this package

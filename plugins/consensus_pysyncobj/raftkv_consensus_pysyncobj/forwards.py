@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from raftkv_consensus_pysyncobj.messages import Answer, Forward
 from raftkv_consensus_pysyncobj.node import RaftNode
+from raftkv_core.commands.entries import check_entry
 from raftkv_core.errors import MachineFault, Unavailable
 from raftkv_core.interfaces.consensus import EntryKind, Position
-from raftkv_core.machine.entries import check_entry
 
 __all__ = ["forward", "forwarded"]
 

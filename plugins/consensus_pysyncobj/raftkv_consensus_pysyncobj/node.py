@@ -8,12 +8,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from raftkv_consensus_pysyncobj.guard import Guard
 from raftkv_consensus_pysyncobj.membership import Membership
 from raftkv_consensus_pysyncobj.messages import Answer, Message
 from raftkv_consensus_pysyncobj.peer_connection import FRAME_BYTES_MAX
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
+from raftkv_consensus_pysyncobj.replication import Guard
 from raftkv_consensus_pysyncobj.rounds import Rounds
 from raftkv_consensus_pysyncobj.wire import Link, Wire
 from raftkv_core.addresses import Address

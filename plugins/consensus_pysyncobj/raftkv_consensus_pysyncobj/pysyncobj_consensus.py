@@ -7,19 +7,20 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from raftkv_consensus_pysyncobj.beginning import Beginning
+from raftkv_consensus_pysyncobj.bootstrap import Beginning
 from raftkv_consensus_pysyncobj.changes import ADD, REMOVE, TRANSFER, Changes
 from raftkv_consensus_pysyncobj.forwards import forward, forwarded
-from raftkv_consensus_pysyncobj.guard import Guard
 from raftkv_consensus_pysyncobj.membership import decode_members, encode_members
 from raftkv_consensus_pysyncobj.messages import Answer, Change, Forward, MembersAsked, Message, ReadIndex
 from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
 from raftkv_consensus_pysyncobj.reads import answer_read, read_index
+from raftkv_consensus_pysyncobj.replication import Guard
 from raftkv_consensus_pysyncobj.rounds import Rounds
 from raftkv_consensus_pysyncobj.snapshot_transfer import Streams
 from raftkv_consensus_pysyncobj.statuses import Statuses
+from raftkv_core.commands.entries import check_entry
 from raftkv_core.errors import MachineFault, NotApplied, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import (
     Consensus,
@@ -35,7 +36,6 @@ from raftkv_core.interfaces.consensus import (
     Role,
 )
 from raftkv_core.limits import ENTRY_BYTES_MAX
-from raftkv_core.machine.entries import check_entry
 
 __all__ = ["PySyncObjConsensus"]
 

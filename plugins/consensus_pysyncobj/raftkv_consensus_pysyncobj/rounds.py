@@ -7,9 +7,9 @@ the newest round answered by a majority is younger than a lease.
 
 from __future__ import annotations
 
-from raftkv_consensus_pysyncobj.guard import ROUNDS_A_SECOND, of_majority
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
+from raftkv_consensus_pysyncobj.replication import ROUNDS_A_SECOND, of_majority
 from raftkv_core.interfaces.consensus import Clock
 
 __all__ = ["Rounds"]

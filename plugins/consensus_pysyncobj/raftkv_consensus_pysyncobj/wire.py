@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from raftkv_consensus_pysyncobj.greeting import Greeting, Hello, Kind, OtherDirectory, replacement
+from raftkv_consensus_pysyncobj.handshake import Greeting, Hello, Kind, OtherDirectory, replacement
 from raftkv_consensus_pysyncobj.messages import DECODER, Message
 from raftkv_consensus_pysyncobj.peer_connection import (
     BROKEN,
@@ -24,7 +24,7 @@ from raftkv_consensus_pysyncobj.peer_connection import (
 )
 from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import ConsensusContext
-from raftkv_core.node_socket.frames import FrameProtocol
+from raftkv_server.ipc.frames import FrameProtocol
 
 __all__ = ["Link", "Wire"]
 

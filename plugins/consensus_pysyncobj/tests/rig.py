@@ -10,11 +10,11 @@ from raftkv_consensus_pysyncobj.messages import Ack, Append, Message, PreVoted, 
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 
+from raftkv_core.commands.entries import ProposalId, encode_entry
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Member, Position
-from raftkv_core.machine.entries import ProposalId, encode_entry
-from raftkv_core.testing.context import HISTORY_ID, Simulation
-from raftkv_core.testing.recording import RecordingMachine, Referee, Stored
-from raftkv_core.testing.virtual import run_virtual
+from raftkv_testing.consensus.recording import RecordingMachine, Referee, Stored
+from raftkv_testing.simulation.context import HISTORY_ID, Simulation
+from raftkv_testing.simulation.virtual import run_virtual
 
 M = TypeVar("M", bound=Message)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkv_consensus_pysyncobj.plugin import PYSYNCOBJ
 
-from raftkv_core.testing.consensus import ConsensusContract
+from raftkv_testing.consensus import ConsensusContract
 
 
 class TestDefaults(ConsensusContract):

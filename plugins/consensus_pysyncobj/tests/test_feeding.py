@@ -12,9 +12,8 @@ from unittest.mock import patch
 
 import msgspec
 import pytest
-from raftkv_consensus_pysyncobj import guard
+from raftkv_consensus_pysyncobj import replication as guard
 from raftkv_consensus_pysyncobj.follower import Follower
-from raftkv_consensus_pysyncobj.guard import BATCH_BYTES
 from raftkv_consensus_pysyncobj.messages import (
     Ack,
     Append,
@@ -22,6 +21,7 @@ from raftkv_consensus_pysyncobj.messages import (
     Forward,
 )
 from raftkv_consensus_pysyncobj.plugin import PYSYNCOBJ, PySyncObjSettings
+from raftkv_consensus_pysyncobj.replication import BATCH_BYTES
 
 from plugins.consensus_pysyncobj.tests.rig import (
     PART,
@@ -34,11 +34,11 @@ from plugins.consensus_pysyncobj.tests.rig import (
 )
 from raftkv_core.errors import OutcomeUnknown, StorageError, StorageFull, Unavailable
 from raftkv_core.interfaces.consensus import EntryKind, Member, Position
-from raftkv_core.log import DurableLog
-from raftkv_core.node.checks import check_core_log
-from raftkv_core.testing.consensus_cluster import ClusterUnderTest
-from raftkv_core.testing.consensus_kit import ConsensusKit, on_cluster
-from raftkv_core.testing.context import HISTORY_ID
+from raftkv_server.node.storage.checks import check_core_log
+from raftkv_server.wal import DurableLog
+from raftkv_testing.consensus.cluster import ClusterUnderTest
+from raftkv_testing.consensus.kit import ConsensusKit, on_cluster
+from raftkv_testing.simulation.context import HISTORY_ID
 
 
 @on_rig
@@ -559,7 +559,7 @@ class TestWithoutSyncs(ConsensusKit):
     async def test_a_follower_that_lost_its_end_gets_it_again(self, cluster: ClusterUnderTest) -> None:
         """The follower gets the entries again, although the leader has counted its acknowledgement."""
         unsynced = partial(DurableLog, sync=False)
-        with patch("raftkv_core.testing.context.DurableLog", unsynced):
+        with patch("raftkv_testing.simulation.context.DurableLog", unsynced):
             await cluster.start()
             leader = await cluster.leader()
             for _ in range(10):

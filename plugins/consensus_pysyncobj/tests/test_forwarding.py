@@ -10,8 +10,8 @@ from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 
 from raftkv_core.errors import NotApplied
 from raftkv_core.interfaces.consensus import Position
-from raftkv_core.testing.consensus_cluster import ClusterUnderTest
-from raftkv_core.testing.consensus_kit import ConsensusKit, on_cluster
+from raftkv_testing.consensus.cluster import ClusterUnderTest
+from raftkv_testing.consensus.kit import ConsensusKit, on_cluster
 
 PATIENCE_S = 120.0
 SOON_S = 5.0

@@ -17,12 +17,12 @@ from raftkv_consensus_pysyncobj.wire import Wire
 
 from raftkv_core.errors import IdentityMismatch, InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Consensus, ConsensusContext, Member, MemberStatus, Position
-from raftkv_core.testing import context
-from raftkv_core.testing.consensus_cluster import ClusterMember, ClusterUnderTest, until
-from raftkv_core.testing.consensus_kit import ConsensusKit, on_cluster
-from raftkv_core.testing.context import HISTORY_ID
-from raftkv_core.testing.disk import SimDisk
-from raftkv_core.testing.recording import Stored
+from raftkv_testing.consensus.cluster import ClusterMember, ClusterUnderTest, until
+from raftkv_testing.consensus.kit import ConsensusKit, on_cluster
+from raftkv_testing.consensus.recording import Stored
+from raftkv_testing.simulation import context
+from raftkv_testing.simulation.context import HISTORY_ID
+from raftkv_testing.simulation.disk import SimDisk
 
 T = TypeVar("T")
 NOTHING = Position(0, 0)

@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 
-from raftkv_core.directories.datadir import DataDirectory
 from raftkv_core.errors import ConfigError, DataDirectoryError, DirectoryLocked
-from raftkv_core.machine.histories import REVISIONS_SKIPPED
-from raftkv_core.offline import recovery
-from raftkv_core.offline.recovery import Survivor, recover
 from raftkv_core.registry import Registry
-from raftkv_core.testing.context import recorded_logger
+from raftkv_server.cli.offline import recovery
+from raftkv_server.cli.offline.recovery import Survivor, recover
+from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED
+from raftkv_server.process.datadir import DataDirectory
+from raftkv_testing.simulation.context import recorded_logger
 from tests.integration.recovering import do_recover, fill, join, look, make_config, restore_from_solo, running
 
 pytestmark = pytest.mark.timeout(120)

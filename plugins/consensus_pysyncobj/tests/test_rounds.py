@@ -6,9 +6,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftkv_consensus_pysyncobj.follower import Follower
-from raftkv_consensus_pysyncobj.guard import ROUNDS_A_SECOND
 from raftkv_consensus_pysyncobj.messages import Ack
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
+from raftkv_consensus_pysyncobj.replication import ROUNDS_A_SECOND
 from raftkv_consensus_pysyncobj.rounds import Rounds
 
 from plugins.consensus_pysyncobj.tests.rig import Rig, on_rig

@@ -14,8 +14,8 @@ from raftkv_consensus_pysyncobj.raft import Raft
 
 from plugins.consensus_pysyncobj.tests.rig import Rig, entry, on_rig
 from raftkv_core.interfaces.consensus import Entry
-from raftkv_core.testing.context import Simulation
-from raftkv_core.testing.virtual import run_virtual
+from raftkv_testing.simulation.context import Simulation
+from raftkv_testing.simulation.virtual import run_virtual
 
 CALLBACKS = (
     "MessageReceived",

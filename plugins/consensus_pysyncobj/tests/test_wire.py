@@ -13,15 +13,15 @@ from typing import Any
 import msgspec
 import pytest
 import uvloop
-from raftkv_consensus_pysyncobj.greeting import GREETING_BYTES_MAX, Greeting, OtherDirectory
+from raftkv_consensus_pysyncobj.handshake import GREETING_BYTES_MAX, Greeting, OtherDirectory
 from raftkv_consensus_pysyncobj.messages import Append, Beat, Newer
 from raftkv_consensus_pysyncobj.peer_connection import PeerConnection, WireError
 from raftkv_consensus_pysyncobj.wire import Wire
 
-from raftkv_core.node.environment import SystemNetwork
-from raftkv_core.testing.consensus_cluster import until
-from raftkv_core.testing.context import Simulation
-from raftkv_core.testing.virtual import run_virtual
+from raftkv_server.node.environment import SystemNetwork
+from raftkv_testing.consensus.cluster import until
+from raftkv_testing.simulation.context import Simulation
+from raftkv_testing.simulation.virtual import run_virtual
 
 SECRET = b"a secret of the cluster"
 SILENCE_S = 2.0

@@ -19,7 +19,7 @@ from raftkv_consensus_sidecar_grpc.generated.consensus_pb2_grpc import (
     StateMachineServicer,
     add_StateMachineServicer_to_server,
 )
-from raftkv_consensus_sidecar_grpc.life import OPTIONS, SESSION, CallFailed
+from raftkv_consensus_sidecar_grpc.session import OPTIONS, SESSION, CallFailed
 from raftkv_consensus_sidecar_grpc.snapshot_chunks import install, parts
 from raftkv_consensus_sidecar_grpc.translate import entries_of, node_state
 from raftkv_core.errors import ConfigError, IdentityMismatch, RaftkvError, StreamInvalid

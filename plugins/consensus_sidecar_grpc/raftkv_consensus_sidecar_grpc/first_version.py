@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
+from raftkv_core import commands
 from raftkv_core.errors import InvalidRequest, RequestError
-from raftkv_core.machine import commands
 from raftkv_core.values import carried_out
 
 __all__ = ["Tokens", "propose"]
@@ -28,7 +28,7 @@ class Tokens:
 
     def __init__(self, path: str) -> None:
         """Raises ConfigError for a file without a token."""
-        from raftkv_core.serving.tokens import TokenFile  # noqa: PLC0415  (slow, and seldom needed)
+        from raftkv_server.frontend.tokens import TokenFile  # noqa: PLC0415  (slow, and seldom needed)
 
         self._file = TokenFile(Path(path))
 

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
-from raftkv_consensus_sidecar_grpc.life import CallFailed, Life
+from raftkv_consensus_sidecar_grpc.session import CallFailed, Life
 from raftkv_consensus_sidecar_grpc.translate import position_of, timeout_ms
+from raftkv_core.commands.entries import check_entry
 from raftkv_core.errors import MachineFault, NotApplied, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import ConsensusContext, Position
-from raftkv_core.machine.entries import check_entry
 
 __all__ = ["Proposals"]
 

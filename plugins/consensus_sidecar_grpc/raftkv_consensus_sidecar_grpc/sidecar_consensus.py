@@ -27,10 +27,10 @@ from typing import Final, TypeVar
 from raftkv_consensus_sidecar_grpc import fork as _fork  # noqa: F401 - before gRPC
 from raftkv_consensus_sidecar_grpc.boundary import Boundary
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
-from raftkv_consensus_sidecar_grpc.keeper import Keeper, refusal
-from raftkv_consensus_sidecar_grpc.life import CallFailed, Life, SidecarEnded
 from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
 from raftkv_consensus_sidecar_grpc.proposals import Proposals
+from raftkv_consensus_sidecar_grpc.session import CallFailed, Life, SidecarEnded
+from raftkv_consensus_sidecar_grpc.supervisor import Keeper, refusal
 from raftkv_consensus_sidecar_grpc.translate import (
     entries_of,
     member_status,

@@ -1,7 +1,7 @@
 """Addresses at which node and sidecar serve each other: UNIX sockets in a private folder, or TCP on loopback.
 
 The path of a UNIX socket is limited to 107 bytes, so the sockets are in a folder with a short path
-(`raftkv_core.directories.socketdir`). The engine's own folder records that path, so that a killed node does not leave
+(`raftkv_server.process.socketdir`). The engine's own folder records that path, so that a killed node does not leave
 another folder behind at each start.
 """
 
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
-from raftkv_core.directories import socketdir
+from raftkv_server.process import socketdir
 
 __all__ = ["Sockets"]
 

@@ -14,13 +14,13 @@ from typing import Any
 from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
 from raftkv_consensus_sidecar_grpc.sidecar_consensus import SidecarConsensus
 
+from raftkv_core.commands.entries import ProposalId, encode_entry
 from raftkv_core.interfaces.consensus import Position
-from raftkv_core.machine.entries import ProposalId, encode_entry
-from raftkv_core.testing.consensus_cluster import until
-from raftkv_core.testing.context import HISTORY_ID
-from raftkv_core.testing.deployment import DEADLINE_S
-from raftkv_core.testing.real_context import RealNodes
-from raftkv_core.testing.recording import RecordingMachine, Referee, Stored
+from raftkv_testing.consensus.cluster import until
+from raftkv_testing.consensus.recording import RecordingMachine, Referee, Stored
+from raftkv_testing.deployment import DEADLINE_S
+from raftkv_testing.real_context import RealNodes
+from raftkv_testing.simulation.context import HISTORY_ID
 
 __all__ = ["OneNode", "fake_program"]
 

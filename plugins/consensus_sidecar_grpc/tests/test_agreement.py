@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
+from raftkv_core import commands
+from raftkv_core.commands import Outcome
 from raftkv_core.config import Config, LimitSettings, NodeSettings, Selected
-from raftkv_core.directories.datadir import DataDirectory
-from raftkv_core.machine import commands
-from raftkv_core.machine.commands import Outcome
-from raftkv_core.node.runtime import NodeRuntime
 from raftkv_core.registry import Registry
-from raftkv_core.testing.context import recorded_logger
-from raftkv_core.testing.ports import free_ports
+from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.process.datadir import DataDirectory
+from raftkv_testing.ports import free_ports
+from raftkv_testing.simulation.context import recorded_logger
 
 ENGINES = ("solo", "pysyncobj", "sidecar")
 COUNT = 200

@@ -11,7 +11,7 @@ import pytest
 from raftkv_consensus_sidecar_grpc.plugin import SIDECAR
 
 from plugins.consensus_sidecar_grpc.tests.one_node import fake_program
-from raftkv_core.testing.consensus import ConsensusContract
+from raftkv_testing.consensus import ConsensusContract
 
 
 class TestOnFakeSidecar(ConsensusContract):

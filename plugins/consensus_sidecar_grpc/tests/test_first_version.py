@@ -19,14 +19,14 @@ from raftkv_consensus_sidecar_grpc.first_version import propose
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.generated.consensus_pb2_grpc import RaftNodeStub, StateMachineStub
 
+from raftkv_core.commands import Outcome
 from raftkv_core.config import Config, LimitSettings, NodeSettings, Selected
-from raftkv_core.directories.datadir import DataDirectory
 from raftkv_core.errors import NoSpace, OutcomeUnknown
-from raftkv_core.machine.commands import Outcome
-from raftkv_core.node.runtime import NodeRuntime
 from raftkv_core.registry import Registry
-from raftkv_core.testing.context import recorded_logger
-from raftkv_core.testing.ports import free_ports
+from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.process.datadir import DataDirectory
+from raftkv_testing.ports import free_ports
+from raftkv_testing.simulation.context import recorded_logger
 
 PROTOCOL = """
 syntax = "proto3";

@@ -14,22 +14,23 @@ from typing import Any
 
 import psutil
 import pytest
-from raftkv_consensus_sidecar_grpc import keeper, sidecar_consensus
-from raftkv_consensus_sidecar_grpc.keeper import PAUSE_LEAST_S
+from raftkv_consensus_sidecar_grpc import sidecar_consensus
+from raftkv_consensus_sidecar_grpc import supervisor as keeper
 from raftkv_consensus_sidecar_grpc.process import Child
+from raftkv_consensus_sidecar_grpc.supervisor import PAUSE_LEAST_S
 
 from plugins.consensus_sidecar_grpc.tests.one_node import SOON_S, OneNode
 from raftkv_core.config import Config, NodeSettings, Selected
-from raftkv_core.directories.datadir import DataDirectory
 from raftkv_core.errors import ConfigError, DirectoryFull, IdentityMismatch, NotApplied, Unavailable
 from raftkv_core.interfaces.consensus import Position
-from raftkv_core.node.environment import SystemClock
-from raftkv_core.node.runtime import NodeRuntime
 from raftkv_core.registry import Registry
-from raftkv_core.testing.consensus_cluster import until
-from raftkv_core.testing.context import recorded_logger
-from raftkv_core.testing.deployment import wait_for
-from raftkv_core.testing.ports import free_ports
+from raftkv_server.node.environment import SystemClock
+from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.process.datadir import DataDirectory
+from raftkv_testing.consensus.cluster import until
+from raftkv_testing.deployment import wait_for
+from raftkv_testing.ports import free_ports
+from raftkv_testing.simulation.context import recorded_logger
 
 ROOT = Path(__file__).resolve().parents[3]
 

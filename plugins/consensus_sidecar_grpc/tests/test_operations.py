@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_core.testing.deployment import wait_for
-from raftkv_core.testing.ports import free_ports
+from raftkv_testing.deployment import wait_for
+from raftkv_testing.ports import free_ports
 from tests.integration.operations import Operations
 from tests.integration.real_nodes import Nodes
 

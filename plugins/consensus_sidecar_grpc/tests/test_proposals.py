@@ -8,7 +8,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from raftkv_consensus_sidecar_grpc import life
+from raftkv_consensus_sidecar_grpc import session as life
 
 from plugins.consensus_sidecar_grpc.tests.one_node import OneNode
 from raftkv_core.errors import NotApplied, OutcomeUnknown, Unavailable

@@ -13,8 +13,8 @@ from raftkv_consensus_sidecar_grpc.sidecar_consensus import SidecarConsensus
 
 from raftkv_core.errors import DataDirectoryError
 from raftkv_core.interfaces.consensus import Entry, Position, SurvivingLog
-from raftkv_core.machine.histories import REVISIONS_SKIPPED
-from raftkv_core.offline.recovery import Survivor
+from raftkv_server.cli.offline.recovery import Survivor
+from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED
 from tests.integration.recovering import do_recover, fill, join, look, make_config, restore_from_solo
 
 

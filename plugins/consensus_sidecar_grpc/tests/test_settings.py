@@ -19,8 +19,8 @@ from raftkv_consensus_sidecar_grpc.program import find_program
 
 from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import ConsensusContext
-from raftkv_core.testing.context import Simulation
-from raftkv_core.testing.virtual import run_virtual
+from raftkv_testing.simulation.context import Simulation
+from raftkv_testing.simulation.virtual import run_virtual
 
 PAGE = Path(raftkv_consensus_sidecar_grpc.__file__).parents[1] / "docs-boundary.md"
 SECRET = b"sixteen bytes or more"

@@ -8,7 +8,7 @@ import pytest
 from raftkv_storage_lmdb import plugin as lmdb_plugin
 
 from raftkv_core.hookspecs import StoragePlugin
-from raftkv_core.testing.storage import StorageContract
+from raftkv_testing.storage import StorageContract
 
 
 def _registered() -> StoragePlugin:

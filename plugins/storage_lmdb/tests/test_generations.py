@@ -13,7 +13,7 @@ from raftkv_storage_lmdb.lmdb_storage import LmdbReader, LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings
 
 from raftkv_core.errors import StorageDamaged, StorageError
-from raftkv_core.testing.storage import contents, fill
+from raftkv_testing.storage import contents, fill
 
 Opens = Callable[..., LmdbStorage]
 

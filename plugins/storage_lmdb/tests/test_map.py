@@ -13,15 +13,15 @@ import msgspec
 import pytest
 from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 
+from raftkv_core import commands
+from raftkv_core.commands.cluster_settings import DEFAULTS
+from raftkv_core.commands.entries import ProposalId, encode_entry
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.consensus import Entry, EntryKind
-from raftkv_core.machine import commands
-from raftkv_core.machine.entries import ProposalId, encode_entry
-from raftkv_core.machine.settings import DEFAULTS
-from raftkv_core.machine.state import StateMachine
-from raftkv_core.testing.storage import contents, fill
-from raftkv_core.testing.storage_child import Spec
-from raftkv_core.testing.storage_processes import Child
+from raftkv_server.fsm.state import StateMachine
+from raftkv_testing.storage import contents, fill
+from raftkv_testing.storage.child import Spec
+from raftkv_testing.storage.processes import Child
 
 MIB = 1 << 20
 
@@ -170,7 +170,7 @@ def test_readers_elsewhere_follow_the_map(opens: Opens, directory: Path) -> None
         "raftkv_storage_lmdb.lmdb_storage:LmdbStorage", "raftkv_storage_lmdb.plugin:LmdbSettings", {}, str(directory)
     )
     program = (
-        "import sys, msgspec; from raftkv_core.testing import storage_child as child;"
+        "import sys, msgspec; from raftkv_testing.storage import child;"
         "from raftkv_storage_lmdb.plugin import LmdbSettings;"
         f"child.Spec.checked = lambda self: LmdbSettings(map_size={MIB});"
         "child.reader(msgspec.json.decode(sys.argv[1], type=child.Spec))"
@@ -189,7 +189,7 @@ def test_readers_elsewhere_follow_the_map(opens: Opens, directory: Path) -> None
 
 SMALL_ADDRESS_SPACE = """
 import pathlib, resource, sys
-from raftkv_core.testing.storage import contents, fill
+from raftkv_testing.storage import contents, fill
 from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings
 

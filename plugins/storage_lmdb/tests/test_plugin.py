@@ -16,9 +16,9 @@ from raftkv_storage_lmdb.plugin import LmdbSettings
 
 from raftkv_core.errors import StorageError
 from raftkv_core.hookspecs import StoragePlugin
-from raftkv_core.testing.storage import fill
-from raftkv_core.testing.storage_child import Spec
-from raftkv_core.testing.storage_processes import Child
+from raftkv_testing.storage import fill
+from raftkv_testing.storage.child import Spec
+from raftkv_testing.storage.processes import Child
 
 Opens = Callable[..., LmdbStorage]
 

@@ -13,7 +13,7 @@ from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.pieces import cut
 
 from raftkv_core.errors import StorageError, StorageFull
-from raftkv_core.testing.storage import contents, fill
+from raftkv_testing.storage import contents, fill
 
 MIB = 1 << 20
 
@@ -178,7 +178,7 @@ def on_a_small_disk(program: str, folder: Path, number: int) -> str:
 FULL_DISK = """
 import itertools, os, pathlib, sys
 from raftkv_core.errors import StorageFull
-from raftkv_core.testing.storage_child import Spec
+from raftkv_testing.storage.child import Spec
 from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings
 
@@ -233,7 +233,7 @@ def test_a_full_file_system(tmp_path: Path, reserve_bytes: int) -> None:
 
 LAST_PAGE = """
 import os, pathlib, sys
-from raftkv_core.files import free_bytes
+from raftkv_core._util.files import free_bytes
 from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from raftkv_core import errors
-from raftkv_core.serving import told
+from raftkv_server.frontend import told
 
 __all__ = ["Failure", "GrpcStatus", "failure_of", "printable"]
 

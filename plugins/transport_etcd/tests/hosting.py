@@ -10,9 +10,9 @@ from raftkv_transport_etcd.serving.transport import EtcdTransport
 
 from plugins.transport_etcd.tests.clients import Grpc, Json
 from raftkv_core.addresses import Address
-from raftkv_core.testing.ports import free_ports
-from raftkv_core.testing.transport_host import InProcessHost
-from raftkv_core.testing.transport_kit import eventually
+from raftkv_testing.ports import free_ports
+from raftkv_testing.transport.host import InProcessHost
+from raftkv_testing.transport.kit import eventually
 
 METHODS = {each.path.partition(".")[2]: each for each in methods_of(None, None, EtcdSettings(), None)}
 ROUTES = {name: each.routes.split()[0] for name, each in METHODS.items()}

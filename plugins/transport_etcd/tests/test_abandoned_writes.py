@@ -9,8 +9,8 @@ from raftkv_transport_etcd.connections import client_socket
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
 from plugins.transport_etcd.tests.clients import Failed, framed, path_of
-from raftkv_core.serving import accepting
-from raftkv_core.testing.transport_kit import eventually
+from raftkv_server.frontend import accepting
+from raftkv_testing.transport.kit import eventually
 
 
 def queue_put(etcd):

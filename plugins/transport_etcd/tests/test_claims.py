@@ -3,9 +3,9 @@
 import pytest
 
 from plugins.transport_etcd.tests.clients import Failed
-from raftkv_core.claims import Claims, Held, Who
-from raftkv_core.machine import commands
-from raftkv_core.testing.transport_kit import eventually
+from raftkv_core import commands
+from raftkv_server.locks import Claims, Held, Who
+from raftkv_testing.transport.kit import eventually
 
 
 @pytest.fixture(autouse=True)

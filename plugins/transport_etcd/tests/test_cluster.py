@@ -7,7 +7,7 @@ from raftkv_transport_etcd.services.node import id_of
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_core.interfaces.transport import Standing
-from raftkv_core.testing.transport_kit import eventually
+from raftkv_testing.transport.kit import eventually
 
 
 @pytest.fixture

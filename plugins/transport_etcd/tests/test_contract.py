@@ -13,7 +13,7 @@ from raftkv_transport_etcd.plugin import ETCD
 from plugins.transport_etcd.tests.clients import Failed, Grpc, Json
 from plugins.transport_etcd.tests.hosting import ROUTES
 from raftkv_core import errors
-from raftkv_core.testing.transport import Client, Event, Got, TransportContract
+from raftkv_testing.transport import Client, Event, Got, TransportContract
 
 BY_STATUS = {3: errors.InvalidRequest, 11: errors.Compacted, 14: errors.Unavailable, 16: errors.InvalidRequest}
 BY_CODE = {each.code: each for each in (errors.NotApplied, errors.Overloaded, errors.NoSpace)}

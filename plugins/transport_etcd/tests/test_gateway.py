@@ -15,8 +15,8 @@ from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
 from plugins.transport_etcd.tests.clients import read_all
 from raftkv_core.errors import InvalidRequest, Unavailable
-from raftkv_core.testing.transport import open_socket
-from raftkv_core.testing.transport_kit import eventually
+from raftkv_testing.transport import open_socket
+from raftkv_testing.transport.kit import eventually
 
 PUT = b'POST /v3/kv/put HTTP/1.1\r\nContent-Length: 14\r\n\r\n{"key":"YQ=="}'
 

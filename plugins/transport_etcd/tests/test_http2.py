@@ -8,7 +8,7 @@ from raftkv_transport_etcd.connections import header_blocks
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
 from plugins.transport_etcd.tests.clients import Failed, framed, path_of
-from raftkv_core.testing.transport_kit import eventually
+from raftkv_testing.transport.kit import eventually
 
 Setting = h2.settings.SettingCodes
 

@@ -28,10 +28,10 @@ from raftkv_transport_etcd.connections.frames import (
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
 from plugins.transport_etcd.tests.clients import Failed, framed, path_of, read_all
-from raftkv_core.serving import flow, unread
-from raftkv_core.testing.transport import open_socket
-from raftkv_core.testing.transport_kit import eventually
-from raftkv_core.testing.transport_sockets import end_sending
+from raftkv_server.frontend import flow, unread
+from raftkv_testing.transport import open_socket
+from raftkv_testing.transport.kit import eventually
+from raftkv_testing.transport.sockets import end_sending
 
 MANY = http2.CREDIT_MAX + 1
 """A flood ends with the frame that exceeds the credit. More would reset the connection, and could cost its GOAWAY."""

@@ -9,9 +9,9 @@ from raftkv_transport_etcd.services import paging
 from raftkv_transport_etcd.services.rows import span_of
 
 from plugins.transport_etcd.tests.clients import Failed
+from raftkv_core import commands
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import KEY_BYTES_MAX
-from raftkv_core.machine import commands
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 FIELDS = ("key", "version", "create_revision", "mod_revision", "value")

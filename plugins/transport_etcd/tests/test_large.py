@@ -5,7 +5,7 @@ import threading
 import pytest
 from raftkv_transport_etcd.services import keys, rows, transactions
 
-from raftkv_core.machine import commands
+from raftkv_core import commands
 
 ALL = {"key": b"k", "range_end": b"l"}
 

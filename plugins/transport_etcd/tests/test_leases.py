@@ -5,8 +5,8 @@ from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services import leases
 
 from plugins.transport_etcd.tests.clients import Failed, framed
+from raftkv_core import commands
 from raftkv_core.limits import LEASE_TTL_MS_MAX
-from raftkv_core.machine import commands
 
 
 def test_a_lease_takes_its_keys_with_it(server, etcd):

@@ -4,10 +4,10 @@ import pytest
 from raftkv_transport_etcd.calls import routes
 
 from plugins.transport_etcd.tests.clients import Failed
+from raftkv_core import commands
 from raftkv_core.errors import Unavailable, node_stopping
-from raftkv_core.machine import commands
-from raftkv_core.testing.transport_kit import eventually
 from raftkv_core.values import LeaderState
+from raftkv_testing.transport.kit import eventually
 
 HAS_LEADER = "hasleader", "true"
 NO_LEADER = "14: etcdserver: no leader"

@@ -9,9 +9,9 @@ from raftkv_transport_etcd.services.node import id_of
 
 from plugins.transport_etcd.tests.clients import Failed
 from plugins.transport_etcd.tests.hosting import METHODS, ROUTES, serving
-from raftkv_core.machine import commands
-from raftkv_core.rights import Administration
-from raftkv_core.testing.transport_kit import eventually
+from raftkv_core import commands
+from raftkv_server.auth import Administration
+from raftkv_testing.transport.kit import eventually
 
 EVERYBODY, ANY_NAME, READER, WRITER, OWNER, ADMIN = range(6)
 """Each level includes the levels before it."""

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from plugins.transport_etcd.tests.clients import Failed
-from raftkv_core.rights import Administration
-from raftkv_core.testing.transport import open_socket
-from raftkv_core.testing.transport_kit import eventually
+from raftkv_server.auth import Administration
+from raftkv_testing.transport import open_socket
+from raftkv_testing.transport.kit import eventually
 
 FOLDER = Path(__file__).parents[2] / "transport_http_falcon" / "tests"
 CERTIFICATE, CLIENTS = str(FOLDER / "certificate.pem"), str(FOLDER / "client_certificate.pem")

@@ -9,12 +9,12 @@ import pytest
 from raftkv_transport_etcd.services import events
 
 from plugins.transport_etcd.tests.clients import Failed
+from raftkv_core import commands
+from raftkv_core.commands.records import change_key
 from raftkv_core.errors import Unavailable
-from raftkv_core.machine import commands
-from raftkv_core.machine.records import change_key
-from raftkv_core.reading import pacing
-from raftkv_core.testing.transport_kit import eventually
 from raftkv_core.values import LeaderState
+from raftkv_server.reads import pacing
+from raftkv_testing.transport.kit import eventually
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 

@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from raftkv_core.serving.shared import SharedRows
+from raftkv_server.frontend.shared_metrics import SharedRows
 
 __all__ = ["BUCKETS_S", "Counters", "WorkerMetrics", "exposition"]
 

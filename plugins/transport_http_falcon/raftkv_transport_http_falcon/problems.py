@@ -16,9 +16,9 @@ from typing import Final
 import msgspec
 
 from raftkv_core import errors
-from raftkv_core.claims import Held
 from raftkv_core.errors import RequestError, RequestOutcome
-from raftkv_core.rights import Forbidden
+from raftkv_server.auth import Forbidden
+from raftkv_server.locks import Held
 
 __all__ = ["CONTENT_TYPE", "Problem", "from_error", "title_of"]
 

@@ -29,12 +29,12 @@ from raftkv_transport_http_falcon.serving.routes import names
 from uvicorn.server import ServerState
 
 from raftkv_core.config import Config, LoggingSettings, Selected
-from raftkv_core.rights import Administration
-from raftkv_core.testing.deployment import DEADLINE_S, wait_for
-from raftkv_core.testing.machine_store import MachineStore
-from raftkv_core.testing.ports import free_ports
-from raftkv_core.testing.transport_sockets import end_sending
-from tests.commands import run_here
+from raftkv_server.auth import Administration
+from raftkv_testing.deployment import DEADLINE_S, wait_for
+from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.ports import free_ports
+from raftkv_testing.transport.sockets import end_sending
+from tests.support.commands import run_here
 
 PROGRAM = Path(__file__).with_name("serve_machine_store.py")
 

@@ -18,7 +18,7 @@ from raftkv_transport_http_falcon.serving.routes import names
 from plugins.transport_http_falcon.tests.conftest import read_all
 from raftkv_core.hookspecs import hookimpl
 from raftkv_core.registry import PluginEntryPoint, Registry
-from tools.doc_examples import blocks, commands
+from tools.docs.examples import blocks, commands
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/http-api.md"
 

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from plugins.transport_http_falcon.tests.conftest import Answer, Endpoint, read_all, read_answer
+from raftkv_core import commands
 from raftkv_core.errors import Overloaded, Unavailable
-from raftkv_core.machine import commands
-from raftkv_core.testing.deployment import DEADLINE_S
+from raftkv_testing.deployment import DEADLINE_S
 
 LINES = {"Content-Type": "application/x-ndjson"}
 

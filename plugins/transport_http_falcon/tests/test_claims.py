@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv_core.testing.deployment import DEADLINE_S, wait_for
+from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 
 @pytest.mark.parametrize("kind", ["locks", "elections"])

@@ -24,8 +24,8 @@ from raftkv_client.cli import running as cli_running
 from raftkv_client.client import Client, Flag
 from raftkv_client.errors import Lost
 from raftkv_client.holding import Hold, clock
-from raftkv_core.cli.errors import ExitCode
-from raftkv_core.testing.deployment import DEADLINE_S, wait_for
+from raftkv_server.cli.errors import ExitCode
+from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 WAITING = "touch $0; while [ ! -e $0.end ]; do sleep 0.01; done"
 """A command that says by a file that it runs, and waits for another one."""
@@ -207,7 +207,7 @@ def test_jobs_in_the_background_keep_the_lock(run: Run, served: Any, tmp_path: P
 def test_a_command_dies_with_raftkv(served: Any, tmp_path: Path, work: str) -> None:
     """If `raftkv lock` is killed, nothing renews the lock, so all processes of the command are killed."""
     words = ["lock", "a", "--url", f"http://127.0.0.1:{served.port}", "--", "sh", "-c", f"setsid {work}job & wait"]
-    process = subprocess.Popen([sys.executable, "-m", "raftkv_core.cli", *words])
+    process = subprocess.Popen([sys.executable, "-m", "raftkv_server.cli", *words])
     wait_for((tmp_path / "job").exists, "the command runs")
     process.kill()
     process.wait()
@@ -247,7 +247,7 @@ def test_a_terminal_tells_the_command_itself(served: Any) -> None:
     words = ["raftkv", "lock", "job", "--url", f"http://127.0.0.1:{served.port}", "--", "sh", "-c", script]
     code = f"import os, sys; os.open({os.ttyname(inner)!r}, os.O_RDWR); sys.argv = {words}\n"  # it controls us now
     process = subprocess.Popen(
-        [sys.executable, "-c", f"{code}from raftkv_core.cli import main; sys.exit(main())"],
+        [sys.executable, "-c", f"{code}from raftkv_server.cli import main; sys.exit(main())"],
         stdin=inner,
         stdout=inner,
         stderr=inner,

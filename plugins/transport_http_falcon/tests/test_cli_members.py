@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from raftkv_client.cli import member_commands
-from raftkv_core.cli import main
-from raftkv_core.cli.errors import ExitCode
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Member, MemberStatus
-from tests.commands import run_here
+from raftkv_server.cli import main
+from raftkv_server.cli.errors import ExitCode
+from tests.support.commands import run_here
 
 Run = Callable[..., "subprocess.CompletedProcess[str]"]
 

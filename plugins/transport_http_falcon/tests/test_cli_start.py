@@ -8,8 +8,8 @@ import sys
 
 from raftkv_transport_http_falcon.commands import COMMANDS
 
-from raftkv_core.cli.errors import ExitCode
-from tests.commands import run_here
+from raftkv_server.cli.errors import ExitCode
+from tests.support.commands import run_here
 
 ARGUMENTS = {
     "get": ["a"],
@@ -36,7 +36,7 @@ def test_asking_a_node_imports_the_client_and_typer() -> None:
     """No command imports plugins, engines, msgspec or rich."""
     words = [[name, *ARGUMENTS.get(name, []), "--url", "http://127.0.0.1:1"] for name, _load, _help in COMMANDS]
     code = (
-        "import json, sys; before = set(sys.modules); from raftkv_core.cli import main\n"
+        "import json, sys; before = set(sys.modules); from raftkv_server.cli import main\n"
         f"codes = [main(words) for words in {words}]\n"
         "print(json.dumps([codes, sorted(set(sys.modules) - before)]))"
     )

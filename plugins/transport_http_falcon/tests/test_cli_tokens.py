@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from raftkv_client import Client, Forbidden
-from raftkv_core.cli.errors import ExitCode
-from raftkv_core.testing.deployment import Deployment
-from tests.commands import run_here, said_here
+from raftkv_server.cli.errors import ExitCode
+from raftkv_testing.deployment import Deployment
+from tests.support.commands import run_here, said_here
 
 
 class Cluster:

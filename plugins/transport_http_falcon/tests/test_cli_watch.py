@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from plugins.transport_http_falcon.tests.conftest import Run
-from raftkv_core.cli.errors import ExitCode
+from raftkv_server.cli.errors import ExitCode
 
 
 @pytest.fixture

@@ -22,8 +22,8 @@ from raftkv_transport_http_falcon.connections.reader import Phase, Reader
 
 from plugins.transport_http_falcon.tests.bad_requests import HOST, MALFORMED, NOT_SERVED
 from plugins.transport_http_falcon.tests.conftest import CERTIFICATE, read_all
-from raftkv_core.serving import accepting
-from raftkv_core.testing.deployment import wait_for
+from raftkv_server.frontend import accepting
+from raftkv_testing.deployment import wait_for
 
 
 def answers(received: bytes) -> list[tuple[int, dict[str, str], bytes]]:

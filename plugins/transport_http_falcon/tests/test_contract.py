@@ -15,7 +15,7 @@ from raftkv_core import errors
 from raftkv_core.addresses import Address
 from raftkv_core.errors import RequestError
 from raftkv_core.hookspecs import TransportPlugin
-from raftkv_core.testing.transport import Client, Event, Got, TransportClaim, TransportContract
+from raftkv_testing.transport import Client, Event, Got, TransportClaim, TransportContract
 
 
 class HttpClient(Client):

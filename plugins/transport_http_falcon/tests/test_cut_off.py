@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from plugins.transport_http_falcon.tests.test_watch import watching
-from raftkv_core.testing.deployment import wait_for
 from raftkv_core.values import LeaderState
+from raftkv_testing.deployment import wait_for
 
 
 def set_state(served: Any, state: LeaderState) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv_core import errors
-from raftkv_core.machine.commands import Outcome, Status
+from raftkv_core.commands import Outcome, Status
 
 RAISED = [
     (errors.InvalidRequest("bad"), 400, "invalid_request", "not_applied", False),

@@ -9,8 +9,8 @@ import msgpack
 import pytest
 
 from plugins.transport_http_falcon.tests.bad_requests import BAD_INSERTS
+from raftkv_core.commands import Outcome
 from raftkv_core.errors import OutcomeUnknown, Unavailable
-from raftkv_core.machine.commands import Outcome
 
 MSGPACK = {"Content-Type": "application/msgpack"}
 

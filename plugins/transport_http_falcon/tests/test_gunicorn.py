@@ -288,7 +288,7 @@ class TestTls:
         assert "turned away" in eventually(outcome, "a refusal")
         context.load_cert_chain(CERTIFICATE)
         assert outcome().startswith("HTTP/1.1 204")
-        command = [sys.executable, "-m", "raftkv_core.cli", "get", "a", "--ca-file", CERTIFICATE]
+        command = [sys.executable, "-m", "raftkv_server.cli", "get", "a", "--ca-file", CERTIFICATE]
         command += ["--url", f"https://localhost:{server.port}"]
         environ = {**os.environ, "RAFTKV_CERT_FILE": CERTIFICATE}
         assert subprocess.run(command, env=environ, stdout=subprocess.PIPE, check=True).stdout == b"x" * 300_000

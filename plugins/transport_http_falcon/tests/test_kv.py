@@ -11,8 +11,8 @@ from raftkv_transport_http_falcon.connections.exchange import Exchange
 from raftkv_transport_http_falcon.serving.routes import ROUTES
 
 from plugins.transport_http_falcon.tests.bad_requests import BAD_READS
-from raftkv_core.machine import commands
-from raftkv_core.machine.commands import Outcome
+from raftkv_core import commands
+from raftkv_core.commands import Outcome
 
 
 def test_a_value_comes_back_as_it_was_put(served: Any) -> None:

@@ -17,7 +17,7 @@ from raftkv_transport_http_falcon.api.documents import decode_json, decode_msgpa
 
 from plugins.transport_http_falcon.tests.test_watch import watching
 from raftkv_core.interfaces.transport import Change, ChangesPage
-from raftkv_core.reading import pacing
+from raftkv_server.reads import pacing
 
 GETS = b'{"then": [{"op": "get", "key": "a", "end": "z"}, {"op": "get", "key": "none"}]}'
 

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from plugins.transport_http_falcon.tests.bad_requests import BAD_RANGES
-from raftkv_core.machine import commands
+from raftkv_core import commands
 
 
 def keys(document: dict[str, Any]) -> list[str]:

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from plugins.transport_http_falcon.tests.conftest import CERTIFICATE, CLIENT_CERTIFICATE, Answer, read_answer
-from raftkv_core.testing.deployment import DEADLINE_S
+from raftkv_testing.deployment import DEADLINE_S
 
 BOSS = {"Authorization": "Bearer boss"}
 

@@ -14,7 +14,7 @@ import raftkv_transport_http_falcon
 from raftkv_transport_http_falcon.api.description import ERRORS
 from raftkv_transport_http_falcon.serving.routes import ROUTES
 
-from raftkv_core.testing.deployment import Deployment
+from raftkv_testing.deployment import Deployment
 
 SOURCES = sorted(Path(str(raftkv_transport_http_falcon.__file__)).parent.rglob("*.py"))
 CHECKS = (

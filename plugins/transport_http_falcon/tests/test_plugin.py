@@ -12,12 +12,12 @@ import pytest
 from raftkv_transport_http_falcon import plugin
 from raftkv_transport_http_falcon.plugin import HttpSettings
 
+from raftkv_core._util.schema import convert_table, fields
 from raftkv_core.config import load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.hookspecs import CommandPlugin, TransportPlugin
-from raftkv_core.processes.launch import prepare
 from raftkv_core.registry import Registry
-from raftkv_core.schema import convert_table, fields
+from raftkv_server.process.launch import prepare
 
 LIBRARIES = ("falcon", "gunicorn", "uvicorn", "uvicorn_worker", "httptools", "uvloop", "msgpack", "prometheus_client")
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from raftkv_core.testing.deployment import DEADLINE_S, wait_for
-from raftkv_core.testing.ports import free_ports
-from tools.doc_examples import blocks
+from raftkv_testing.deployment import DEADLINE_S, wait_for
+from raftkv_testing.ports import free_ports
+from tools.docs.examples import blocks
 
 PAGE = Path(__file__).parents[3] / "docs" / "coordination.md"
 WORK = "echo $$ >$0.new; mv $0.new $0; while [ ! -e $0.end ]; do sleep 0.01; done; echo done"

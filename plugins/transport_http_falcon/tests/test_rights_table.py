@@ -18,7 +18,7 @@ from raftkv_transport_http_falcon.serving.routes import ROUTES
 
 from plugins.transport_http_falcon.tests.conftest import Answer
 from plugins.transport_http_falcon.tests.rights_table import ROWS, SECRET, Row, Teams, rules
-from raftkv_core.testing.deployment import DEADLINE_S, wait_for
+from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 DESCRIBED = {
     f"{route.listener} {method} {route.path}": operation

@@ -16,8 +16,8 @@ from plugins.transport_http_falcon.tests.conftest import (
     EXPIRED_CERTIFICATE,
     read_all,
 )
-from raftkv_core.serving import tls_failures
-from raftkv_core.serving.tls_failures import LOG_INTERVAL_S, FailureLog
+from raftkv_server.frontend import tls_failures
+from raftkv_server.frontend.tls_failures import LOG_INTERVAL_S, FailureLog
 
 REQUEST = b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
 TLS = {"tls_cert_file": CERTIFICATE, "tls_key_file": CERTIFICATE}

@@ -16,10 +16,11 @@ from raftkv_transport_http_falcon.api import events
 from raftkv_transport_http_falcon.api.answers import change_row
 
 from plugins.transport_http_falcon.tests.bad_requests import BAD_EVENT_IDS
+from raftkv_core import commands
 from raftkv_core.errors import Compacted, Unavailable
 from raftkv_core.interfaces.transport import Change, ChangesPage
-from raftkv_core.machine import commands, reads
-from raftkv_core.serving.tokens import TokenFile
+from raftkv_server.frontend.tokens import TokenFile
+from raftkv_server.fsm.storage import reads
 
 
 class Stream:

@@ -23,14 +23,14 @@ FRAMES = 4
 
 def install(path: Path) -> None:
     """Begin once a node has started or a worker admits a caller, because no client waits for a start's imports."""
-    if "raftkv_core.node" in sys.orig_argv:
+    if "raftkv_server.node" in sys.orig_argv:
         _in_node(path)
-    elif "raftkv_core.cli" not in sys.orig_argv:
+    elif "raftkv_server.cli" not in sys.orig_argv:
         _in_workers(path)
 
 
 def _in_node(path: Path) -> None:
-    from raftkv_core.node.runtime import NodeRuntime
+    from raftkv_server.node.runtime import NodeRuntime
 
     serve = NodeRuntime.serve_until_stopped
 
@@ -42,7 +42,7 @@ def _in_node(path: Path) -> None:
 
 
 def _in_workers(path: Path) -> None:
-    from raftkv_core.rights import Door
+    from raftkv_server.auth import Door
 
     enter = Door.enter
 

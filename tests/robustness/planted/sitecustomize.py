@@ -13,7 +13,7 @@ from typing import Any
 
 def local_reads() -> None:
     """A linearizable read skips the leader and the wait, and is served from local storage."""
-    from raftkv_core.node.barrier import ReadBarrier
+    from raftkv_server.node.reads.barrier import ReadBarrier
 
     begin = ReadBarrier.__init__
 
@@ -34,7 +34,7 @@ def no_sync() -> None:
     """
     from raftkv_storage_lmdb import store
 
-    from raftkv_core.log import disk
+    from raftkv_server.wal import disk
 
     write = disk._RealFile.write
     open_environment = store.open_environment
@@ -51,7 +51,7 @@ def no_sync() -> None:
 
 def same_disk() -> None:
     """A data directory is identified by its node's name, so a wiped one passes for the old member."""
-    from raftkv_core.directories import datadir
+    from raftkv_server.process import datadir
 
     identify = datadir._identify
 
@@ -65,7 +65,7 @@ def same_disk() -> None:
 
 def half_an_entry() -> None:
     """Each node dies once with a commit half written: storage has the new position, but only every second row."""
-    from raftkv_core.machine.state import StateMachine
+    from raftkv_server.fsm.state import StateMachine
 
     write = StateMachine.write_commit
     once = Path(os.environ["RAFTKV_RESOLVED"]).with_name("halved")
@@ -91,8 +91,8 @@ def trimmed_too_far() -> None:
     """Storage syncs nothing, but its data counts as durable, so the log is trimmed too far."""
     from raftkv_storage_lmdb import store
 
-    from raftkv_core.machine.state import StateMachine
-    from raftkv_core.node import assembly
+    from raftkv_server.fsm.state import StateMachine
+    from raftkv_server.node import assembly
 
     open_environment = store.open_environment
     write, end = StateMachine.write_commit, StateMachine.end_commit
@@ -115,8 +115,8 @@ def trimmed_too_far() -> None:
 
 def rights_for_ever() -> None:
     """A worker never looks a caller up again."""
-    from raftkv_core.rights import LimitedStore
-    from raftkv_core.rights.callers import Trust
+    from raftkv_server.auth import LimitedStore
+    from raftkv_server.auth.callers import Trust
 
     look_up = LimitedStore.look_up
 
@@ -150,7 +150,7 @@ def stalled_loops() -> None:
     """The loops of the node and of etcd's worker compute for half a second, when they first take a write."""
     from raftkv_transport_etcd.services.keys import Keys
 
-    from raftkv_core.node.admission import Admission
+    from raftkv_server.node.writes.admission import Admission
 
     def stall_once(owner: type, name: str) -> None:
         method = getattr(owner, name)

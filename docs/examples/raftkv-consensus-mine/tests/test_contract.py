@@ -1,6 +1,6 @@
 from raftkv_consensus_mine import MINE
 
-from raftkv_core.testing.consensus import ConsensusContract
+from raftkv_testing.consensus import ConsensusContract
 
 
 class TestMine(ConsensusContract):

@@ -1,6 +1,6 @@
 from raftkv_storage_sqlite.plugin import SQLITE
 
-from raftkv_core.testing.storage import StorageContract
+from raftkv_testing.storage import StorageContract
 
 
 class TestSqlite(StorageContract):

@@ -3,7 +3,7 @@ from urllib.parse import quote_from_bytes, unquote_to_bytes
 from raftkv_transport_lines import LINES
 
 from raftkv_core import errors
-from raftkv_core.testing.transport import Client, Got, TransportContract, open_socket
+from raftkv_testing.transport import Client, Got, TransportContract, open_socket
 
 
 class LinesClient(Client):

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final, NoReturn
 
 from raftkv_core.errors import InvalidRequest, RaftkvError
-from raftkv_core.rights import Door
+from raftkv_server.auth import Door
 from raftkv_transport_etcd.calls.coding import Coding
 from raftkv_transport_etcd.calls.gateway import Gateway, answer_document
 from raftkv_transport_etcd.calls.grpc import Grpc

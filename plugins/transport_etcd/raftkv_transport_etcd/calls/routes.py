@@ -8,8 +8,8 @@ from typing import Any, Final, Generic
 
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.transport import LeaderMonitor
-from raftkv_core.rights import Door, LimitedStore, Unauthorized
 from raftkv_core.values import LeaderState
+from raftkv_server.auth import Door, LimitedStore, Unauthorized
 from raftkv_transport_etcd.calls.coding import Coding
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.heads import Head

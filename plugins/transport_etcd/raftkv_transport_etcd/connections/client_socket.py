@@ -7,12 +7,12 @@ import logging
 from collections.abc import Callable
 from typing import Final, Protocol, cast
 
-from raftkv_core.rights import subject_of
-from raftkv_core.serving.flow import STEP_BYTES, Input, Output
-from raftkv_core.serving.shared import Figures
-from raftkv_core.serving.tcp import ESTABLISHED, RECENT_S, RESET, state_of
-from raftkv_core.serving.unread import Unread
-from raftkv_core.standstill import DISTRUST_S, Standstill
+from raftkv_server._util.pause_detector import DISTRUST_S, Standstill
+from raftkv_server.auth import subject_of
+from raftkv_server.frontend.flow import STEP_BYTES, Input, Output
+from raftkv_server.frontend.shared_metrics import Figures
+from raftkv_server.frontend.tcp import ESTABLISHED, RECENT_S, RESET, state_of
+from raftkv_server.frontend.unread import Unread
 from raftkv_transport_etcd.connections.frames import PREFACE
 from raftkv_transport_etcd.plugin import EtcdSettings
 

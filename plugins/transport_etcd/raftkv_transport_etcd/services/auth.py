@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv_core.errors import InvalidRequest
-from raftkv_core.rights import Door, Unauthorized
+from raftkv_server.auth import Door, Unauthorized
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node
 

@@ -1,6 +1,6 @@
 """The Lock and Election services.
 
-A claim is the key `NAME/LEASE`, as in `raftkv_core.claims` and in the recipes of etcd's clients, so all of them
+A claim is the key `NAME/LEASE`, as in `raftkv_server.locks` and in the recipes of etcd's clients, so all of them
 exclude each other. The oldest claim holds the name. Here the client brings the lease, and keeps it alive itself.
 """
 
@@ -11,14 +11,14 @@ from contextlib import suppress
 from itertools import groupby
 from typing import Final
 
-from raftkv_core.claims.claims import CLAIMS_MOST
+from raftkv_core import commands
+from raftkv_core.commands import Operation, Operator, Target
+from raftkv_core.commands.records import decode_record
 from raftkv_core.errors import Compacted, InvalidRequest, Overloaded, Refused, RequestError
 from raftkv_core.interfaces.transport import Store
-from raftkv_core.machine import commands
-from raftkv_core.machine.commands import Operation, Operator, Target
-from raftkv_core.machine.records import decode_record
-from raftkv_core.rights import LimitedStore
 from raftkv_core.values import Outcome, Record, carried_out
+from raftkv_server.auth import LimitedStore
+from raftkv_server.locks.claims import CLAIMS_MOST
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.kinds import Call
 from raftkv_transport_etcd.services.leases import Leases

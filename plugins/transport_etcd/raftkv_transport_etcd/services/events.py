@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from raftkv_core.reading.pacing import Pacer
 from raftkv_core.values import Change, Record
+from raftkv_server.reads.pacing import Pacer
 from raftkv_transport_etcd.connections.heads import varint
 from raftkv_transport_etcd.generated.etcd_pb2 import Event, KeyValue, WatchCreateRequest, WatchResponse
 from raftkv_transport_etcd.services.node import FIRST_KEY

@@ -5,15 +5,15 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
+from raftkv_core import commands
+from raftkv_core.commands.records import decode_record
 from raftkv_core.errors import Compacted, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import Store
-from raftkv_core.machine import commands
-from raftkv_core.machine.query import only_reads
-from raftkv_core.machine.records import decode_record
-from raftkv_core.reading.pacing import build_from
-from raftkv_core.rights import LimitedStore
 from raftkv_core.values import carried_out
+from raftkv_server.auth import LimitedStore
+from raftkv_server.fsm.keys.query import only_reads
+from raftkv_server.reads.pacing import build_from
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services import transactions
 from raftkv_transport_etcd.services.node import Node

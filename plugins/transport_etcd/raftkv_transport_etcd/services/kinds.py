@@ -8,7 +8,7 @@ from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
-from raftkv_core.rights import LimitedStore
+from raftkv_server.auth import LimitedStore
 
 __all__ = ["Call", "Method", "RequestT", "Streaming", "Unary"]
 

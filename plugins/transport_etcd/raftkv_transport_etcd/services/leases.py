@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftkv_core import commands
+from raftkv_core.commands.lease_ids import Drawing
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import LEASE_TTL_MS_MAX
-from raftkv_core.machine import commands
-from raftkv_core.machine.drawing import Drawing
 from raftkv_core.values import carried_out
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.kinds import Call

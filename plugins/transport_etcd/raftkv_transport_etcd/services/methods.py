@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv_core.rights import Door
-from raftkv_core.serving.shared import Figures
+from raftkv_server.auth import Door
+from raftkv_server.frontend.shared_metrics import Figures
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.auth import Auth

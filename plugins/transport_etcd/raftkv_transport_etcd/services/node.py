@@ -6,10 +6,10 @@ from typing import Final
 
 import xxhash
 
+from raftkv_core import commands
 from raftkv_core.interfaces.transport import Store
-from raftkv_core.machine import commands
-from raftkv_core.serving.shared import Figures
 from raftkv_core.values import carried_out
+from raftkv_server.frontend.shared_metrics import Figures
 from raftkv_transport_etcd.generated.etcd_pb2 import ResponseHeader
 
 __all__ = ["FIRST_KEY", "Node", "id_of"]

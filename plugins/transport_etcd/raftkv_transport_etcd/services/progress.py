@@ -12,11 +12,11 @@ import sys
 from collections import deque
 from collections.abc import Callable, Collection
 
-from raftkv_core.reading.pacing import Pacer
-from raftkv_core.rights import LimitedStore
+from raftkv_server.auth import LimitedStore
+from raftkv_server.reads.pacing import Pacer
 from raftkv_transport_etcd.generated.etcd_pb2 import WatchRequest
-from raftkv_transport_etcd.services.followers import Followers, Watch
 from raftkv_transport_etcd.services.kinds import Call
+from raftkv_transport_etcd.services.watch_groups import Followers, Watch
 
 __all__ = ["Progress"]
 

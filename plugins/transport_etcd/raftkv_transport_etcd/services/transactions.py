@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
+from raftkv_core import commands
+from raftkv_core.commands import Compare, Op, Operation, Operator, Target
+from raftkv_core.commands.records import decode_record
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.limits import WIDE_PARTS_MAX
-from raftkv_core.machine import commands
-from raftkv_core.machine.commands import Compare, Op, Operation, Operator, Target
-from raftkv_core.machine.records import decode_record
 from raftkv_core.values import Outcome, Status, carried_out
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.rows import (

@@ -6,16 +6,16 @@ import asyncio
 from typing import Final
 
 from raftkv_core.errors import Compacted
-from raftkv_core.reading.pacing import Pacer
-from raftkv_core.rights import Forbidden, LimitedStore
-from raftkv_core.serving.shared import Figures
+from raftkv_server.auth import Forbidden, LimitedStore
+from raftkv_server.frontend.shared_metrics import Figures
+from raftkv_server.reads.pacing import Pacer
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
-from raftkv_transport_etcd.services.followers import Followers, Watch
 from raftkv_transport_etcd.services.kinds import Call
 from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.progress import Progress
 from raftkv_transport_etcd.services.rows import span_of
+from raftkv_transport_etcd.services.watch_groups import Followers, Watch
 
 __all__ = ["Watches"]
 

@@ -10,11 +10,11 @@ from typing import Any, Final
 
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.transport import InProcessTransport, Store
-from raftkv_core.rights import Access
-from raftkv_core.serving.accepting import NOTICE_S, Acceptor
-from raftkv_core.serving.shared import Figures
-from raftkv_core.serving.sockets import listen
-from raftkv_core.worker import resolved_config
+from raftkv_server.auth import Access
+from raftkv_server.frontend.accepting import NOTICE_S, Acceptor
+from raftkv_server.frontend.shared_metrics import Figures
+from raftkv_server.frontend.sockets import listen
+from raftkv_server.frontend.worker import resolved_config
 from raftkv_transport_etcd.calls.router import Router
 from raftkv_transport_etcd.connections.client_socket import ClientSocket, Worker
 from raftkv_transport_etcd.connections.http1 import Http1

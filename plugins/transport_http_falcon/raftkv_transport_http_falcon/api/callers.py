@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 from falcon.asgi import Response
 
-from raftkv_core.rights import Administration
+from raftkv_server.auth import Administration
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, respond, wants_msgpack
 from raftkv_transport_http_falcon.api.description import document, reads, writes

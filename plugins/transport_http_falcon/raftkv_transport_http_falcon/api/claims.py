@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from falcon.asgi import Response
 
-from raftkv_core.claims import Claim, Held, Who, holding
 from raftkv_core.errors import RequestError
+from raftkv_server.locks import Claim, Held, Who, holding
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import respond
 from raftkv_transport_http_falcon.api.description import NOTHING, document, like, reads, writes

@@ -7,8 +7,8 @@ from typing import Final
 
 from falcon.asgi import Response
 
+from raftkv_core import commands
 from raftkv_core.errors import OutcomeUnknown, RequestError
-from raftkv_core.machine import commands
 from raftkv_transport_http_falcon.api.answers import TEXT
 from raftkv_transport_http_falcon.api.description import text, writes
 from raftkv_transport_http_falcon.api.requests import Request

@@ -18,7 +18,7 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from raftkv_core.addresses import Address
-from raftkv_core.rights import Door, LimitedStore, Unauthorized
+from raftkv_server.auth import Door, LimitedStore, Unauthorized
 from raftkv_transport_http_falcon.api.description import Right
 from raftkv_transport_http_falcon.connections.exchange import ADDRESS, SUBJECT, Scope
 from raftkv_transport_http_falcon.problems import Problem

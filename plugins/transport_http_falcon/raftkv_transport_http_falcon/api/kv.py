@@ -6,10 +6,10 @@ import re
 from collections.abc import Sequence
 from typing import Any, Final
 
+from raftkv_core import commands
+from raftkv_core.commands import Compare, Operation, Operator, Outcome, Target
 from raftkv_core.errors import OutcomeUnknown, RequestError
 from raftkv_core.interfaces.transport import Record
-from raftkv_core.machine import commands
-from raftkv_core.machine.commands import Compare, Operation, Operator, Outcome, Target
 from raftkv_transport_http_falcon.api.answers import (
     CONTENT_TYPE,
     CONTENT_TYPE_BYTES_MAX,

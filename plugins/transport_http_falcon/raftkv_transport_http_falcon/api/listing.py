@@ -7,9 +7,9 @@ from urllib.parse import quote, urlencode
 
 from falcon.asgi import Response
 
+from raftkv_core import commands
 from raftkv_core.errors import Refused
 from raftkv_core.limits import COMMAND_KEYS_MAX
-from raftkv_core.machine import commands
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import key_row, put_bytes, read_headers, respond, row_of, wants_msgpack
 from raftkv_transport_http_falcon.api.description import SEEN, document, reads, writes

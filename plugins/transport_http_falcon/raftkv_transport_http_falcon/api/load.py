@@ -18,12 +18,12 @@ from typing import Final
 import msgspec
 from falcon.asgi import Response
 
+from raftkv_core import commands
+from raftkv_core.commands import Operation
 from raftkv_core.errors import RequestError
 from raftkv_core.limits import TXN_OPERATIONS_MAX
-from raftkv_core.machine import commands
-from raftkv_core.machine.commands import Operation
-from raftkv_core.rights import LimitedStore
 from raftkv_core.values import carried_out
+from raftkv_server.auth import LimitedStore
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import NDJSON, respond, wants_msgpack
 from raftkv_transport_http_falcon.api.description import document, writes

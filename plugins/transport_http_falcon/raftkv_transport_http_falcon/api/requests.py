@@ -16,10 +16,10 @@ from urllib.parse import unquote_to_bytes
 import falcon.asgi
 from falcon.asgi import BoundedStream
 
+from raftkv_core.commands.lease_ids import Drawing
 from raftkv_core.errors import OutcomeUnknown, RequestError
-from raftkv_core.machine.drawing import Drawing
-from raftkv_core.rights import LimitedStore
 from raftkv_core.values import Outcome, carried_out
+from raftkv_server.auth import LimitedStore
 from raftkv_transport_http_falcon.api.parameters import READ, Limits, limits_of
 from raftkv_transport_http_falcon.connections.exchange import BODY
 from raftkv_transport_http_falcon.problems import Problem, from_error

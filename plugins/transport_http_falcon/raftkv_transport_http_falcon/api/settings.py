@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from falcon.asgi import Response
 
-from raftkv_core.machine import commands
+from raftkv_core import commands
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, respond
 from raftkv_transport_http_falcon.api.description import NOTHING, document, tells, writes

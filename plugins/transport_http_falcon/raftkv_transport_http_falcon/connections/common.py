@@ -7,7 +7,7 @@ from typing import Any, Final, Protocol
 
 from uvicorn.server import ServerState
 
-from raftkv_core.serving.unread import Unread
+from raftkv_server.frontend.unread import Unread
 from raftkv_transport_http_falcon.metrics import WorkerMetrics
 from raftkv_transport_http_falcon.plugin import HttpSettings
 

@@ -15,10 +15,10 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 from raftkv_core.errors import RequestOutcome, node_stopping
-from raftkv_core.rights import subject_of
-from raftkv_core.serving.flow import STEP_BYTES, Input, Output
-from raftkv_core.serving.tcp import ESTABLISHED, RECENT_S, RESET, state_of
-from raftkv_core.standstill import STILL_S, Standstill
+from raftkv_server._util.pause_detector import STILL_S, Standstill
+from raftkv_server.auth import subject_of
+from raftkv_server.frontend.flow import STEP_BYTES, Input, Output
+from raftkv_server.frontend.tcp import ESTABLISHED, RECENT_S, RESET, state_of
 from raftkv_transport_http_falcon.connections.common import Application, Common
 from raftkv_transport_http_falcon.connections.exchange import (
     ADDRESS,

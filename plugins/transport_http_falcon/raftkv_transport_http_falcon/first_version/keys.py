@@ -11,9 +11,9 @@ from typing import Any, Final
 import msgpack
 from falcon.asgi import Response
 
+from raftkv_core import commands
 from raftkv_core.errors import InvalidRequest, RequestError
-from raftkv_core.machine import commands
-from raftkv_core.rights import Forbidden, Unauthorized
+from raftkv_server.auth import Forbidden, Unauthorized
 from raftkv_transport_http_falcon.api.answers import MSGPACK, TEXT
 from raftkv_transport_http_falcon.api.description import Operation, text
 from raftkv_transport_http_falcon.api.documents import decode_msgpack

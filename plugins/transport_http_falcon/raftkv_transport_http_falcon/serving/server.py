@@ -20,10 +20,10 @@ from gunicorn.arbiter import Arbiter  # type: ignore[import-untyped]
 from gunicorn.glogging import Logger  # type: ignore[import-untyped]
 
 from raftkv_core.config import Config
-from raftkv_core.directories.temporary import temporary_places
-from raftkv_core.observability import configure_logging, keep_logging
-from raftkv_core.processes.children import die_with_parent, wait_for_node
-from raftkv_core.serving.sockets import allow_files
+from raftkv_server.frontend.sockets import allow_files
+from raftkv_server.process.children import die_with_parent, wait_for_node
+from raftkv_server.process.observability import configure_logging, keep_logging
+from raftkv_server.process.temporary import temporary_places
 from raftkv_transport_http_falcon.api.service import Service
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
@@ -128,7 +128,7 @@ def _taken(arbiter: Arbiter, count: int) -> list[Any]:
 
 
 class _Logger(Logger):  # type: ignore[misc]  # gunicorn is not typed
-    """Leaves formatting and output to `raftkv_core.observability`."""
+    """Leaves formatting and output to `raftkv_server.process.observability`."""
 
     def setup(self, cfg: Any) -> None:
         super().setup(cfg)

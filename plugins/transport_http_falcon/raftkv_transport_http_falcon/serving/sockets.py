@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any
 
-from raftkv_core.serving import sockets
+from raftkv_server.frontend import sockets
 from raftkv_transport_http_falcon.plugin import HttpSettings
 
 __all__ = ["adjust", "choose", "listen"]

@@ -8,7 +8,7 @@ import (
 	"hash/crc32"
 )
 
-// The layout is raftkv_core/machine/entries.py: format, kind, flags, history id, incarnation, sequence, node id length,
+// The layout is raftkv_core/commands/entries.py: format, kind, flags, history id, incarnation, sequence, node id length,
 // commands; then the checksum of everything else.
 const (
 	headBytes = 1 + 1 + 2 + 16 + 8 + 8 + 1 + 2

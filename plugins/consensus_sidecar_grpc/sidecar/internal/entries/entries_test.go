@@ -8,7 +8,7 @@ import (
 	"raftkv/sidecar/internal/entries"
 )
 
-// Made by raftkv_core.machine.entries.encode_entry.
+// Made by raftkv_core.commands.entries.encode_entry.
 const encoded = "02000000000102030405060708090a0b0c0d0e0f0123456789abcdef000000000000002a050002031bb03c6e6f64653100000004" +
 	"930001020000000e7365636f6e6420636f6d6d616e64"
 

@@ -24,7 +24,7 @@ var drawn struct {
 }
 
 // FreeAddress returns an unused loopback address and reserves it until this process ends. Locks on one file
-// coordinate this with raftkv_core/testing/ports.py.
+// coordinate this with raftkv_testing/ports.py.
 func FreeAddress(t testing.TB) string {
 	t.Helper()
 	drawn.Lock()

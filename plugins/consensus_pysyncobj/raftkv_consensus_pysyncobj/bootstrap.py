@@ -1,0 +1,138 @@
+"""Ask every other member whether it belongs to a cluster, before beginning a new one.
+
+Without this check, a node that lost its disk but still has `bootstrap` set would begin a second cluster beside its
+old one. A cluster of one has no peer to ask, so the node listens for a moment instead: members that know it keep
+calling it. When several members bootstrap at once, they ask each other. Then each writes the same first entry, which
+is as safe as if only one did, or finds that another was quicker and waits for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from raftkv_consensus_pysyncobj.handshake import replacement
+from raftkv_consensus_pysyncobj.node import RaftNode
+from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
+from raftkv_consensus_pysyncobj.wire import GREETING_S, RETRY_S
+from raftkv_core.errors import IdentityMismatch
+from raftkv_core.interfaces.consensus import Member
+
+__all__ = ["STANDING_BYTES_MAX", "Beginning", "Standing"]
+
+STANDING_BYTES_MAX: Final = 64 << 10
+AGAIN_S: Final = 0.2
+SAY_EVERY_S: Final = 5.0
+LISTEN_S: Final = 2 * RETRY_S[1]
+"""Long enough for every member that knows this node to call it."""
+
+
+class Standing(msgspec.Struct, array_like=True, frozen=True):
+    """A node's answer to a peer that is about to begin a cluster."""
+
+    begun: bool
+    """Whether the node belongs to a cluster."""
+    members: dict[str, str]
+    """Addresses by node id: the members of its cluster, else the members that it would bootstrap with, if any."""
+    directories: dict[str, str]
+    """Ids of data directories by node id: for the members of its cluster, else only its own."""
+
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decoder: Final = msgspec.msgpack.Decoder(Standing)
+
+
+class Beginning:
+    """Asks the other members before a bootstrap, and answers their questions."""
+
+    def __init__(self, engine: RaftNode) -> None:
+        self._engine = engine
+        self._wanted: dict[str, str] = {}
+        identity = engine.context.identity
+        self.directories = {identity.node_id: identity.directory_id} if identity.directory_id else {}
+        """Data directory ids of the founding members, as far as they have answered."""
+
+    # ---------------------------------------------------------------- answering
+
+    def standing(self) -> bytes:
+        """Encode this node's answer."""
+        engine = self._engine
+        begun = engine.log.last_index > 0 or bool(engine.membership.now)
+        if begun:
+            members = {member.node_id: member.address for member in engine.members()}
+            return _encode(Standing(True, members, engine.membership.directories))
+        return _encode(Standing(False, self._wanted, self.directories))
+
+    # ---------------------------------------------------------------- asking
+
+    async def ask(self, members: Sequence[Member]) -> bool:
+        """See `Consensus.ask_before_bootstrap`."""
+        engine = self._engine
+        log, clock, me = engine.context.logger, engine.context.clock, engine.me
+        self._wanted = {member.node_id: member.address for member in members}
+        waiting = {member.node_id: "" for member in members if member.node_id != me}
+        if not waiting:
+            await clock.sleep(LISTEN_S)
+            if peer := engine.wire.greeting.missed_by:
+                raise IdentityMismatch(f"cannot bootstrap: {peer} calls this node, and {replacement(me)}")
+            return True
+        log.info("told to begin a cluster: the others are asked whether they belong to one", peers=list(waiting))
+        say_at = clock.monotonic() + SAY_EVERY_S
+        while waiting:
+            for node_id in list(waiting):
+                try:
+                    standing = await self._ask(node_id)
+                except (*BROKEN, WireError) as error:
+                    waiting[node_id] = str(error) or type(error).__name__
+                    continue
+                del waiting[node_id]
+                if not self._is_free(node_id, standing):
+                    log.info("this cluster was begun by another member, which is waited for", peer=node_id)
+                    return False
+                log.info("a peer belongs to no cluster", peer=node_id, still_asked=list(waiting))
+            if waiting:
+                if clock.monotonic() >= say_at:
+                    say_at = clock.monotonic() + SAY_EVERY_S
+                    log.info("no cluster is begun before every one of cluster.members answers", waiting_for=waiting)
+                await clock.sleep(AGAIN_S)
+        return True
+
+    async def _ask(self, node_id: str) -> Standing:
+        wire = self._engine.wire
+        connection = await wire.connect(node_id, self._wanted[node_id], "ask")
+        try:
+            return _decoder.decode(await wire.in_time(connection.receive_bytes(STANDING_BYTES_MAX), GREETING_S))
+        except msgspec.MsgspecError as error:
+            raise WireError(f"{node_id} does not say whether it belongs to a cluster: {error}") from error
+        finally:
+            connection.close()
+
+    def _is_free(self, node_id: str, standing: Standing) -> bool:
+        """Return False if the peer has begun the cluster that this node belongs to. Raises IdentityMismatch."""
+        engine = self._engine
+        me, mine = engine.me, engine.context.identity.directory_id
+        if not standing.begun:
+            if standing.members and standing.members != self._wanted:
+                raise IdentityMismatch(
+                    f"{node_id} is set to bootstrap with different members than this node: there "
+                    f"{_shown(standing.members)}, here {_shown(self._wanted)}; give every node the same "
+                    "cluster.members"
+                )
+            if node_id in standing.directories:
+                self.directories[node_id] = standing.directories[node_id]
+            return True
+        if me in standing.members and standing.directories.get(me, mine) == mine:
+            return False
+        if me in standing.members:
+            raise IdentityMismatch(f"cannot bootstrap: at {node_id}, {replacement(me)}")
+        raise IdentityMismatch(
+            f"cannot bootstrap: {node_id} is already in a cluster, whose members are "
+            f"{_shown(standing.members)}; to join it, set node.bootstrap = false, and node.join_addr (JOIN_ADDR) to "
+            "the management address of a member"
+        )
+
+
+def _shown(members: dict[str, str]) -> str:
+    return ", ".join(f"{node_id} ({address})" for node_id, address in sorted(members.items()))

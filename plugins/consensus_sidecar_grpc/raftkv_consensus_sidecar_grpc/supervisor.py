@@ -1,0 +1,327 @@
+"""Keep a sidecar running: start the next one whenever it ends, each with its own session.
+
+No request goes to a sidecar before it has the node's state, and calls from earlier sidecars are refused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+import grpc
+
+from raftkv_consensus_sidecar_grpc.boundary import Boundary
+from raftkv_consensus_sidecar_grpc.configuration import Configuration
+from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
+from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
+from raftkv_consensus_sidecar_grpc.process import BAD_ADDRESS, BAD_CONFIGURATION, BAD_DISK, Ending
+from raftkv_consensus_sidecar_grpc.program import REMEDY, find_program
+from raftkv_consensus_sidecar_grpc.session import CallFailed, Life, NotStarted, SidecarEnded
+from raftkv_consensus_sidecar_grpc.sockets import Sockets
+from raftkv_consensus_sidecar_grpc.translate import node_state, timeout_ms
+from raftkv_core._util.files import free_bytes
+from raftkv_core.errors import (
+    ConfigError,
+    DataDirectoryError,
+    DirectoryFull,
+    IdentityMismatch,
+    RaftkvError,
+    Unavailable,
+)
+from raftkv_core.interfaces.consensus import ConsensusContext
+
+__all__ = ["Keeper", "refusal"]
+
+PAUSE_LEAST_S: Final = 0.1
+PAUSE_MOST_S: Final = 5.0
+LASTING_S: Final = 30.0
+"""A sidecar that ran this long was healthy: its successor starts after the shortest pause."""
+FIRST_TRIES: Final = 4
+"""Attempts before the first start: the sidecar of the last run may still be exiting."""
+
+REFUSE_S: Final = 5.0
+"""Timeout for telling a sidecar that it must not lead. Normally that takes no time."""
+
+HAND_OVER_PART: Final = 0.5
+END_PART: Final = 0.75
+"""Shares of the time for a stop: to hand over leadership, and to exit. After that the sidecar is killed."""
+
+
+class Keeper:
+    """Starts, watches, restarts and stops the node's sidecar; see the module."""
+
+    def __init__(
+        self,
+        context: ConsensusContext,
+        settings: SidecarSettings,
+        boundary: Boundary,
+        *,
+        watch: Callable[[Life], Coroutine[Any, Any, None]],
+        lost: Callable[[], None],
+    ) -> None:
+        """`watch` runs for each started sidecar; `lost` is called when one has ended."""
+        self._context = context
+        self._settings = settings
+        self._boundary = boundary
+        self._watch = watch
+        self._on_lost = lost
+        self._configuration = Configuration(context, settings)
+        self._program = find_program(settings.program_file)
+        self.stopping = False
+        self._sockets: Sockets | None = None
+        self._begun: tuple[Life, pb.HelloResponse] | None = None
+        self._life: Life | None = None
+        self._began_at = 0.0
+        self._pause_s = PAUSE_LEAST_S
+        self._keeping: asyncio.Task[None] | None = None
+        self.serving: Life | None = None
+        """The sidecar that takes requests: it runs and has the node's state."""
+        self.reason = "the node has not started"
+        """Why `serving` is None."""
+        self.restarts = 0
+        self._refusal: str | None = None
+        """Why this node must not lead; None if it may."""
+
+    # ---------------------------------------------------------------- the first sidecar
+
+    async def begin(self) -> tuple[Life, pb.HelloResponse]:
+        """Return a running sidecar that has not been started yet. Raises ConfigError, IdentityMismatch or
+        Unavailable."""
+        tries = 0
+        while self._begun is None:
+            tries += 1
+            try:
+                self._begun = await self._new_life()
+            except SidecarEnded as error:
+                # With BAD_ADDRESS it has waited already, and the user who starts the node should see the error.
+                if error.ending.is_final or error.ending.status == BAD_ADDRESS or tries == FIRST_TRIES:
+                    raise refusal(error) from error
+                self._check_room(error.ending)
+                await self._rest()
+            except NotStarted as error:
+                if tries == FIRST_TRIES:
+                    raise Unavailable(str(error)) from error
+                await self._rest()
+        return self._begun
+
+    async def begin_again(self, ended: SidecarEnded) -> None:
+        """Prepare another sidecar after one ended before its start. Raises the reason if another one would fail
+        too."""
+        if ended.ending.is_final:
+            raise refusal(ended) from ended
+        self._context.logger.error("the sidecar ended", status=ended.ending.status, reason=ended.ending.reason)
+        self._begun = None
+        await self._rest()
+
+    def _check_room(self, ending: Ending) -> None:
+        """Raise DirectoryFull if the disk is full. The core then serves its data, and restarts once there is room."""
+        directory = self._context.directory
+        if ending.status == BAD_DISK and free_bytes(directory) < self._settings.log_segment_bytes:
+            raise DirectoryFull(f"there is no room left for the sidecar's log in {directory}: {ending.reason}")
+
+    async def start(self, life: Life) -> None:
+        """Let a sidecar take part in the cluster, beginning at the machine's position. Raises CallFailed."""
+        machine = self._boundary.machine
+        assert machine is not None
+        await self._boundary.settled()
+        told = self._refusal
+        if told is not None:  # before it could stand for election
+            await self._refuse_to_lead(life, told)
+        await life.ask(life.stub.Start, pb.StartRequest(state=node_state(machine)), None)
+        self.serving = life
+        if self._refusal is not None and told is None:  # the refusal came during the start
+            await self._refuse_to_lead(life, self._refusal)
+        self._context.spawn(self._watch(life), "watch")
+
+    def refuse_to_lead(self, reason: str) -> None:
+        """Keep this sidecar and its successors from leading. A sidecar that cannot be reached is killed; the next one
+        learns it before its start."""
+        self._refusal = reason
+        life = self.serving
+        if life is not None:
+            self._context.spawn(self._tell_refusal(life, reason), "refuse to lead")
+
+    async def _tell_refusal(self, life: Life, reason: str) -> None:
+        try:
+            await self._refuse_to_lead(life, reason)
+        except CallFailed as error:
+            if not life.is_over:
+                self._life_failed(life, error)
+
+    async def _refuse_to_lead(self, life: Life, reason: str) -> None:
+        request = pb.RefuseToLeadRequest(reason=reason)
+        await life.ask(life.stub.RefuseToLead, request, REFUSE_S)
+
+    async def _new_life(self) -> tuple[Life, pb.HelloResponse]:
+        context, machine = self._context, self._boundary.machine
+        if self._sockets is None:
+            self._sockets = Sockets(context.directory, self._settings)
+            await self._boundary.listen(self._sockets.node)
+            self._sockets.protect()
+            if self._settings.tcp and not self._settings.token_file:
+                context.logger.warning(
+                    "every program on this machine can write without a token; to ask for one, set token_file in "
+                    "[consensus.sidecar]",
+                    addresses=[self._sockets.node, self._sockets.sidecar],
+                )
+        await self._close()
+        self._sockets.clear()
+        session = context.random.randbytes(16).hex()
+        self._began_at = context.clock.monotonic()
+        line = self._configuration.line(
+            session=session,
+            cluster_id=b"" if machine is None else machine.cluster_id,
+            sidecar_address=self._sockets.sidecar,
+            node_address=self._sockets.node,
+        )
+        self._boundary.session = session
+        life = self._life = await Life.begin(
+            [str(self._program), "run"],
+            line,
+            answer=self._boundary.answer,
+            session=session,
+            address=self._sockets.sidecar,
+            logger=context.logger,
+        )
+        hello = await life.hello()
+        context.logger.info(
+            "the sidecar runs", pid=life.child.pid, version=hello.version, built_with=hello.built_with
+        )
+        return life, hello
+
+    # ---------------------------------------------------------------- restarts
+
+    async def keep_running(self, heard: asyncio.Event) -> None:
+        """Start to replace sidecars that end. Returns after the first status, or when the machine was stopped because
+        no sidecar can run."""
+        self._keeping = self._context.spawn(self._keep(), "sidecar")
+        hearing = asyncio.ensure_future(heard.wait())
+        await asyncio.wait((hearing, self._keeping), return_when=asyncio.FIRST_COMPLETED)
+        hearing.cancel()
+
+    async def _keep(self) -> None:
+        """Replace each sidecar that ends, until the node stops or a replacement would fail too."""
+        while True:
+            assert self._life is not None
+            ending = await asyncio.shield(self._life.child.ended)
+            if self.stopping:
+                return
+            self._lost(ending)
+            if ending.is_final or not await self._again():
+                return
+            self.restarts += 1
+
+    def _lost(self, ending: Ending) -> None:
+        self.serving = None
+        self.reason = f"{ending}; another one is started"
+        self._on_lost()
+        if ending.is_final:
+            self._fatal(str(ending))
+        else:
+            self._context.logger.error("the sidecar ended", status=ending.status, reason=ending.reason)
+
+    async def _again(self) -> bool:
+        """Start another sidecar; False if the node stops or no sidecar can run."""
+        while True:
+            await self._rest()
+            if self.stopping:
+                return False
+            try:
+                life, _hello = await self._new_life()
+                await self.start(life)
+            except NotStarted as error:
+                self._context.logger.error("there is no sidecar", reason=str(error))
+                continue
+            except SidecarEnded:
+                pass  # `_keep` handles it
+            except (CallFailed, ConfigError) as error:
+                if isinstance(error, ConfigError) or error.refused:
+                    self._fatal(str(error))
+                    return False
+                assert self._life is not None
+                self._life_failed(self._life, error)
+            return True
+
+    def _fatal(self, reason: str) -> None:
+        assert self._boundary.machine is not None
+        self._boundary.machine.fatal(reason)
+
+    def _life_failed(self, life: Life, error: RaftkvError) -> None:
+        self._context.logger.error("the sidecar does not answer, so it is ended", reason=str(error))
+        life.child.kill()
+
+    async def _rest(self) -> None:
+        """Pause before the next start. The pause doubles each time, unless the last sidecar ran for long."""
+        clock = self._context.clock
+        if clock.monotonic() - self._began_at >= LASTING_S:
+            self._pause_s = PAUSE_LEAST_S
+        await clock.sleep(self._pause_s)
+        self._pause_s = min(PAUSE_MOST_S, 2 * self._pause_s)
+
+    # ---------------------------------------------------------------- stopping
+
+    async def stop(self, *, transfer: bool, deadline_s: float) -> None:
+        """Stop the sidecar within the deadline. It delivers entries until then."""
+        self.stopping = True
+        self.reason = "the node has stopped"
+        if self._keeping is not None:
+            self._keeping.cancel()  # otherwise it could start another sidecar
+            await asyncio.wait((self._keeping,))
+        life = self._life
+        if life is not None and not life.is_over:
+            await self._end(life, transfer, deadline_s)
+        self.serving = None
+        await self._close()
+        if self._sockets is not None:
+            self._sockets.remove()
+
+    async def _end(self, life: Life, transfer: bool, deadline_s: float) -> None:
+        clock = self._context.clock
+        deadline = clock.monotonic() + END_PART * deadline_s
+        hand_over_s = HAND_OVER_PART * deadline_s
+        try:
+            request = pb.StopRequest(transfer=transfer, timeout_ms=timeout_ms(hand_over_s))
+            await life.ask(life.stub.Stop, request, hand_over_s)
+        except CallFailed:
+            life.child.terminate()
+        await asyncio.wait((life.child.ended,), timeout=max(0.0, deadline - clock.monotonic()))
+        if not life.is_over:
+            self._context.logger.warning("the sidecar did not end in time, so it is killed")
+            life.child.kill()
+        ending = await life.child.ended
+        if ending.status > 0:
+            self._context.logger.error("the sidecar did not stop well", status=ending.status, reason=ending.reason)
+
+    async def _close(self) -> None:
+        """Clean up after the last sidecar."""
+        life, self._life = self._life, None
+        if life is not None:
+            if not life.is_over:
+                life.child.kill()
+            await life.child.ended
+            await life.close()
+
+
+def refusal(error: CallFailed) -> RaftkvError:
+    """Convert a failed call before the start into the error that stops the node."""
+    if isinstance(error, SidecarEnded):
+        ending = error.ending
+        if ending.status == BAD_CONFIGURATION:
+            remedy = (
+                f"; it is from a different release than this node. {REMEDY}"
+                if "unknown field" in ending.reason
+                else ""
+            )
+            return ConfigError(f"the sidecar refused its configuration: {ending.reason}{remedy}")
+        if ending.status == BAD_ADDRESS:
+            return ConfigError(
+                f"the sidecar cannot listen: {ending.reason}; free the port or choose another: node.raft_bind for "
+                "bind, [consensus.sidecar] sidecar_bind for sidecar_address"
+            )
+        return IdentityMismatch(ending.reason) if ending.is_final else Unavailable(f"{ending}; see the log above")
+    if error.refused:
+        return IdentityMismatch(str(error))
+    if error.code is grpc.StatusCode.OUT_OF_RANGE:
+        return DataDirectoryError(f"{error}: the store is an older copy than the log; replace this node")
+    return Unavailable(f"a request to the sidecar failed: {error}")

@@ -1,0 +1,1 @@
+"""Consensus for a single RaftKV node."""

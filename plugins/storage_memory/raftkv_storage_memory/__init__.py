@@ -1,0 +1,1 @@
+"""Storage in memory for RaftKV."""

@@ -1,0 +1,240 @@
+"""Serves all watches of one range that are up to date with one `Store.watch`, without waking a task for each.
+
+A watch whose client is far behind leaves its group, so nothing piles up for it. It then reads the history by itself,
+as fast as its client takes it, and joins again (`watches.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
+from time import monotonic
+from typing import Final
+
+from raftkv_core.errors import Compacted
+from raftkv_core.interfaces.transport import Store
+from raftkv_core.values import ChangesPage
+from raftkv_server.reads.pacing import Pacer
+from raftkv_server.reads.ranges import Range
+from raftkv_transport_etcd.generated.etcd_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from raftkv_transport_etcd.services.events import Events, Taste
+from raftkv_transport_etcd.services.kinds import Call
+from raftkv_transport_etcd.services.node import Node
+
+__all__ = ["Followers", "Watch"]
+
+SEND_COST: Final = 10
+"""The work of sending a small response, in the units of `Pacer`. Each KiB costs one more."""
+
+_revision_of: Final = attrgetter("revision")
+
+
+class Watch:
+    """One watch of a client."""
+
+    __slots__ = (
+        "after",
+        "call",
+        "held",
+        "is_ended",
+        "is_following",
+        "left",
+        "moved",
+        "name",
+        "quiet_since",
+        "sent",
+        "skips",
+        "span",
+        "taste",
+        "wants_progress",
+    )
+
+    def __init__(
+        self,
+        call: Call[WatchRequest],
+        watch_id: int,
+        request: WatchCreateRequest,
+        span: Range,
+        *,
+        revision: int,
+        moved: asyncio.Event,
+    ) -> None:
+        """`revision` is the store's. `moved` is the stream's `Progress.moved`."""
+        self.call = call
+        self.span = span
+        self.moved = moved
+        self.taste = Taste.of(request)
+        self.wants_progress = request.progress_notify
+        self.name = WatchResponse(watch_id=watch_id).SerializeToString()
+        self.skips = request.start_revision - 1
+        """The client wants no event up to this revision, which may lie in the future."""
+        self.after = self.skips if request.start_revision > 0 else revision
+        """The client has every event that it wants up to this revision, which this node may not have yet."""
+        self.sent = 0
+        """The revision of the last event or progress notification."""
+        self.quiet_since = monotonic()
+        self.held: deque[ChangesPage] | None = None
+        """While a progress request is answered, the group puts its pages here instead of sending them."""
+        self.is_following = False
+        self.is_ended = False
+        self.left: asyncio.Future[None]
+        """Done when it has left its group."""
+
+    def skip_quiet_part(self, page: ChangesPage) -> None:
+        """Move up to the first change in the next page that the watch lacks, so that a compaction below that does not
+        end it."""
+        first = bisect_right(page.changes, self.after, key=_revision_of)
+        self.after = max(self.after, page.changes[first].revision - 1 if first < len(page.changes) else page.revision)
+
+    def leave(self, error: Exception | None = None) -> None:
+        """Leave the group, and read the history or fail with `error`."""
+        if self.held:
+            self.skip_quiet_part(self.held[0])
+        self.is_following, self.held = False, None
+        self.moved.set()
+        if self.left.done():
+            return
+        if error is None:
+            self.left.set_result(None)
+        else:
+            self.left.set_exception(error)
+
+
+class _Group:
+    __slots__ = ("revision", "task", "watches")
+
+    def __init__(self, revision: int) -> None:
+        self.revision = revision
+        self.watches: dict[Watch, None] = {}
+        self.task: asyncio.Task[None]
+
+
+class Followers:
+    """Clients with different credentials never share a group, so the store checks the rights of each."""
+
+    def __init__(self, node: Node, progress_s: float) -> None:
+        self._node = node
+        self._progress_s = progress_s
+        self._events = Events()
+        self._groups: dict[tuple[Store, Range], _Group] = {}
+
+    async def follow(self, store: Store, watch: Watch, revision: int) -> None:
+        """Deliver changes as they happen. Returns when the watch must read by itself; raises the store's errors.
+
+        `revision` is a recent one of this node. A watch that starts beyond it gets a group of its own, which the
+        changes before its start do not concern."""
+        name = store, watch.span
+        group = self._groups.get(name)
+        is_ahead = watch.after > revision and watch.after == watch.skips
+        # Under steady writes, a watch that reads never overtakes a group with early pages, so it begins a new one.
+        if is_ahead or group is None or watch.after < group.revision:
+            group = _Group(watch.after)
+            group.task = asyncio.ensure_future(self._lead(store, watch.span, group, is_ahead=is_ahead))
+            if not is_ahead:
+                self._groups[name] = group
+        watch.left = asyncio.get_running_loop().create_future()
+        watch.is_following = True
+        watch.moved.set()
+        group.watches[watch] = None
+        try:
+            await watch.left
+        finally:
+            watch.leave()
+            del group.watches[watch]
+            if not group.watches:
+                self._dissolve(store, watch.span, group)
+                group.task.cancel()
+
+    async def deliver(self, page: ChangesPage, watches: Iterable[Watch], pacer: Pacer) -> None:
+        """Send each watch the changes that it lacks. The page must not begin after the watch's revision."""
+        header = WatchResponse(header=self._node.header(page.revision)).SerializeToString()
+        changes, now = page.changes, monotonic()
+        first, last = (changes[0].revision, changes[-1].revision) if changes else (0, 0)
+        shared: dict[tuple[Taste, int], list[bytes]] = {}
+        for watch in watches:
+            while True:  # the watch may move on while its events are encoded
+                known = 0
+                if watch.after >= first:
+                    known = bisect_right(changes, watch.after, key=_revision_of)
+                if (runs := shared.get((watch.taste, known))) is not None:
+                    break
+                shared[watch.taste, known] = await self._events.runs(changes[known:], watch.taste, pacer)
+            if watch.is_ended:
+                continue
+            cost = SEND_COST
+            if runs:
+                watch.sent, watch.quiet_since = last, now
+                for run in runs:
+                    watch.call.send(header + watch.name + run)
+                    cost += len(run) >> 10
+            elif (
+                watch.wants_progress
+                and watch.after <= page.revision
+                and now - watch.quiet_since >= self._progress_s / 2
+            ):
+                watch.sent, watch.quiet_since = page.revision, now
+                watch.call.send(header + watch.name)
+            if page.revision > watch.after:  # noqa: PLR1730 - each event passes here, and `max` is slower
+                watch.after = page.revision
+            if watch.held is not None:
+                watch.moved.set()
+            if pacer.is_due(cost):
+                await asyncio.sleep(0)
+
+    async def replay(self, watch: Watch, revision: int, pacer: Pacer) -> None:
+        """Deliver the pages that were held for the watch, up to `revision`."""
+        while (held := watch.held) and watch.after < revision:
+            if watch.call.is_congested:
+                watch.leave()
+            elif (page := held[0]).revision <= revision:
+                await self.deliver(page, [watch], pacer)
+                held.popleft()  # not earlier: `skip_quiet_part` of the next page would skip this one's events
+            else:
+                part = page.changes[: bisect_right(page.changes, revision, key=_revision_of)]
+                await self.deliver(ChangesPage(part, revision), [watch], pacer)
+
+    async def _lead(self, store: Store, span: Range, group: _Group, *, is_ahead: bool) -> None:
+        (start, end), pacer = span, Pacer()
+        future = group.revision if is_ahead else -1
+        try:
+            pages = store.watch(
+                group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s, is_early=True
+            )
+            async for page in pages:
+                if not group.watches:  # before Python 3.12, a store that waits with a timeout may miss a cancellation
+                    return
+                if page.revision == future:  # a heartbeat; no response may name a revision that the node lacks
+                    continue
+                group.revision = page.revision
+                await self.deliver(page, _keeping_up(group, page), pacer)
+        except Exception as error:  # noqa: BLE001 - each watch reports it to its client
+            self._dissolve(store, span, group)
+            for watch in group.watches:  # after a compaction, a watch that is further ahead may go on
+                watch.leave(None if isinstance(error, Compacted) else error)
+
+    def _dissolve(self, store: Store, span: Range, group: _Group) -> None:
+        if self._groups.get((store, span)) is group:
+            del self._groups[store, span]
+
+
+def _keeping_up(group: _Group, page: ChangesPage) -> Iterator[Watch]:
+    """Yield the watches that take the page at that moment. Hold it for others, or dismiss them if their clients have
+    no room."""
+    for watch in [*group.watches]:
+        if not watch.is_following or watch not in group.watches:
+            continue
+        if watch.held is None and not watch.call.is_congested:
+            yield watch
+            continue
+        if not watch.held:
+            watch.skip_quiet_part(page)
+            watch.moved.set()
+        if watch.after >= page.revision:
+            continue
+        if watch.held is None:
+            watch.leave()
+        else:
+            watch.held.append(page)

@@ -1,0 +1,448 @@
+"""Builds the commands that clients and nodes send to the state machine.
+
+A command is one msgpack array, `[op, idempotency key | nil, arguments …]`. Only this module builds them:
+
+    put("a", b"1")  →  b"\\x95\\x01\\xc0…"
+
+The encoding is part of the format, so the bytes are the same on every node. The rules in `arguments` check a command
+before it is proposed and again when it is applied, where an invalid command gets the outcome `INVALID`.
+
+| op | arguments |
+|---|---|
+| PUT | key, value, lease (0), attributes (map or nil), want previous |
+| PUT_LEASED | key, value, lease, ttl (ms; 0: the lease exists), attributes (map or nil), want previous |
+| ADD | key, delta |
+| DELETE | key, end (nil: one key; b"": to the last key), want previous |
+| TXN, TXN_LEASED, TXN_WIDE | compares, then-operations, else-operations |
+| LEASE_GRANT | lease, ttl (ms) |
+| LEASE_KEEPALIVE | array of leases |
+| LEASE_REVOKE | lease |
+| EXPIRE | lease, the expiry (by the cluster's clock) that the leader saw |
+| COMPACT | revision |
+| SETTINGS | map of name to integer |
+| GENESIS | cluster id, history id, format, settings, base revision, base (a `Base` as an array) |
+| REPORT | node id, readable formats, low space, gone |
+| ADVERTISE | node id, transport, array of URLs |
+| NAME_ADD | name, read rules, write rules, admin, metrics, subject, a token's SHA-256 or b"", its date (s) |
+| NAME_REMOVE | name, read rules, write rules, admin, metrics, subject (a flag), a token's id or b"" |
+| NAMES_SEEN | node id, number of a change of names |
+| TICK | term, interval (ms) |
+| SEAL | history id |
+| FORMAT_5 | none |
+| CHECK | node id, index, digests (an array of the two) |
+
+A compare is `[key, target, operator, operand]`. An operation is `[PUT, key, value, lease, attributes, want]`,
+`[DELETE, key, end, want]` or `[GET, key, end, limit]`; TXN_LEASED also allows PUT_LEASED and ADD with their
+arguments. TXN_WIDE allows all these, the end of a range after a compare's operand, and `[TXN_WIDE, compares, then,
+else]`, `[RANGE, key, end, revision, limit or nil, keys only, count]`, `[DELETE_RANGE, key, end, want]` and
+`[PUT_KEEPING, key, value or nil, lease or nil, want]`. Operations have no idempotency keys of their own.
+`sequence_numbers.py` describes the prefix of a command whose idempotency key is a client's turn, and `principal.py`
+that of a name's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import repeat
+from typing import Any, Final
+
+import msgpack
+
+from raftkv_core import limits
+from raftkv_core.commands.arguments import (
+    OPERATIONS,
+    OPERATIONS_LEASED,
+    OPERATIONS_WIDE,
+    are_plain,
+    check_arguments,
+    check_compare,
+    check_idempotency_key,
+    check_key,
+    check_operation,
+    check_part,
+    check_range,
+    check_wide,
+    is_plain_put,
+)
+from raftkv_core.commands.lease_ids import Drawing
+from raftkv_core.commands.operations import NO_BASE, Base, Op, Operator, Target
+from raftkv_core.commands.safe_repr import shown
+from raftkv_core.commands.sequence_numbers import TURN_HEAD, TURN_MARK
+from raftkv_core.errors import InvalidRequest
+from raftkv_core.values import Outcome, Status
+
+__all__ = [
+    "NO_BASE",
+    "Base",
+    "Compare",
+    "Op",
+    "Operation",
+    "Operator",
+    "Outcome",
+    "Status",
+    "Target",
+    "add",
+    "advertise",
+    "check_key",
+    "check_range",
+    "compact",
+    "compare",
+    "delete",
+    "genesis",
+    "lease_grant",
+    "lease_keepalive",
+    "lease_revoke",
+    "name_add",
+    "name_remove",
+    "op_add",
+    "op_delete",
+    "op_delete_range",
+    "op_get",
+    "op_put",
+    "op_put_keeping",
+    "op_puts",
+    "op_range",
+    "op_txn",
+    "put",
+    "report",
+    "seal",
+    "settings",
+    "tick",
+    "txn",
+]
+
+
+class Compare(tuple[Any, ...]):
+    """A condition made by `compare`, which has checked it."""
+
+    __slots__ = ()
+
+
+class Operation(tuple[Any, ...]):
+    """An operation made by one of the `op_…` functions, which has checked it."""
+
+    __slots__ = ()
+
+
+_pack: Final = msgpack.Packer(use_bin_type=True, autoreset=True).pack
+
+
+def _command(op: Op, idempotency_key: bytes | None, *arguments: Any) -> bytes:
+    check_arguments(op, arguments)
+    return _encode(op, idempotency_key, *arguments)
+
+
+def _encode(op: Op, idempotency_key: bytes | None, *arguments: Any) -> bytes:
+    if idempotency_key is not None:
+        check_idempotency_key(idempotency_key)
+    encoded: bytes = _pack((int(op), idempotency_key, *arguments))
+    if idempotency_key is not None and TURN_MARK in idempotency_key:
+        encoded = TURN_HEAD + encoded
+    if len(encoded) > limits.COMMAND_BYTES_MAX:
+        raise InvalidRequest(
+            f"the command has {len(encoded)} bytes; the largest allowed has {limits.COMMAND_BYTES_MAX}",
+            code="command_too_large",
+        )
+    return encoded
+
+
+def put(
+    key: bytes,
+    value: bytes,
+    *,
+    lease: int = 0,
+    ttl_ms: int = 0,
+    attributes: Mapping[str, str] | None = None,
+    want_previous: bool = False,
+    idempotency_key: bytes | None = None,
+) -> bytes:
+    """Set a key. The key leaves the lease that it had.
+
+    With `lease`, the key ends with that lease, which must exist. With `ttl_ms`, it gets a new lease of its own, which
+    also ends with the key or with its next put. `lease` is then the id of the new lease, for callers that need to
+    know it.
+    """
+    if ttl_ms == 0 and is_plain_put(key, value, lease, attributes, want_previous):
+        return _encode(Op.PUT, idempotency_key, key, value, 0, None, False)
+    op, *arguments = _put(key, value, lease, ttl_ms, attributes, want_previous, idempotency_key)
+    return _command(op, idempotency_key, *arguments)
+
+
+def _put(  # noqa: PLR0917 - in the order of the encoding
+    key: bytes,
+    value: bytes,
+    lease: int,
+    ttl_ms: int,
+    attributes: Mapping[str, str] | None,
+    want_previous: bool,
+    idempotency_key: bytes | None = None,
+) -> tuple[Any, ...]:
+    """Return operation and arguments. A put without a lease uses PUT, which members of every release know."""
+    if lease == 0 and ttl_ms == 0:
+        return (Op.PUT, key, value, lease, _plain(attributes), want_previous)
+    if lease == 0:
+        lease = Drawing(idempotency_key)()
+    return (Op.PUT_LEASED, key, value, lease, ttl_ms, _plain(attributes), want_previous)
+
+
+def _plain(attributes: Mapping[str, str] | None) -> Any:
+    """Convert attributes for encoding: to a dictionary, or None if there are none. Invalid types are left for the
+    checks to refuse."""
+    if isinstance(attributes, Mapping):
+        return dict(attributes) or None
+    return attributes
+
+
+def add(key: bytes, delta: int, *, idempotency_key: bytes | None = None) -> bytes:
+    """Add `delta` to the decimal number in a key's value, or to 0 if there is no key. Its lease and attributes
+    stay."""
+    return _command(Op.ADD, idempotency_key, key, delta)
+
+
+def delete(
+    key: bytes,
+    end: bytes | None = None,
+    *,
+    want_previous: bool = False,
+    idempotency_key: bytes | None = None,
+) -> bytes:
+    """Delete one key, or with `end` all keys with key <= k < end (b"": to the last one)."""
+    return _command(Op.DELETE, idempotency_key, key, end, want_previous)
+
+
+def compare(
+    key: bytes, target: Target, operator: Operator, operand: int | bytes, *, end: bytes | None = None
+) -> Compare:
+    """Build a condition of a transaction. For a missing key all numbers are 0, and it has no value, so only NOT_EQUAL
+    holds.
+
+    With `end` it must hold for all keys with key <= k < end (b"": to the last one), and the transaction is wide. In
+    an empty range all numbers are 0, and no compare of values holds.
+    """
+    for given, kind in ((target, Target), (operator, Operator)):
+        if not isinstance(given, kind):
+            raise kind.refusal(shown(given))
+    made = key, int(target), int(operator), operand, *(() if end is None else (end,))
+    check_compare(made, is_wide=True)
+    return Compare(made)
+
+
+def _operation(op: Op, *arguments: Any) -> Operation:
+    made = int(op), *arguments
+    check_operation(made, OPERATIONS_WIDE)
+    return Operation(made)
+
+
+def op_put(
+    key: bytes,
+    value: bytes,
+    *,
+    lease: int = 0,
+    ttl_ms: int = 0,
+    attributes: Mapping[str, str] | None = None,
+    want_previous: bool = False,
+) -> Operation:
+    """Build a put like `put`. With `ttl_ms`, a transaction with an idempotency key also needs `lease`, from a
+    `Drawing` for that key."""
+    if ttl_ms == 0 and is_plain_put(key, value, lease, attributes, want_previous):
+        return Operation((1, key, value, 0, None, False))
+    return _operation(*_put(key, value, lease, ttl_ms, attributes, want_previous))
+
+
+def op_puts(keys: Sequence[bytes], values: Sequence[bytes]) -> list[Operation]:
+    """Build an `op_put` for each key and its value."""
+    if not are_plain(keys, values):
+        return [*map(op_put, keys, values)]  # raises the error for the invalid one
+    return [*map(Operation, zip(repeat(1), keys, values, repeat(0), repeat(None), repeat(False)))]
+
+
+def op_add(key: bytes, delta: int) -> Operation:
+    """Build an addition like `add`."""
+    return _operation(Op.ADD, key, delta)
+
+
+def op_delete(key: bytes, end: bytes | None = None, *, want_previous: bool = False) -> Operation:
+    """Build a delete like `delete`."""
+    return _operation(Op.DELETE, key, end, want_previous)
+
+
+def op_get(key: bytes, end: bytes | None = None, *, limit: int = 0) -> Operation:
+    """Build a read inside a transaction. A `limit` of 0 means as many keys as a command may touch."""
+    return _operation(Op.GET, key, end, limit)
+
+
+def op_range(
+    key: bytes,
+    end: bytes | None = None,
+    *,
+    revision: int = 0,
+    limit: int | None = None,
+    keys_only: bool = False,
+    count: bool = False,
+) -> Operation:
+    """Build a read for a wide transaction: of the first `limit` keys (None: all), as they were at `revision` (0:
+    now, after the earlier operations). `count` counts the whole range, which may be empty or inverted."""
+    return _operation(Op.RANGE, key, end, revision, limit, keys_only, count)
+
+
+def op_delete_range(key: bytes, end: bytes, *, want_previous: bool = False) -> Operation:
+    """Build a delete of up to `WIDE_KEYS_MAX` keys, for a wide transaction. The range may be empty or inverted."""
+    return _operation(Op.DELETE_RANGE, key, end, want_previous)
+
+
+def op_put_keeping(key: bytes, value: bytes | None, *, lease: int | None, want_previous: bool = False) -> Operation:
+    """Build a put of an existing key, for a wide transaction. None keeps the value with its attributes, or the
+    lease."""
+    return _operation(Op.PUT_KEEPING, key, value, lease, want_previous)
+
+
+def op_txn(compares: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation] = ()) -> Operation:
+    """Build a transaction within a wide one. Its compares see the keys as they were before the whole command."""
+    _check_made(compares, then, otherwise)
+    return _operation(Op.TXN_WIDE, tuple(compares), tuple(then), tuple(otherwise))
+
+
+def _check_made(compares: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation]) -> None:
+    for part, kind in ((compares, Compare), (then, Operation), (otherwise, Operation)):
+        check_part(part)
+        if not {kind}.issuperset(map(type, part)):
+            raise InvalidRequest("a transaction is made of what compare() and op_…() return", code="bad_txn")
+
+
+def txn(
+    compares: Sequence[Compare],
+    then: Sequence[Operation],
+    otherwise: Sequence[Operation] = (),
+    *,
+    idempotency_key: bytes | None = None,
+) -> bytes:
+    """Execute `then` if all compares hold, and `otherwise` if not. All of it is atomic, in one revision.
+
+    It uses the oldest operation that can express it. A wide transaction is refused until all members can read it.
+    """
+    _check_made(compares, then, otherwise)
+    used = {operation[0] for operation in (*then, *otherwise)}
+    if used <= OPERATIONS_LEASED.keys() and max(map(len, compares), default=4) == 4:
+        op = Op.TXN if used <= OPERATIONS.keys() else Op.TXN_LEASED
+        return _encode(op, idempotency_key, compares, then, otherwise)
+    check_wide(compares, then, otherwise)
+    return _encode(Op.TXN_WIDE, idempotency_key, compares, then, otherwise)
+
+
+def lease_grant(lease: int, ttl_ms: int, *, idempotency_key: bytes | None = None) -> bytes:
+    """Create a lease. Keys that name it end with it. The caller chooses a random id from 1 to 2^63 - 1."""
+    return _command(Op.LEASE_GRANT, idempotency_key, lease, ttl_ms)
+
+
+def lease_keepalive(leases: Sequence[int]) -> bytes:
+    """Restart the full time to live of each lease."""
+    return _command(Op.LEASE_KEEPALIVE, None, leases)
+
+
+def lease_revoke(lease: int, *, idempotency_key: bytes | None = None) -> bytes:
+    """End a lease and delete its keys."""
+    return _command(Op.LEASE_REVOKE, idempotency_key, lease)
+
+
+def expire(lease: int, expiry_ms: int) -> bytes:
+    """End an expired lease, unless it was kept alive after this expiry was read."""
+    return _command(Op.EXPIRE, None, lease, expiry_ms)
+
+
+def compact(revision: int) -> bytes:
+    """Remove history at or below `revision`."""
+    return _command(Op.COMPACT, None, revision)
+
+
+def settings(changes: Mapping[str, int]) -> bytes:
+    """Change replicated settings (`raftkv_core.commands.cluster_settings`)."""
+    return _command(Op.SETTINGS, None, _dictionary(changes))
+
+
+def name_add(
+    name: str,
+    read: Sequence[str] = (),
+    write: Sequence[str] = (),
+    *,
+    admin: bool = False,
+    metrics: bool = False,
+    subject: str = "",
+    digest: bytes = b"",
+    now_s: int = 0,
+) -> bytes:
+    """Create a name or add to it. `digest` is the SHA-256 of a new token. See `raftkv_server.auth.Administration`."""
+    return _command(Op.NAME_ADD, None, name, read, write, admin, metrics, subject, digest, now_s)
+
+
+def name_remove(
+    name: str,
+    read: Sequence[str] = (),
+    write: Sequence[str] = (),
+    *,
+    admin: bool = False,
+    metrics: bool = False,
+    subject: bool = False,
+    token_id: bytes = b"",
+) -> bytes:
+    """Take rules, rights or credentials from a name; without any, remove the name."""
+    return _command(Op.NAME_REMOVE, None, name, read, write, admin, metrics, subject, token_id)
+
+
+def names_seen(node_id: str, number: int) -> bytes:
+    """Report that all workers of a member enforce the changes of names up to `number`."""
+    return _command(Op.NAMES_SEEN, None, node_id, number)
+
+
+def _dictionary(settings: Mapping[str, int]) -> Any:
+    """Convert settings to a dictionary for encoding. Invalid types are left for the checks to refuse."""
+    return dict(settings) if isinstance(settings, Mapping) else settings
+
+
+def genesis(
+    cluster_id: bytes,
+    history_id: bytes,
+    values: Mapping[str, int],
+    *,
+    base_revision: int = 0,
+    base: Base = NO_BASE,
+) -> bytes:
+    """Build the first command of a history. Ids have 16 bytes, and `values` contains every setting.
+
+    Revisions begin at `base_revision`, which must not be below the revision of the existing data. `base` describes
+    that data.
+    """
+    if type(base) is not Base:
+        raise InvalidRequest(f"the base of a history is a Base, not {shown(base)}", code="bad_base")
+    return _command(Op.GENESIS, None, cluster_id, history_id, limits.FORMAT, _dictionary(values), base_revision, base)
+
+
+def report(node_id: str, formats: Sequence[int], *, low_space: bool, gone: bool = False) -> bytes:
+    """Report a member's formats and whether it is low on space. The leader reports for members that are away. `gone`
+    removes a report; no node proposes that, because the member's formats would then be unknown."""
+    return _command(Op.REPORT, None, node_id, formats, low_space, gone)
+
+
+def advertise(node_id: str, transport: str, urls: Sequence[str]) -> bytes:
+    """Add the URLs at which clients reach a member's transport to its report. No URLs withdraw them."""
+    return _command(Op.ADVERTISE, None, node_id, transport, urls)
+
+
+def check(node_id: str, index: int, digests: tuple[int, int]) -> bytes:
+    """Report a member's digests (`digest`, `digest_local`) right after the entry at `index`."""
+    return _command(Op.CHECK, None, node_id, index, digests)
+
+
+def seal(history_id: bytes) -> bytes:
+    """End the store's history: later commands are refused. `history_id` is a new id of 16 bytes for the history that
+    `raftkv migrate` begins afterwards."""
+    return _command(Op.SEAL, None, history_id)
+
+
+def format_5() -> bytes:
+    """Raise the store's format to 5, so that later commands follow the rules of that format."""
+    return _command(Op.FORMAT_5, None)
+
+
+def tick(term: int, interval_ms: int) -> bytes:
+    """Advance the cluster's clock by the interval that the proposer waited, if `term` is the entry's own term."""
+    return _command(Op.TICK, None, term, interval_ms)

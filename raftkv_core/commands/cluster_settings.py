@@ -1,0 +1,58 @@
+"""Replicated settings, which influence apply. They are kept in the store and change only through the log."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from raftkv_core.commands.safe_repr import shown
+from raftkv_core.errors import InvalidRequest
+
+__all__ = ["DEFAULTS", "SETTINGS", "SETTINGS_ADDED", "Setting", "check_settings"]
+
+
+class Setting(NamedTuple):
+    """A replicated setting: its default, smallest and largest value, and its description."""
+
+    default: int
+    least: int
+    most: int
+    doc: str
+
+
+SETTINGS: Final[Mapping[str, Setting]] = MappingProxyType(
+    {
+        "format": Setting(1, 1, 1, "kept for later formats; 1 is the only value"),
+        "history_revisions": Setting(100_000, 0, 1 << 62, "newest revisions kept for older reads and watches"),
+        "history_bytes": Setting(128 << 20, 0, 1 << 62, "bytes of changes kept, whichever limit is met first"),
+        "dedupe_ttl_ms": Setting(600_000, 1_000, 86_400_000, "how long an idempotency key is remembered"),
+        "dedupe_keys": Setting(
+            100_000, 0, 100_000_000, "idempotency keys remembered at once; new ones beyond it are refused (429)"
+        ),
+        "dedupe_bytes": Setting(
+            64 << 20, 0, 1 << 40, "bytes of them remembered, answers included, at which new ones are refused (429)"
+        ),
+        "dedupe_outcome_bytes": Setting(4_096, 0, 65_536, "a larger outcome is remembered as done, without payload"),
+        "tick_ms": Setting(1_000, 100, 60_000, "how far one tick moves the cluster's clock"),
+    }
+)
+
+DEFAULTS: Final[Mapping[str, int]] = MappingProxyType({name: s.default for name, s in SETTINGS.items()})
+
+SETTINGS_ADDED: Final[Mapping[str, int]] = MappingProxyType({"dedupe_bytes": 64 << 20})
+"""Settings that the first release did not have, with their values for stores that do not name them. These values must
+never change, even if the defaults do."""
+
+
+def check_settings(changes: Mapping[str, int]) -> None:
+    """Raise InvalidRequest for an unknown name, or a value of the wrong type or out of range."""
+    for name, value in changes.items():
+        setting = SETTINGS.get(name)
+        if setting is None:
+            known = ", ".join(each for each in SETTINGS if each != "format")  # which has no effect
+            raise InvalidRequest(f"there is no setting {shown(name)}; known: {known}", code="unknown_setting")
+        if type(value) is not int or not setting.least <= value <= setting.most:
+            raise InvalidRequest(
+                f"{name} is an integer from {setting.least} to {setting.most}, not {shown(value)}", code="bad_setting"
+            )

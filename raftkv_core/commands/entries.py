@@ -1,0 +1,190 @@
+"""The format of log entries that carry commands. Only the proposer writes them.
+
+| field | bytes | |
+|---|---|---|
+| format, kind | 1, 1 | see `FORMAT`; 1 is the first release's (`fsm/format_1.py`); kind 0: commands |
+| flags | 2 | none defined |
+| history id | 16 | an entry of another history is refused |
+| incarnation, sequence | 8, 8 | with the node id: the proposal id |
+| node id length, commands | 1, 2 | |
+| checksum | 4 | CRC-32 of everything else: damage before replication would otherwise look right on all members |
+| node id, then each command | | a command is preceded by its length (4) |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import itemgetter
+from struct import Struct
+from struct import error as StructError
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+from raftkv_core.commands.operations import Op, format_of, transactions
+from raftkv_core.commands.principal import AUTHOR
+from raftkv_core.commands.sequence_numbers import INNER
+from raftkv_core.errors import MachineFault
+from raftkv_core.limits import COMMAND_REPLACED_BYTES_MAX, ENTRY_COMMANDS_MAX, VALUE_BYTES_MAX, WIDE_BYTES_MAX
+from raftkv_core.values import new
+
+__all__ = [
+    "COMMAND_OVERHEAD_BYTES",
+    "COMMAND_WEIGHT_MAX",
+    "ENTRY_WEIGHT_MAX",
+    "WIDE_WEIGHT_MAX",
+    "DecodedEntry",
+    "ProposalId",
+    "check_entry",
+    "command_weight",
+    "decode_entry",
+    "encode_entry",
+    "entry_header_bytes",
+    "operation_of",
+]
+
+_HEAD: Final = Struct(">BBH16sQQBH")
+_CRC: Final = Struct(">I")
+_LENGTH: Final = Struct(">I")
+_OPERATION: Final = itemgetter(slice(1, 2))
+"""The operation of an encoded command: one byte, after the array's head."""
+_IN_TURN: Final = int(Op.IN_TURN)
+_BY: Final = int(Op.BY)
+_FORMATS: Final = bytes(map(format_of, range(256)))
+_BODY: Final = _HEAD.size + _CRC.size
+
+FORMAT: Final = 5
+"""The newest format. An entry uses the lowest format that its commands need, so that members of older releases can
+read it if possible."""
+
+COMMAND_OVERHEAD_BYTES: Final = _LENGTH.size
+
+COMMAND_WEIGHT_MAX: Final = COMMAND_REPLACED_BYTES_MAX // VALUE_BYTES_MAX
+WIDE_WEIGHT_MAX: Final = WIDE_BYTES_MAX // VALUE_BYTES_MAX
+ENTRY_WEIGHT_MAX: Final = 256
+"""Limit in units of the largest value: an entry replaces at most this many MiB of records. The write buffer takes
+whole entries, so this limits its size too. (A limit at apply would refuse commands; a limit when entries are built
+costs nothing.)"""
+
+
+class ProposalId(NamedTuple):
+    """Identifies a proposal for ever. `incarnation` is random for each process start, so an entry proposed before a
+    restart never answers a request made after it."""
+
+    node_id: str
+    incarnation: int
+    sequence: int
+
+
+class DecodedEntry(NamedTuple):
+    form: int
+    """1 for the first release, by whose rules the commands were acknowledged."""
+    history_id: bytes
+    proposal: ProposalId
+    commands: list[bytes]
+
+
+def entry_header_bytes(node_id: str) -> int:
+    return _BODY + len(node_id.encode())
+
+
+def operation_of(command: bytes) -> int:
+    """Return the operation of an encoded command, behind its author and its turn; 0 if it is too short."""
+    try:
+        at = AUTHOR + command[3] + 1 if command[1] == _BY else 1
+        return command[at + INNER] if command[at] == _IN_TURN else command[at]
+    except IndexError:
+        return 0
+
+
+def encode_entry(history_id: bytes, proposal: ProposalId, commands: Sequence[bytes]) -> bytes:
+    """Encode an entry. `history_id` has 16 bytes, and there must be 1 to 256 commands."""
+    assert 1 <= len(commands) <= ENTRY_COMMANDS_MAX
+    node = proposal.node_id.encode()
+    newest = max(b"".join(map(_OPERATION, commands)), default=0)
+    if newest >= _IN_TURN:
+        newest = max(newest, *map(operation_of, commands))
+    form = _FORMATS[newest]
+    head = _HEAD.pack(form, 0, 0, history_id, proposal.incarnation, proposal.sequence, len(node), len(commands))
+    pack = _LENGTH.pack
+    parts = [node]
+    for command in commands:
+        parts.append(pack(len(command)))
+        parts.append(command)
+    body = b"".join(parts)
+    return head + _CRC.pack(crc32(body, crc32(head))) + body
+
+
+def check_entry(data: bytes) -> None:
+    """Raise MachineFault unless format and checksum are valid. Engines call this before they append an entry."""
+    try:
+        (crc,) = _CRC.unpack_from(data, _HEAD.size)
+    except StructError as error:
+        raise MachineFault(f"an entry of {len(data)} bytes is too short to be one") from error
+    if not 1 <= data[0] <= FORMAT or data[1] or data[2] or data[3]:
+        raise MachineFault(
+            f"an entry of format {data[0]} is unknown to this release (it reads 1 to {FORMAT}); upgrade raftkv"
+        )
+    view = memoryview(data)
+    if crc32(view[_BODY:], crc32(view[: _HEAD.size])) != crc:
+        raise MachineFault("an entry's checksum does not match: it was damaged on its way or at rest")
+
+
+def decode_entry(data: bytes) -> DecodedEntry:
+    """Check and decode an entry. Raises MachineFault."""
+    check_entry(data)
+    form, _kind, _flags, history, incarnation, sequence, node_length, count = _HEAD.unpack_from(data)
+    at = _BODY + node_length
+    try:
+        proposal = new(ProposalId, (data[_BODY:at].decode(), incarnation, sequence))
+        commands = []
+        unpack_length = _LENGTH.unpack_from
+        for _ in range(count):
+            (length,) = unpack_length(data, at)
+            start = at + COMMAND_OVERHEAD_BYTES
+            at = start + length
+            commands.append(data[start:at])
+    except (StructError, UnicodeDecodeError) as error:
+        raise MachineFault("an entry's checksum holds but its layout does not: a proposer's bug") from error
+    if at != len(data) or not commands:
+        raise MachineFault("an entry's length does not match its commands: a proposer's bug")
+    return new(DecodedEntry, (form, history, proposal, commands))
+
+
+def command_weight(command: Sequence[Any]) -> int:
+    """Return an upper limit for the records that a decoded command may replace or compare, in units of the largest
+    value (1 to 16; up to 48 for a wide transaction or the end of a lease)."""
+    op = command[0]
+    if op in (Op.LEASE_REVOKE, Op.EXPIRE):
+        return WIDE_WEIGHT_MAX
+    if op == Op.DELETE:
+        return 1 if command[3] is None else COMMAND_WEIGHT_MAX
+    if op in (Op.TXN, Op.TXN_LEASED):
+        compares = min(COMMAND_WEIGHT_MAX, len(command[2]))
+        return max(compares, _operations_weight(command[3]), _operations_weight(command[4]))
+    if op == Op.TXN_WIDE:
+        weight = sum(
+            _wide_weight(each) for _compares, operations in transactions(*command[2:]) for each in operations
+        )
+        return max(1, min(WIDE_WEIGHT_MAX, weight))
+    return 1
+
+
+def _wide_weight(operation: Sequence[Any]) -> int:
+    """Weigh only what stays in memory. `node/writes/costly.py` weighs the time for compares and counts."""
+    op = operation[0]
+    if op == Op.TXN_WIDE:
+        return 0
+    if op == Op.PUT_KEEPING:
+        return 2
+    if op not in (Op.DELETE, Op.GET, Op.RANGE, Op.DELETE_RANGE) or operation[2] is None:
+        return 1
+    limit: int | None = operation[4] if op == Op.RANGE else None
+    return WIDE_WEIGHT_MAX if limit is None else limit
+
+
+def _operations_weight(operations: Sequence[Sequence[object]]) -> int:
+    if len(operations) >= COMMAND_WEIGHT_MAX or any(
+        operation[0] in (Op.DELETE, Op.GET) and operation[2] is not None for operation in operations
+    ):
+        return COMMAND_WEIGHT_MAX
+    return max(1, len(operations))

@@ -1,0 +1,142 @@
+"""The numbers used in encoded commands. All of them are part of the format."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from enum import EnumMeta, IntEnum
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftkv_core.errors import InvalidRequest
+
+__all__ = ["NO_BASE", "Base", "Op", "Operator", "Target", "count_parts", "format_of", "transactions"]
+
+
+class Op(IntEnum):
+    """The operation of a command, or of a part of a transaction."""
+
+    PUT = 1
+    DELETE = 2
+    TXN = 3
+    COMPACT = 4
+    SETTINGS = 5
+    GENESIS = 6
+    REPORT = 7
+    TICK = 8
+    SEAL = 9
+    CHECK = 10
+    LEASE_GRANT = 11
+    LEASE_KEEPALIVE = 12
+    LEASE_REVOKE = 13
+    EXPIRE = 14
+    GET = 15
+    """Only allowed inside a transaction."""
+    ADD = 16
+    PUT_LEASED = 17
+    """A put that names or creates a lease."""
+    TXN_LEASED = 18
+    """A transaction with operations that TXN does not support."""
+    IN_TURN = 19
+    """Wraps another command of a client that sends one write after another: see `sequence_numbers.py`."""
+    TXN_WIDE = 20
+    """A transaction that may be nested and may cover large ranges: see `fsm/keys/wide.py`. Only it may contain the
+    next three."""
+    RANGE = 21
+    DELETE_RANGE = 22
+    PUT_KEEPING = 23
+    """A put that keeps the key's value, its lease, or both."""
+    ADVERTISE = 24
+    BY = 25
+    """Wraps another command with the name that sent it: see `principal.py`."""
+    NAME_ADD = 26
+    NAME_REMOVE = 27
+    NAMES_SEEN = 28
+    FORMAT_5 = 29
+    """Only raises the store's format, which changes the rules of some older operations: see
+    `node/writes/formats.py`."""
+
+
+_MADE_OF_LISTS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.LEASE_KEEPALIVE))
+
+_LAST_OPERATIONS: Final = (Op.CHECK, Op.IN_TURN, Op.NAMES_SEEN)
+"""The last operation of each released format, from 2 on. A released format never gains an operation."""
+
+
+def format_of(op: int) -> int:
+    """Return the entry format that a command needs. Members that read only older formats do not know the command."""
+    return 2 + bisect_left(_LAST_OPERATIONS, op)
+
+
+def transactions(
+    compares: Sequence[Any], then: Sequence[Any], otherwise: Sequence[Any]
+) -> Iterator[tuple[Sequence[Any], Sequence[Any]]]:
+    """Yield the compares and the operations of both branches, for a checked transaction and each one nested in it."""
+    operations = (*then, *otherwise)
+    yield compares, operations
+    for operation in operations:
+        if operation[0] == Op.TXN_WIDE:
+            yield from transactions(*operation[1:])
+
+
+def count_parts(command: Sequence[Any]) -> int:
+    """Return the number of compares, operations or leases in a checked command, at least 1. The time to check and to
+    apply it grows with them."""
+    op = command[0]
+    if op == Op.TXN_WIDE:
+        return 1 + sum(len(compares) + len(operations) for compares, operations in transactions(*command[2:]))
+    return 1 + sum(map(len, command[2:])) if op in _MADE_OF_LISTS else 1
+
+
+class Base(NamedTuple):
+    """Describes the data that a history begins with, so that `genesis` can compare it. All zeros for an empty store.
+
+    Together the fields cover everything that is kept from the previous history. The rest needs no comparison: members
+    and the engine's state are dropped, changes are compacted, and `genesis` contains every setting.
+    """
+
+    revision: int = 0
+    clock_ms: int = 0
+    kv_digest: int = 0
+    local_digest: int = 0
+    """Covers idempotency keys and leases."""
+
+
+NO_BASE: Final = Base()
+"""The base of an empty store."""
+
+
+class _NoSuchName(InvalidRequest, AttributeError):
+    """A misspelt member of `Target` or `Operator`."""
+
+
+class _Listed(EnumMeta):
+    """Refuses a misspelt member with the list of the right ones. As a bare AttributeError in a transport, it would
+    tell the client that the outcome is unknown, although nothing was proposed."""
+
+    def refusal(cls, given: str) -> InvalidRequest:
+        names = ", ".join(f"{cls.__name__}.{name}" for name in cls.__members__)
+        return _NoSuchName(f"there is no compare {cls.__name__.lower()} {given}; use {names}", code="bad_compare")
+
+    if not TYPE_CHECKING:  # type checkers must still report the misspelling
+
+        def __getattr__(cls, name: str) -> object:
+            if not name[:1].isupper():
+                raise AttributeError(name)
+            if name in cls.__members__:  # Python 3.10 finds members here
+                return cls.__members__[name]
+            raise cls.refusal(name)
+
+
+class Target(IntEnum, metaclass=_Listed):
+    CREATE = 1
+    MOD = 2
+    VERSION = 3
+    VALUE = 4
+    LEASE = 5
+
+
+class Operator(IntEnum, metaclass=_Listed):
+    EQUAL = 1
+    NOT_EQUAL = 2
+    LESS = 3
+    GREATER = 4

@@ -1,0 +1,32 @@
+"""Idempotency for clients that send one write after another: only the last one is remembered.
+
+An idempotency key takes a row for minutes, so a client with a key for each write would soon fill the space for them.
+Instead, it sends its writes one after another and numbers them in their keys: `NAME;turn=1`, `NAME;turn=2`, … Each
+write implies that the previous one was answered or given up. The previous one is never executed after it.
+
+A command whose key may have this form comes after `TURN_HEAD`, as the second element of an array of two. Members of
+an older release get the command without this head, and remember its whole key.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv_core.commands.operations import Op
+
+__all__ = ["INNER", "TURN_HEAD", "TURN_MARK", "split_turn"]
+
+TURN_HEAD: Final = bytes((0x92, Op.IN_TURN))
+INNER: Final = len(TURN_HEAD)
+"""Offset at which the inner command begins."""
+TURN_MARK: Final = b";turn="
+"""Separates the client's name from the number of the turn."""
+_END: Final = 1 << 63
+
+
+def split_turn(idempotency_key: bytes) -> tuple[bytes, int]:
+    """Return the client's name and the number of the turn, from 1; b"" and 0 for an ordinary key."""
+    name, _, said = idempotency_key.rpartition(TURN_MARK)
+    if name and said.isdigit() and (number := int(said)) < _END:
+        return name, number
+    return b"", 0

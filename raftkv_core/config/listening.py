@@ -1,0 +1,118 @@
+"""Listener settings that all transports share.
+
+They are separate from `raftkv_server.frontend` because every command that reads a configuration imports them, and few
+of these commands need sockets, TLS or asyncio.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final, Literal
+
+import msgspec
+from msgspec import Meta
+
+from raftkv_core._util.text_files import read_tokens
+from raftkv_core.addresses import Address
+from raftkv_core.errors import ConfigError
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
+
+__all__ = ["END_S", "ListenerSettings", "Seconds"]
+
+WORKERS_BY_THEMSELVES_MAX: Final = 8
+END_S: Final = 10.0
+"""Seconds after `graceful_timeout_s` in which the processes must end."""
+
+Seconds = Annotated[float, Meta(gt=0, le=86_400)]
+
+
+class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    """Keys of every `[transport.<name>]`."""
+
+    bind: Annotated[str, Meta(description="address for clients, host:port")]
+    insecure: Annotated[
+        bool, Meta(description="allow bind beyond loopback without token_file, access = names or TLS")
+    ] = False
+    access: Annotated[
+        Literal["auto", "names"],
+        Meta(
+            description="names: clients need a name's token or certificate, or a token of token_file; auto: only if "
+            "token_file is set"
+        ),
+    ] = "auto"
+    token_file: Annotated[
+        str, Meta(description="file with accepted tokens, one per line; empty: clients need no token")
+    ] = ""
+    tls_cert_file: Annotated[str, Meta(description="certificate chain (PEM) of all listeners; empty: no TLS")] = ""
+    tls_key_file: Annotated[str, Meta(description="its private key (PEM)")] = ""
+    tls_client_ca_file: Annotated[
+        str, Meta(description="CA (PEM) whose certificates clients must present; empty: none required")
+    ] = ""
+    workers: Annotated[int, Meta(description="worker processes; 0: one for each core, up to 8", ge=0, le=64)] = 0
+    connections_max: Annotated[
+        int, Meta(description="open connections per worker; further ones are refused", ge=1, le=100_000)
+    ] = 1_000
+    write_timeout_s: Annotated[Seconds, Meta(description="seconds that a client may leave an answer unread")] = 30.0
+    keepalive_s: Annotated[Seconds, Meta(description="seconds before an idle connection is closed")] = 300.0
+    graceful_timeout_s: Annotated[
+        Seconds, Meta(description="seconds that running requests may take when the node stops")
+    ] = 20.0
+
+    def __post_init__(self) -> None:
+        self._address("bind")
+        if bool(self.tls_cert_file) != bool(self.tls_key_file):
+            raise ValueError("tls_cert_file and tls_key_file go together: set both or none")
+        if self.tls_client_ca_file and not self.tls_cert_file:
+            raise ValueError("tls_client_ca_file needs tls_cert_file and tls_key_file")
+
+    def _address(self, field: str) -> Address:
+        """Parse an address. Raises ValueError, which names the key."""
+        try:
+            address = Address.parse(getattr(self, field))
+        except ValueError as error:
+            raise ValueError(f"{field}: {error}") from None
+        if address.port == -1:
+            raise ValueError(f"{field}: expected host:port, not {address.host!r}")
+        return address
+
+    def check_files(self) -> None:
+        """Raises ConfigError, which names the key, for unusable tokens and certificates."""
+        self._check_tokens("token_file")
+        self.tls()
+
+    def tls(self) -> SSLContext | None:
+        """Return the TLS context, or None without a certificate. Raises ConfigError for unusable files."""
+        if not self.tls_cert_file:
+            return None
+        import ssl  # noqa: PLC0415  (slow to import, and rarely needed)
+
+        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+        try:
+            for path in filter(None, (self.tls_cert_file, self.tls_key_file, self.tls_client_ca_file)):
+                Path(path).open().close()  # this error names the file, unlike ssl's
+            context.load_cert_chain(self.tls_cert_file, self.tls_key_file)
+            if self.tls_client_ca_file:
+                context.load_verify_locations(self.tls_client_ca_file)
+                context.verify_mode = ssl.CERT_REQUIRED
+        except (OSError, ssl.SSLError) as error:
+            raise ConfigError(
+                f"tls_cert_file, tls_key_file or tls_client_ca_file is unusable: {error}; "
+                "expected PEM files that this user may read"
+            ) from error
+        return context
+
+    def _check_tokens(self, field: str) -> None:
+        if path := getattr(self, field):
+            try:
+                read_tokens(Path(path))
+            except ConfigError as error:
+                raise ConfigError(f"{field}: {error}") from error
+
+    @property
+    def worker_count(self) -> int:
+        """The number of workers, by default one per core. Only the workers serve reads, and for writes they need more
+        CPU time than the node. Beyond 8, the node is the bottleneck, so more workers would only use memory."""
+        return self.workers or min(len(os.sched_getaffinity(0)), WORKERS_BY_THEMSELVES_MAX)

@@ -1,1 +1,0 @@
-"""Directories of a node: its data, the short one for its socket, and folders for temporary files."""

@@ -1,1 +1,0 @@
-"""The protocol of the node socket, and its client side. `raftkv_core.node.server` is the node's side."""

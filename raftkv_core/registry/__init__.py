@@ -1,0 +1,262 @@
+"""The plugins of this environment: lists them with their errors, and provides the usable ones.
+
+    registry = Registry.discover()
+    registry.rows                               # the table of `raftkv plugins`
+    plugin = registry.storage("lmdb")           # PluginError with a remedy if it is unusable
+    settings = registry.settings(plugin, {"map_size": 1 << 40})
+    engine = registry.load(plugin)(directory, settings)
+
+Entry points are found at once but imported only on the first query, so that a configuration can disable one before
+its import. A broken, conflicting or outdated plugin is listed with its error, which is raised only if the plugin is
+used. In tests, `Registry([PluginEntryPoint(...), ...])` works without installed plugins.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Literal, TypeVar
+
+from raftkv_core._util.schema import convert_table
+from raftkv_core._util.suggest import did_you_mean
+from raftkv_core.errors import PluginError
+from raftkv_core.hookspecs import (
+    API_VERSION,
+    CommandPlugin,
+    ConsensusPlugin,
+    Descriptor,
+    StoragePlugin,
+    TransportPlugin,
+)
+from raftkv_core.registry.loading import (
+    CORE,
+    PluginEntryPoint,
+    file_entry_point,
+    installed_entry_points,
+    load_entry_point,
+    load_object,
+)
+
+__all__ = ["PluginEntryPoint", "PluginRow", "Registry", "RowStatus"]
+
+RowStatus = Literal["ok", "broken", "conflict", "outdated", "disabled", "incomplete"]
+Plugin = TypeVar("Plugin", StoragePlugin, ConsensusPlugin, TransportPlugin, CommandPlugin)
+
+
+@dataclass(frozen=True, slots=True)
+class PluginRow:
+    """One line of `raftkv plugins`."""
+
+    kind: str
+    """`storage`, `consensus`, `transport`, `command`; `plugin` for an entry point of unknown kind."""
+    name: str
+    """The plugin's name, or the entry point's if it registered nothing."""
+    distribution: str
+    version: str
+    status: RowStatus = "ok"
+    reason: str = ""
+    capabilities: tuple[str, ...] = ()
+    """Capabilities with default settings, sorted."""
+    summary: str = ""
+    entry_point: str = ""
+    package: str = ""
+    """The import package of the entry point."""
+    descriptor: Descriptor | None = None
+
+
+class Registry:
+    """Plugins by kind and name. Create one per process and pass it on."""
+
+    def __init__(self, entry_points: Iterable[PluginEntryPoint], disabled: Collection[str] = ()) -> None:
+        self._entry_points = list(entry_points)
+        self._disabled = list(disabled)
+        self._rows: list[PluginRow] | None = None
+
+    @classmethod
+    def discover(cls, disabled: Collection[str] = ()) -> Registry:
+        """Return a registry of the installed plugins."""
+        return cls(installed_entry_points(), disabled)
+
+    def disable(self, names: Collection[str]) -> None:
+        """Disable plugins by the name of a plugin, entry point, package or distribution (`[plugins] disabled`)."""
+        if new := [name for name in names if name not in self._disabled]:
+            self._disabled += new
+            self._rows = None  # rebuild later; that takes longer than the rest of reading a configuration
+
+    def add_files(self, paths: Collection[str]) -> None:
+        """Add plugins that are one file each (`[plugins] files`), by absolute path."""
+        for path in paths:
+            if all(entry.distribution != path for entry in self._entry_points):
+                self._entry_points.append(file_entry_point(path))
+                self._rows = None
+
+    @property
+    def rows(self) -> list[PluginRow]:
+        """All plugins, sorted by kind and name."""
+        if self._rows is None:
+            self._rows = self._make_rows()
+        return self._rows
+
+    @property
+    def disabled_in_vain(self) -> list[str]:
+        """Names passed to `disable` that match no plugin."""
+        return [name for name in self._disabled if not any(_is_named(row, name) for row in self.rows)]
+
+    def names(self, kind: str) -> list[str]:
+        """Return the names of the usable plugins of one kind."""
+        return [row.name for row in self.rows if row.kind == kind and row.status == "ok"]
+
+    def find(self, kind: str, name: str) -> PluginRow | None:
+        """Return the row for a name, preferring a usable one; None if there is none."""
+        rows = [row for row in self.rows if row.name == name and row.kind in {kind, "plugin"}]
+        return min(rows, key=lambda row: (row.status != "ok", row.kind != kind), default=None)
+
+    def storage(self, name: str) -> StoragePlugin:
+        return self._get(StoragePlugin, "storage", name)
+
+    def consensus(self, name: str) -> ConsensusPlugin:
+        return self._get(ConsensusPlugin, "consensus", name)
+
+    def transport(self, name: str) -> TransportPlugin:
+        return self._get(TransportPlugin, "transport", name)
+
+    def plugin(self, kind: str, name: str) -> StoragePlugin | ConsensusPlugin | TransportPlugin:
+        """Return a plugin by kind and name."""
+        if kind == "storage":
+            return self.storage(name)
+        return self.consensus(name) if kind == "consensus" else self.transport(name)
+
+    def defaults(self, kind: str) -> list[str]:
+        """Return the plugins that a configuration uses by default."""
+        installed = self.names(kind)
+        if kind == "transport":
+            return ["http"] if "http" in installed else []
+        return ["solo"] if kind == "consensus" else ["lmdb" if "lmdb" in installed else "memory"]
+
+    def commands(self) -> list[CommandPlugin]:
+        """Return the usable commands, sorted by name."""
+        return [
+            row.descriptor for row in self.rows if row.status == "ok" and isinstance(row.descriptor, CommandPlugin)
+        ]
+
+    def settings(self, plugin: StoragePlugin | ConsensusPlugin | TransportPlugin, table: Mapping[str, Any]) -> Any:
+        """Convert a table to the plugin's schema. Raises ConfigError, which names the key and the expected value."""
+        return convert_table(plugin.settings, table, f"{plugin.kind}.{plugin.name}")
+
+    def load(self, plugin: Descriptor) -> Any:
+        """Import the object that `load` names. Raises PluginError with a remedy."""
+        row = self.find(plugin.kind, plugin.name)
+        return load_object(plugin, row.distribution if row else "its distribution")
+
+    def unknown(self, kind: str, name: str) -> PluginError:
+        """Return the error for a name that matches no plugin."""
+        known = self.names(kind)
+        broken = [f"{row.distribution}: {row.reason}" for row in self.rows if row.kind == "plugin" and row.reason]
+        hint = did_you_mean(name, known) or "".join(f" Not usable: {text}." for text in broken)
+        return PluginError(
+            f"{kind} {name!r} is not installed; installed: {', '.join(known) or 'none'}."
+            + (hint or f" Install the distribution that provides it, or choose another {kind}.")
+        )
+
+    def _get(self, cls: type[Plugin], kind: str, name: str) -> Plugin:
+        row = self.find(kind, name)
+        if row is None:
+            raise self.unknown(kind, name)
+        if row.status == "ok" and isinstance(row.descriptor, cls):
+            return row.descriptor
+        is_what = {"disabled": "is disabled", "conflict": "is ambiguous"}.get(row.status, "cannot be used")
+        owner = f"{row.distribution} {row.version}".strip()
+        raise PluginError(f"{kind} {name!r} {is_what}: {owner}: {row.reason}")
+
+    def _make_rows(self) -> list[PluginRow]:
+        rows = []
+        for entry in self._entry_points:
+            base = PluginRow(
+                *("plugin", entry.name, entry.distribution, entry.version),
+                entry_point=entry.name,
+                package=entry.package,
+            )
+            if any(_is_named(base, name) for name in self._disabled):
+                rows.append(self._disable(base))
+            elif entry.api_version != str(API_VERSION):
+                if not self._has_current(entry):
+                    rows.append(replace(base, status="outdated", reason=_outdated(entry)))
+            else:
+                rows += self._rows_of(entry, base)
+        return sorted(_with_conflicts(rows), key=lambda row: (_KINDS.index(row.kind), row.name, row.distribution))
+
+    def _rows_of(self, entry: PluginEntryPoint, base: PluginRow) -> list[PluginRow]:
+        descriptors, fault = load_entry_point(entry)
+        if fault:
+            base = replace(base, status="broken", reason=fault)
+        rows = [
+            replace(
+                base,
+                kind=descriptor.kind,
+                name=descriptor.name,
+                capabilities=_default_capabilities(descriptor) if base.status == "ok" else (),
+                summary=descriptor.help if isinstance(descriptor, CommandPlugin) else descriptor.summary,
+                descriptor=descriptor,
+            )
+            for descriptor in descriptors
+        ]
+        return [self._disable(row) if row.name in self._disabled else row for row in rows] or [base]
+
+    def _disable(self, row: PluginRow) -> PluginRow:
+        return replace(row, status="disabled", reason="by [plugins] disabled; remove it there to use it")
+
+    def _has_current(self, entry: PluginEntryPoint) -> bool:
+        """Return whether the distribution also has this entry point for the current API version."""
+        return any(
+            (other.name, other.distribution, other.api_version) == (entry.name, entry.distribution, str(API_VERSION))
+            for other in self._entry_points
+        )
+
+
+_KINDS = ("storage", "consensus", "transport", "command", "plugin")
+_BUILTIN = ("raftkv_storage_memory", "raftkv_consensus_solo", "raftkv_server")
+"""Packages that a configuration may also name as `builtin` or `raftkv_core`, where release 0.1.2 had them."""
+
+
+def _is_named(row: PluginRow, name: str) -> bool:
+    """Compare distribution names as packaging does: `Raftkv_Storage.LMDB` equals `raftkv-storage-lmdb`."""
+    if row.package in _BUILTIN and _normal(name) in ("builtin", "raftkv-core"):
+        return True
+    return name in {row.name, row.entry_point} or _normal(name) in {_normal(row.distribution), _normal(row.package)}
+
+
+def _normal(distribution: str) -> str:
+    return re.sub(r"[-_.]+", "-", distribution).lower()
+
+
+def _outdated(entry: PluginEntryPoint) -> str:
+    return (
+        f"written for plugin API v{entry.api_version}; this raftkv uses v{API_VERSION}. "
+        f"Install a {entry.distribution} for v{API_VERSION}"
+    )
+
+
+def _default_capabilities(descriptor: Descriptor) -> tuple[str, ...]:
+    if not isinstance(descriptor, StoragePlugin | ConsensusPlugin):
+        return ()
+    try:
+        return tuple(sorted(descriptor.capabilities(descriptor.settings())))
+    except TypeError:  # it has required settings, so its capabilities are unknown
+        return ()
+
+
+def _with_conflicts(rows: list[PluginRow]) -> list[PluginRow]:
+    """Mark plugins with the same kind and name as conflicting, until all but one are disabled."""
+    result = []
+    for row in rows:
+        rivals = [other for other in rows if (other.kind, other.name, other.status) == (row.kind, row.name, "ok")]
+        if row.status == "ok" and len(rivals) > 1:
+            owners = " and ".join(sorted(f"{rival.distribution} {rival.version}".strip() for rival in rivals))
+            words = {rival.distribution for rival in rivals}
+            choice = sorted(words - {CORE} if len(words) > 1 else {rival.entry_point for rival in rivals})
+            reason = f"registered by {owners}; disable one: [plugins] disabled = [{choice[-1]!r}]"
+            result.append(replace(row, status="conflict", reason=reason))
+        else:
+            result.append(row)
+    return result

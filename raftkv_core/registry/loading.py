@@ -1,0 +1,296 @@
+"""Loads one entry point at a time, so that a broken plugin only affects its own row in `raftkv plugins`.
+
+pluggy's own loader stops at the first import error and silently skips a second plugin of the same name. Here, each
+entry point is imported, registered, checked and called separately.
+
+    for entry in installed_entry_points():
+        descriptors, fault = load_entry_point(entry)     # never raises because of a plugin's error
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from importlib import import_module, metadata
+from pathlib import Path
+from pkgutil import iter_modules
+from traceback import walk_tb
+from types import MappingProxyType
+from typing import Any, Final, get_args
+
+import msgspec
+import pluggy
+
+from raftkv_core import hookspecs
+from raftkv_core._util.suggest import did_you_mean, nearest
+from raftkv_core.errors import PluginError
+from raftkv_core.hookspecs import (
+    API_VERSION,
+    CommandPlugin,
+    ConsensusPlugin,
+    Descriptor,
+    StoragePlugin,
+    TransportPlugin,
+)
+from raftkv_core.interfaces.consensus import ConsensusCapability
+from raftkv_core.interfaces.storage import StorageCapability
+from raftkv_core.registry.files import files_in_environment, import_file
+
+__all__ = [
+    "CAPABILITIES",
+    "CORE",
+    "PluginEntryPoint",
+    "file_entry_point",
+    "installed_entry_points",
+    "load_entry_point",
+    "load_object",
+    "reason_of",
+]
+
+CAPABILITIES: Final = MappingProxyType(
+    {"storage": frozenset(get_args(StorageCapability)), "consensus": frozenset(get_args(ConsensusCapability))}
+)
+"""All capabilities of plugin API v1, by kind."""
+
+_INTERFACES: Final = MappingProxyType(
+    {"storage": "Storage", "consensus": "Consensus", "transport": "InProcessTransport"}
+)
+"""The interface classes, in the modules of `raftkv_core.interfaces` named after the kinds."""
+
+CORE: Final = "raftkv"
+"""The distribution of the core and its own plugins."""
+
+_GROUP = re.compile(r"raftkv\.v(?P<version>.+)")
+_NAME = re.compile(r"[a-z][a-z0-9]*([_-][a-z0-9]+)*")
+_LOAD = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*")
+_DESCRIPTORS: Final[dict[str, type[Any]]] = {
+    "raftkv_register_storage": StoragePlugin,
+    "raftkv_register_consensus": ConsensusPlugin,
+    "raftkv_register_transport": TransportPlugin,
+    "raftkv_register_commands": CommandPlugin,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class PluginEntryPoint:
+    """One entry point, before it is imported. Tests create them directly."""
+
+    name: str
+    distribution: str
+    version: str
+    load: Callable[[], object]
+    """Imports and returns the object that the entry point names."""
+    api_version: str = str(API_VERSION)
+    package: str = ""
+    """The import package, which distinguishes the plugins of one distribution."""
+
+    @property
+    def label(self) -> str:
+        return f"{self.distribution} {self.version}".strip()
+
+
+def file_entry_point(path: str) -> PluginEntryPoint:
+    """Describe a plugin that is one file. Its path takes the place of a distribution."""
+    return PluginEntryPoint(Path(path).stem, path, "", partial(import_file, path))
+
+
+def installed_entry_points() -> list[PluginEntryPoint]:
+    """Return the entry points of all `raftkv.v*` groups, for any API version, and the files in
+    `RAFTKV_PLUGINS__FILES`, without importing them.
+
+    Our plugins used to be separate distributions. If an old one is installed next to a newer `raftkv`, both name the
+    same module; only the entry point of `raftkv` counts then.
+    """
+    found = []
+    entry_points = metadata.entry_points()
+    for group in sorted(entry_points.groups):
+        match = _GROUP.fullmatch(group)
+        if not match:
+            continue
+        points = sorted(
+            entry_points.select(group=group), key=lambda each: each.dist is not None and each.dist.name == CORE
+        )
+        for point in {(each.name, each.value): each for each in points}.values():
+            about = point.dist.metadata if point.dist is not None else {"Name": "unknown", "Version": ""}
+            found.append(
+                PluginEntryPoint(
+                    name=point.name,
+                    distribution=about["Name"],
+                    version=about["Version"],
+                    load=point.load,
+                    api_version=match["version"],
+                    package=point.value.replace(":", ".").partition(".")[0],
+                )
+            )
+    return found + [file_entry_point(path) for path in dict.fromkeys(files_in_environment())]
+
+
+def load_entry_point(entry: PluginEntryPoint) -> tuple[list[Descriptor], str]:
+    """Import, check and call one entry point. Return the registered descriptors, and the error or "".
+
+    Every exception but KeyboardInterrupt counts as the plugin's error.
+    """
+    found: list[Descriptor] = []
+    try:
+        plugin = entry.load()
+        manager = pluggy.PluginManager("raftkv")
+        manager.add_hookspecs(hookspecs)
+        manager.register(plugin, name=entry.name)
+        callers = manager.get_hookcallers(plugin) or []
+        return found, _fault_of_hooks(callers, plugin) or _call_hooks(callers, found)
+    except KeyboardInterrupt:
+        raise
+    except BaseException as error:  # noqa: BLE001  (a plugin may raise anything; it must not stop the others)
+        return found, reason_of(error, entry.distribution)
+
+
+def reason_of(error: BaseException, distribution: str) -> str:
+    """Return one line that describes the error and a remedy."""
+    if isinstance(error, ModuleNotFoundError) and error.name:
+        if error.name.rpartition(".")[0] in sys.modules:
+            return _missing_here(error.name)
+        with_it = f"`pip install {distribution}` installs it with the plugin"
+        return f"module {error.name!r} is missing; {'install it' if _is_file(distribution) else with_it}"
+    if isinstance(error, pluggy.PluginValidationError):
+        text = " ".join(str(error).split())
+        return f"{text}; hooks must have the signatures in raftkv_core.hookspecs"
+    lines = str(error).strip().splitlines()
+    text = f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
+    if not _is_file(distribution):
+        return f"{text}; update or reinstall {distribution}, or disable it"
+    at = [number for frame, number in walk_tb(error.__traceback__) if frame.f_code.co_filename == distribution]
+    return str(error) if isinstance(error, PluginError) else f"{text} (line {at[-1]})" if at else text
+
+
+def _is_file(distribution: str) -> bool:
+    return distribution.startswith("/")
+
+
+def _remedy(distribution: str) -> str:
+    return f"{'Correct' if _is_file(distribution) else 'Update or reinstall'} {distribution}."
+
+
+def load_object(plugin: Descriptor, distribution: str) -> Any:
+    """Import the object that a descriptor's `load` names. Raises PluginError with a remedy."""
+    what = f"{plugin.kind} {plugin.name!r} ({distribution}) cannot be loaded"
+    module_name, _, attribute = plugin.load.partition(":")
+    try:
+        module = import_module(module_name)
+    except (Exception, SystemExit) as error:
+        fault = _fault_of_load(plugin.load, error) or reason_of(error, distribution)
+        raise PluginError(f"{what}: {fault}") from error
+    try:
+        found = getattr(module, attribute)
+    except AttributeError:
+        hint = did_you_mean(attribute, dir(module)) or f" {_remedy(distribution)}"
+        raise PluginError(f"{what}: module {module_name!r} has no {attribute!r}.{hint}") from None
+    if missing := _lacking(plugin.kind, found):
+        raise PluginError(
+            f"{what}: {attribute} lacks {', '.join(missing)}, which every {plugin.kind} needs. "
+            f"{_remedy(distribution)}"
+        )
+    return found
+
+
+def _lacking(kind: str, found: Any) -> list[str]:
+    """Return the names that the interface requires and the class lacks, for example because it does not subclass
+    it."""
+    if isinstance(found, type) and kind in _INTERFACES:
+        interface = getattr(import_module(f"raftkv_core.interfaces.{kind}"), _INTERFACES[kind])
+        if missing := sorted(name for name in dir(interface) if name[0] != "_" and not hasattr(found, name)):
+            return missing
+    return sorted(getattr(found, "__abstractmethods__", ()))
+
+
+def _fault_of_load(load: str, error: BaseException) -> str:
+    """Explain an error in `load` itself, or return "": a module in its path is missing, although the plugin
+    exists."""
+    missing = error.name if isinstance(error, ModuleNotFoundError) and error.name else ""
+    if not missing or not f"{load.partition(':')[0]}.".startswith(f"{missing}."):
+        return ""
+    if "." in missing:
+        return f"its load is {load!r}, and {_missing_here(missing)}"
+    from difflib import get_close_matches  # noqa: PLC0415  (only failures pay for the import)
+
+    # the plugin's own package is imported already; a very similar name is probably a typo of it
+    near = get_close_matches(missing, [name for name in sys.modules if "." not in name], n=1, cutoff=0.85)
+    return f"its load is {load!r}, and there is no module {missing!r}. Did you mean {near[0]!r}?" if near else ""
+
+
+def _missing_here(missing: str) -> str:
+    """Explain that a module is missing from an installed package, so that no installation would help."""
+    package, _, word = missing.rpartition(".")
+    known = [info.name for info in iter_modules(getattr(sys.modules[package], "__path__", []))]
+    near = nearest(word, known)
+    hint = f" Did you mean '{package}.{near}'?" if near else f" {package} has: {', '.join(known) or 'no modules'}."
+    return f"there is no module {missing!r}.{hint}"
+
+
+def _fault_of_hooks(callers: Sequence[pluggy.HookCaller], plugin: object) -> str:
+    for caller in callers:
+        optional = all(implementation.optionalhook for implementation in caller.get_hookimpls())
+        if not caller.has_spec() and not optional:
+            return f"there is no hook {caller.name!r} in plugin API v{API_VERSION}." + (
+                did_you_mean(caller.name, _DESCRIPTORS) or f" Hooks: {', '.join(_DESCRIPTORS)}"
+            )
+    if not callers:
+        unmarked = [name for name in dir(plugin) if name.startswith("raftkv_register_")]
+        if unmarked:
+            return f"{unmarked[0]} is not marked with @hookimpl of raftkv_core.hookspecs"
+        return "it implements no hook; mark one with @hookimpl of raftkv_core.hookspecs"
+    return ""
+
+
+def _call_hooks(callers: Sequence[pluggy.HookCaller], found: list[Descriptor]) -> str:
+    """Call the hooks and add the registered descriptors to `found`. Return an error text or ""."""
+    known = [caller for caller in callers if caller.has_spec()]
+    for caller in known:
+
+        def register(descriptor: Any, hook: str = caller.name) -> None:
+            expected = _DESCRIPTORS[hook]
+            if not isinstance(descriptor, expected):
+                kind = type(descriptor).__name__
+                raise TypeError(f"{hook} registers {expected.__name__}, not {kind}")
+            fault = _fault_of_descriptor(descriptor)
+            if fault:
+                raise ValueError(f"{expected.__name__} {descriptor.name!r}: {fault}")
+            found.append(descriptor)
+
+        caller(register=register)
+    return "its hooks registered nothing" if known and not found else ""
+
+
+def _fault_of_descriptor(descriptor: Any) -> str:  # noqa: PLR0911  (one return a rule)
+    """Return why a descriptor is unusable, or ""."""
+    name = descriptor.name
+    if not isinstance(name, str) or not _NAME.fullmatch(name) or name == "use":
+        return "a name must be lower-case letters and digits, with single - or _ between them, and not 'use'"
+    command = getattr(descriptor, "command", None)
+    if isinstance(descriptor, TransportPlugin) and bool(command) == bool(descriptor.load):
+        return "a transport must set either `command` or `load`"
+    if not command and not (isinstance(descriptor.load, str) and _LOAD.fullmatch(descriptor.load)):
+        return f"load must be 'package.module:attribute', not {descriptor.load!r}"
+    if isinstance(descriptor, CommandPlugin):
+        return ""
+    settings = descriptor.settings
+    if not (isinstance(settings, type) and issubclass(settings, msgspec.Struct)):
+        return "settings must be a msgspec.Struct class"
+    if not settings.__struct_config__.forbid_unknown_fields:
+        return f"{settings.__name__} needs forbid_unknown_fields=True, otherwise misspelt keys would be ignored"
+    if isinstance(descriptor, TransportPlugin):
+        return ""
+    return _fault_of_capabilities(descriptor)
+
+
+def _fault_of_capabilities(descriptor: StoragePlugin | ConsensusPlugin) -> str:
+    try:
+        settings = descriptor.settings()
+    except TypeError:
+        return ""  # it has required settings, so it is checked with a configuration
+    known = CAPABILITIES[descriptor.kind]
+    for capability in sorted(set(descriptor.capabilities(settings)) - known):
+        return f"capability {capability!r} is not in plugin API v{API_VERSION}.{did_you_mean(capability, known)}"
+    return ""

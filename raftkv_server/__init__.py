@@ -1,0 +1,1 @@
+"""The server that is built on `raftkv_core`: node, state machine, log, and the command line."""

@@ -1,0 +1,1 @@
+"""Private helpers for event loops: deadlines, garbage collection, and pauses of the process."""

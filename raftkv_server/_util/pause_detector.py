@@ -1,0 +1,50 @@
+"""Detects that this process was paused: stopped, starved of processor time, or on a suspended machine.
+
+Requests that it reads afterwards may be old: the client may have given up and written something newer through another
+node. So the node refuses writes for a moment, and clients that are still waiting send them again.
+A worker that replaces another was never paused, so it checks how long each connection waited (`frontend.accepting`).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftkv_core.errors import Unavailable
+
+__all__ = ["DISTRUST_S", "LOOK_S", "STILL_S", "Standstill", "boottime"]
+
+STILL_S: Final = 5.0
+"""Shorter pauses count as a busy machine, so an abandoned write can arrive this late."""
+DISTRUST_S: Final = 1.0
+"""Seconds after a standstill in which old requests may still arrive."""
+LOOK_S: Final = 1.0
+
+boottime: Final[Callable[[], float]] = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+"""A clock in seconds, shared by all processes of a machine. It keeps running while the machine is suspended."""
+
+
+class Standstill:
+    """Create one in each process that accepts writes from clients."""
+
+    def __init__(self, now: Callable[[], float] = boottime) -> None:
+        self._now = now
+        self._looked = now()
+        self.distrusted_until = 0.0
+        """Requests that arrive before this time may be old."""
+
+    def look(self) -> float:
+        """Return the time. Call this for every write before it is passed on, and every `LOOK_S` without writes."""
+        now = self._now()
+        if now - self._looked > STILL_S:
+            self.distrusted_until = now + DISTRUST_S
+        self._looked = now
+        return now
+
+    @staticmethod
+    def refusal() -> Unavailable:
+        return Unavailable(
+            "this node stood still, so this write may be out of date; send it again", code="stood_still"
+        )

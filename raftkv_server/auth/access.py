@@ -1,0 +1,119 @@
+"""Turns the credentials of a request into a store that is limited to its caller."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from math import inf
+from pathlib import Path
+from typing import Any, Final
+
+from raftkv_core.interfaces.transport import Store
+from raftkv_server._util.pause_detector import boottime
+from raftkv_server.auth.callers import Caller, Trust, Unauthorized
+from raftkv_server.auth.limited import LimitedStore
+from raftkv_server.auth.token_files import TokenFile
+from raftkv_server.auth.user_cache import Follower
+from raftkv_server.locks import Claims
+
+__all__ = ["Access", "Door", "subject_of"]
+
+START_S: Final = 1.0
+"""How long `start` waits for the node's names."""
+ENTERED_MAX: Final = 20_000
+"""Limit on the callers that a door caches. Only valid credentials are cached, so strangers cannot fill it."""
+
+
+def subject_of(certificate: Mapping[str, Any] | None) -> str:
+    """Return the common name of a verified certificate from `getpeercert()`; "" unless it has exactly one."""
+    parts = (certificate or {}).get("subject", ())
+    names: list[str] = [value for part in parts for kind, value in part if kind == "commonName"]
+    return names[0] if len(names) == 1 else ""
+
+
+class Access:
+    """The names and rights of one process. Use it only on the event loop's thread."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._follower = Follower(store)
+        self._claims: dict[bytes, Claims] = {}
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start(self) -> None:
+        """Start following the node's names. Until they are known, callers with a name get Unavailable."""
+        self._tasks = [asyncio.ensure_future(work) for work in (self._follower.follow(), self._follower.review())]
+        with suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._follower.has_asked.wait(), START_S)
+
+    async def close(self) -> None:
+        """Stop following. Call this before the store is closed."""
+        tasks, self._tasks = self._tasks, []
+        for task in tasks:
+            task.cancel()
+        for task in tasks:
+            with suppress(asyncio.CancelledError):
+                await task
+        await self._follower.reported()
+
+    def door(self, *, token_file: str = "", names: bool = False) -> Door:
+        """Make the door of one listener. It is open to everybody unless it has a `token_file`, or `names` is set.
+        Raises ConfigError for an unusable file."""
+        limit = partial(LimitedStore, self._store, self._follower, self._claims)
+        return Door(self._follower, limit, TokenFile(Path(token_file)) if token_file else None, names=names)
+
+
+class Door:
+    """Admits the callers of one listener."""
+
+    def __init__(
+        self,
+        follower: Follower,
+        limit: Callable[[Callable[[], Caller]], LimitedStore],
+        file: TokenFile | None,
+        *,
+        names: bool,
+    ) -> None:
+        self._follower = follower
+        self._limit = limit
+        self._file = file
+        self.is_open = file is None and not names
+        """Whether everybody is an admin. Credentials are then ignored."""
+        self._everybody = limit(partial(Caller, Trust(inf))) if self.is_open else None
+        self._entered: dict[bytes | str, LimitedStore] = {}
+
+    def enter(self, token: bytes = b"", subject: str = "", address: str = "") -> LimitedStore:
+        """Return the caller's store. A token takes precedence over the certificate's `subject`. The audit log records
+        the client's `address`.
+
+        Raises Unauthorized, or Unavailable while this node cannot confirm its names.
+        """
+        if self._everybody is not None:
+            return self._everybody
+        credential = token or subject
+        store = self._entered.get(credential)
+        if store is not None and boottime() <= store.trust.until:
+            return store
+        try:
+            if store is None:
+                store = self._limit(partial(self._caller, token, subject))
+            else:
+                store.look_up()
+        except Unauthorized as error:
+            self._entered.pop(credential, None)
+            self._follower.refused(error, "", address=address)
+            raise
+        if len(self._entered) >= ENTERED_MAX:
+            self._entered.clear()
+        self._entered[credential] = store
+        return store
+
+    def _caller(self, token: bytes, subject: str) -> Caller:
+        file = self._file
+        if token and file is not None and file.allows(token):
+            return Caller(Trust(boottime() + file.unchanged_s()))
+        if not token and not subject:
+            raise Unauthorized("this listener requires a token")
+        return self._follower.caller(token, subject)

@@ -1,0 +1,140 @@
+"""Adds, lists and removes names, for `raftkv token` and the transports' management requests."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Sequence
+from math import inf
+from typing import Any, Final, cast, get_args
+
+from raftkv_core import commands
+from raftkv_core.commands.rules import TOKEN_ID_BYTES
+from raftkv_core.commands.safe_repr import shown
+from raftkv_core.errors import InvalidRequest, Refused, RequestError, Unavailable
+from raftkv_core.interfaces.transport import Store
+from raftkv_core.values import Outcome, carried_out
+from raftkv_server.auth.callers import TOKEN_PREFIX, Caller, Right, Trust, digest_of
+from raftkv_server.fsm.users import Name, decode_names
+
+__all__ = ["Administration"]
+
+ADD_S: Final = 2.0
+"""How long `add` waits for the members, so that a new token works on all of them at once."""
+REMOVE_S: Final = 30.0
+REPORTS_S: Final = 2.0
+AGAIN_S: Final = 0.05
+TOKEN_BYTES: Final = 32
+
+
+class Administration:
+    """Manages names. Results are ready for JSON; `unconfirmed` lists the members that may not enforce a change yet.
+
+    All methods raise RequestError. On a `LimitedStore` they need the right `admin`.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    async def add(
+        self,
+        name: str,
+        *,
+        read: Sequence[str] = (),
+        write: Sequence[str] = (),
+        admin: bool = False,
+        metrics: bool = False,
+        subject: str = "",
+        token: bool = True,
+    ) -> dict[str, Any]:
+        """Create a name, or add to it. With `token`, it gets a new token, which only this result shows."""
+        secret = TOKEN_PREFIX + secrets.token_hex(TOKEN_BYTES) if token else ""
+        digest = digest_of(secret.encode()) if token else b""
+        command = commands.name_add(
+            name, read, write, admin=admin, metrics=metrics, subject=subject, digest=digest, now_s=int(time.time())
+        )
+        unconfirmed = await self._change(command, ADD_S)
+        return {"name": name, "token": secret, "id": digest[:TOKEN_ID_BYTES].hex(), "unconfirmed": unconfirmed}
+
+    async def remove(
+        self,
+        name: str,
+        *,
+        token_id: str = "",
+        read: Sequence[str] = (),
+        write: Sequence[str] = (),
+        admin: bool = False,
+        metrics: bool = False,
+        subject: bool = False,
+    ) -> dict[str, Any]:
+        """Remove a name, or only the given token, rules, rights or subject. Returns when every member enforces that,
+        or after 30 s."""
+        command = commands.name_remove(
+            name, read, write, admin=admin, metrics=metrics, subject=subject, token_id=_token_id(token_id)
+        )
+        return {"name": name, "unconfirmed": await self._change(command, REMOVE_S)}
+
+    async def _change(self, command: bytes, wait_s: float) -> list[str]:
+        number = carried_out(await self._propose(command)).payload
+        try:
+            return await self._store.names_unconfirmed(number, timeout_s=wait_s)
+        except RequestError:  # the change is applied, so this must not look like a failure
+            return ["all members"]
+
+    async def _propose(self, command: bytes) -> Outcome:
+        """Propose, retrying briefly: members of a new cluster report their release only just after they are ready."""
+        for _attempt in range(round(REPORTS_S / AGAIN_S)):
+            try:
+                return await self._store.propose(command)
+            except Unavailable as error:
+                if error.code != "release_unknown":
+                    raise
+            await asyncio.sleep(AGAIN_S)
+        return await self._store.propose(command)
+
+    async def can(self, name: str, right: str, key: bytes = b"") -> dict[str, Any]:
+        """Say whether a name has a right, and by which rule. `read` and `write` need a key."""
+        if right not in get_args(Right):
+            raise InvalidRequest(
+                f"the right must be read, write, admin or metrics, not {shown(right)}", code="bad_right"
+            )
+        known = (await self._names()).get(name)
+        if known is None:
+            raise Refused(f"there is no name {shown(name)}; `raftkv token list` shows the names", code="no_such_name")
+        caller = Caller(Trust(inf), name, known)
+        if right in ("admin", "metrics"):
+            return {"allowed": caller.is_admin if right == "admin" else caller.sees_figures, "rule": ""}
+        commands.check_key(key)
+        rule = caller.rule_that_allows(cast(Right, right), key)
+        return {"allowed": bool(rule), "rule": rule}
+
+    async def _names(self) -> dict[str, Name]:
+        """Return the names, including every change acknowledged before this call."""
+        await self._store.get_many([])  # a read barrier
+        return decode_names((await self._store.names()).row)[1]
+
+    async def list(self) -> dict[str, Any]:
+        """Return all names in order, with their rights and the ids of their tokens."""
+        rows = [
+            {
+                "name": name,
+                "read": [*known.read],
+                "write": [*known.write],
+                "admin": known.admin,
+                "metrics": known.metrics,
+                "subject": known.subject,
+                "tokens": [{"id": digest[:TOKEN_ID_BYTES].hex(), "created": at} for digest, at in known.tokens],
+            }
+            for name, known in (await self._names()).items()
+        ]
+        return {"names": rows}
+
+
+def _token_id(text: str) -> bytes:
+    if text and (len(text) != 2 * TOKEN_ID_BYTES or text.strip("0123456789abcdef")):
+        raise InvalidRequest(
+            f"a token's id must have {2 * TOKEN_ID_BYTES} hexadecimal digits, as `raftkv token list` shows it",
+            code="bad_token",
+        )
+    return bytes.fromhex(text)

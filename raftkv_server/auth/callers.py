@@ -1,0 +1,97 @@
+"""The rights of one caller, and the errors for refused requests."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from raftkv_core.commands.principal import author_of, head_of
+from raftkv_core.commands.rules import Rules, rule_for
+from raftkv_core.errors import InvalidRequest
+from raftkv_server.fsm.users import Name
+
+__all__ = ["TOKEN_PREFIX", "Caller", "Forbidden", "Right", "Trust", "Unauthorized", "digest_of"]
+
+Right = Literal["read", "write", "admin", "metrics"]
+
+TOKEN_PREFIX: Final = "rkv_"  # noqa: S105 - the public part
+"""The prefix of every token of a name, so that secret scanners can recognise a leaked one."""
+
+_RULES_SHOWN: Final = 5
+
+
+class Unauthorized(InvalidRequest):
+    """The request has no credential that the listener accepts."""
+
+    code = "unauthorized"
+
+
+class Forbidden(InvalidRequest):
+    """The caller lacks a right."""
+
+    code = "forbidden"
+    name = ""
+    right = ""
+    """A `Right`, or "lease" for the lease of another name."""
+    rule = ""
+    """The narrowest rule that would allow the request; "" if there is none."""
+
+
+@dataclass(slots=True)
+class Trust:
+    """The time on the boot clock until which a group of callers need not be looked up again."""
+
+    until: float
+
+
+def digest_of(token: bytes) -> bytes:
+    """Hash a token. Tokens are 256 random bits, so they need neither salt nor a slow hash."""
+    return hashlib.sha256(token).digest()
+
+
+class Caller:
+    """A name's rights at one moment. Token files and open listeners give an admin without a name."""
+
+    __slots__ = ("_rules", "head", "is_admin", "name", "readable", "sees_figures", "trust", "writable")
+
+    def __init__(self, trust: Trust, name: str = "", known: Name | None = None) -> None:
+        known = known or Name(0, admin=True)
+        self.trust = trust
+        self.name = name
+        self.is_admin = known.admin
+        self.sees_figures = known.admin or known.metrics
+        write = ("*",) if known.admin else known.write
+        self._rules = {"read": sorted({*known.read, *write}), "write": sorted(write)}
+        self.readable, self.writable = Rules(self._rules["read"]), Rules(write)
+        self.head = head_of(author_of(name, known.epoch)) if name else b""
+        """The bytes that precede each of this caller's commands."""
+
+    def rule_that_allows(self, right: Right, key: bytes) -> str:
+        """Return a rule that lets the caller read or write the key; "" if there is none."""
+        return next((rule for rule in self._rules[right] if key in Rules([rule])), "")
+
+    def lacks(self, right: str, message: str = "", rule: str = "") -> Forbidden:
+        error = Forbidden(message or f"{self.name} lacks the right {right}")
+        error.name, error.right, error.rule = self.name, right, rule
+        return error
+
+    def lacks_keys(self, right: Right, start: bytes, end: bytes | None, place: str = "") -> Forbidden:
+        """Make the error for a range or a key. `place` names a part of a transaction."""
+        rule = rule_for(start, end)
+        message = f"{self.name} may not {right} "
+        if end == start + b"\x00":
+            return self.lacks(right, f"{message}{_quoted(start)}{place}", rule)
+        mine = self._rules[right]
+        allowed = ", ".join(map(repr, mine[:_RULES_SHOWN])) + (" and more" if len(mine) > _RULES_SHOWN else "")
+        keys = f"all of {rule!r}"
+        if Rules([rule]).bounds != ([start] if end is None else [start, end]):
+            keys = f"all keys from {_quoted(start)} {'on' if end is None else 'to ' + _quoted(end)}"
+        return self.lacks(right, f"{message}{keys}{place}; it may {right} {allowed or 'no key'}", rule)
+
+
+def _quoted(key: bytes) -> str:
+    try:
+        return repr(key[:512].decode())
+    except UnicodeDecodeError:
+        return repr(key[:512])[1:]

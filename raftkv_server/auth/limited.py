@@ -1,0 +1,314 @@
+"""The store of one caller. It checks each request itself, so a route that forgets a check cannot leak anything."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing
+from functools import partial
+from math import inf
+from typing import Any, Final, TypeVar, cast
+
+from raftkv_core.commands.sequence_numbers import TURN_HEAD
+from raftkv_core.errors import RequestError, Unavailable
+from raftkv_core.interfaces.consensus import Member, MemberStatus, Snapshot
+from raftkv_core.interfaces.transport import (
+    ChangesPage,
+    LeaderMonitor,
+    Lease,
+    NamesNews,
+    Range,
+    ReadInfo,
+    Record,
+    Standing,
+    Store,
+)
+from raftkv_core.values import Outcome, Status
+from raftkv_server._util.guards import Guard
+from raftkv_server._util.pause_detector import boottime
+from raftkv_server.auth.callers import Caller, Forbidden, Right
+from raftkv_server.auth.required_rights import check_command, key_of_put
+from raftkv_server.auth.user_cache import Follower
+from raftkv_server.fsm.keys.query import only_reads
+from raftkv_server.locks import Claims
+
+__all__ = ["LimitedStore"]
+
+NEWS_S: Final = 1.0
+"""How long to wait for the new rights to reach this process, after apply refused a command under the old ones."""
+LOOK_S: Final = 0.005
+
+ResultT = TypeVar("ResultT")
+
+_FORBIDDEN: Final = int(Status.FORBIDDEN)
+_UNCHECKED: Final = ("get", "get_many", "range", "query", "lease", "leases", "changes", "watch", "propose")
+"""The methods that an open listener takes from the plain store."""
+
+
+class LimitedStore:
+    """A `Store` that raises Forbidden for anything beyond the caller's rights.
+
+    It is safe to keep: every method raises Unauthorized once the credential is withdrawn, and Unavailable while the
+    node cannot confirm its names. Reads are checked again before they return.
+    """
+
+    def __init__(
+        self, store: Store, follower: Follower, claims: dict[bytes, Claims], find: Callable[[], Caller]
+    ) -> None:
+        """`claims` are shared by all callers of the process. `find` looks the caller up, or raises."""
+        self._store = store
+        self._follower = follower
+        self._claims = claims
+        self._find = find
+        self.look_up()
+        if self.trust.until == inf and not self.name:
+            vars(self).update({method: getattr(store, method) for method in _UNCHECKED})
+
+    def look_up(self) -> None:
+        """Read the caller's rights again. Raises Unauthorized or Unavailable."""
+        self._caller = caller = self._find()
+        self.trust = caller.trust
+        self.name = caller.name
+        """The caller's name; "" for token files and open listeners."""
+
+    def _current(self) -> Caller:
+        if boottime() > self.trust.until:
+            self.look_up()
+        return self._caller
+
+    def _refusal(self, error: Forbidden) -> Forbidden:
+        self._follower.refused(error, error.name, right=error.right)
+        return error
+
+    # ---------------------------------------------------------------- rights
+
+    def require(self, right: Right, key: bytes = b"") -> None:
+        """Raise Forbidden unless the caller has the right; for `read` and `write`, on this key."""
+        caller = self._current()
+        if caller.is_admin:
+            return
+        if right in ("read", "write"):
+            if key not in (caller.readable if right == "read" else caller.writable):
+                raise self._refusal(caller.lacks_keys(right, key, key + b"\x00"))
+        elif right != "metrics" or not caller.sees_figures:
+            raise self._refusal(caller.lacks(right))
+
+    def require_range(self, right: Right, start: bytes, end: bytes | None) -> None:
+        """Raise Forbidden unless the caller may read, or write, all keys with start <= key < end."""
+        caller = self._current()
+        if not (caller.readable if right == "read" else caller.writable).cover(start, end):
+            raise self._refusal(caller.lacks_keys(right, start, end))
+
+    def _guard(self, right: Right, start: bytes, end: bytes | None) -> Guard:
+        return Guard(partial(self.require_range, right, start, end), self._follower.guards)
+
+    def claims(self, kind: bytes) -> Claims:
+        """Return locks, elections or semaphores. Claims are keys, so the caller needs rights on `KIND/NAME/*`."""
+        if kind not in self._claims:
+            self._claims[kind] = Claims(self._store, kind)
+        return self._claims[kind].of_caller(self, self._guard)
+
+    # ---------------------------------------------------------------- reads
+
+    async def get(self, key: bytes, **options: Any) -> tuple[Record | None, ReadInfo]:
+        self.require("read", key)
+        found = await self._store.get(key, **options)
+        self.require("read", key)
+        return found
+
+    async def get_many(self, keys: Sequence[bytes], **options: Any) -> tuple[list[Record | None], ReadInfo]:
+        for key in keys:
+            self.require("read", key)
+        found = await self._store.get_many(keys, **options)
+        for key in keys:
+            self.require("read", key)
+        return found
+
+    async def range(self, start: bytes, end: bytes | None, **options: Any) -> Range:
+        with self._guard("read", start, end):
+            return await self._store.range(start, end, **options)
+
+    async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        caller = self._current()
+        self._check_query(caller, command)
+        try:
+            return await self._store.query(command, timeout_s=timeout_s)
+        finally:  # errors may reveal data too
+            if (now := self._current()).head != caller.head:
+                self._check_query(now, command)
+
+    def _check_query(self, caller: Caller, command: bytes) -> None:
+        try:
+            if not caller.is_admin:
+                check_command(caller, command)
+            if not caller.readable.bounds:
+                raise caller.lacks("read", f"{caller.name} may not read any key, so it cannot send transactions")
+        except Forbidden as error:
+            raise self._refusal(error) from None
+
+    async def changes(
+        self, after: int, *, start: bytes = b"", end: bytes | None = None, **options: Any
+    ) -> ChangesPage:
+        with self._guard("read", start, end):
+            return await self._store.changes(after, start=start, end=end, **options)
+
+    async def watch(
+        self, after: int, *, start: bytes = b"", end: bytes | None = None, **options: Any
+    ) -> AsyncIterator[ChangesPage]:
+        guard = self._guard("read", start, end)
+        pages = cast(AsyncGenerator[ChangesPage, None], self._store.watch(after, start=start, end=end, **options))
+        async with aclosing(pages):
+            while True:
+                with guard:
+                    ready = [await anext(pages)]
+                yield ready.pop()  # the caller can then free the page while its slow client still reads
+
+    async def progress(self) -> int:
+        self._current()
+        return await self._store.progress()
+
+    def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:
+        """Claim nothing about a range that the caller may not read."""
+        may_read = self._caller.is_admin or self._caller.readable.cover(start, end)
+        return self._store.quiet_until(after, start=start, end=end) if may_read else after
+
+    async def lease(self, lease: int, **options: Any) -> tuple[Lease | None, ReadInfo]:
+        """Return one of the caller's leases, with those of its keys that the caller may read."""
+        found, info = await self._store.lease(lease, **self._own(options))
+        caller = self._current()
+        if found is not None:
+            return found._replace(keys=[key for key in found.keys if key in caller.readable]), info
+        if not caller.is_admin and (await self._store.lease(lease, **options))[0] is not None:
+            raise self._refusal(caller.lacks("lease", f"lease {lease:x} does not belong to {caller.name}"))
+        return None, info
+
+    async def leases(self, first: int = 1, **options: Any) -> tuple[list[Lease], ReadInfo]:
+        found = await self._store.leases(first, **self._own(options))
+        self._current()
+        return found
+
+    def _own(self, options: dict[str, Any]) -> dict[str, Any]:
+        caller = self._current()
+        return options if caller.is_admin else {**options, "owner": caller.name}
+
+    # ---------------------------------------------------------------- writes
+
+    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        while True:
+            if boottime() > self.trust.until:
+                self.look_up()
+            caller = self._caller
+            if not caller.is_admin and not (
+                (key := key_of_put(command)) and bisect_right(caller.writable.bounds, key) & 1
+            ):
+                if not caller.writable.bounds:  # it may only read, so it never reaches the log
+                    return await self._propose_as_reader(caller, command, timeout_s)
+                try:
+                    check_command(caller, command)
+                except Forbidden as error:
+                    raise self._refusal(error) from None
+            outcome = await self._store.propose(caller.head + command, timeout_s=timeout_s)
+            if outcome.status < _FORBIDDEN:
+                return outcome
+            if outcome.status == Status.FORBIDDEN:
+                raise self._refusal(caller.lacks("lease", outcome.payload))
+            if outcome.status != Status.RIGHTS_CHANGED:
+                return outcome
+            await self._outlive(caller)  # nothing was applied: check the command against the new rights
+
+    async def _propose_as_reader(self, caller: Caller, command: bytes, timeout_s: float | None) -> Outcome:
+        """Answer the command as a query, but refuse to give up a write: success would say that it was never applied,
+        which only apply knows. A turn succeeds, because older clients settle their reading transactions too."""
+        outcome = await self.query(command, timeout_s=timeout_s)
+        if only_reads(command) or command.startswith(TURN_HEAD):
+            return outcome
+        raise self._refusal(
+            caller.lacks("write", f"{caller.name} may not write any key, so it cannot give up a write")
+        )
+
+    async def _outlive(self, caller: Caller) -> None:
+        """Wait until this process knows the new rights for which apply refused the command."""
+        deadline = boottime() + NEWS_S
+        while self._current().head == caller.head:
+            if boottime() > deadline:
+                raise Unavailable(f"the rights of {caller.name} have just changed; retry", code="rights_changed")
+            await asyncio.sleep(LOOK_S)
+
+    # ---------------------------------------------------------------- the node and the cluster
+
+    async def status(self) -> dict[str, Any]:
+        """Return the status. Only admins get the digest, as it would let a caller test guesses at other values,
+        and the warnings, which name ports that ask for no token."""
+        self._current()
+        status = await self._store.status()
+        caller = self._current()
+        if caller.is_admin:
+            return status
+        return {**status, "digest": "", "warnings": [], **({} if caller.sees_figures else {"figures": {}})}
+
+    def standing(self) -> Standing:
+        return self._store.standing()
+
+    def leader_monitor(self) -> LeaderMonitor:
+        return self._store.leader_monitor()
+
+    async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
+        self._current()
+        return await self._store.client_urls(transport)
+
+    async def advertise(self, transport: str, urls: Sequence[str]) -> None:
+        self.require("admin")
+        await self._store.advertise(transport, urls)
+
+    async def backup(self) -> Snapshot:
+        return await self._manage(self._store.backup, event="backup_request")
+
+    async def members(self) -> Sequence[MemberStatus]:
+        self._current()
+        return await self._store.members()
+
+    async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:
+        change = partial(self._store.add_member, member, timeout_s=timeout_s)
+        await self._manage(change, event="add_member", member=member.node_id, address=member.address)
+
+    async def remove_member(self, node_id: str, *, timeout_s: float | None = None) -> None:
+        change = partial(self._store.remove_member, node_id, timeout_s=timeout_s)
+        await self._manage(change, event="remove_member", member=node_id)
+
+    async def transfer_leadership(self, node_id: str | None, *, timeout_s: float | None = None) -> None:
+        change = partial(self._store.transfer_leadership, node_id, timeout_s=timeout_s)
+        await self._manage(change, event="transfer_leadership", member=node_id)
+
+    async def _manage(self, request: Callable[[], Awaitable[ResultT]], **event: Any) -> ResultT:
+        self.require("admin")
+        outcome = "unknown"
+        try:
+            result = await request()
+        except RequestError as error:
+            outcome = error.outcome
+            raise
+        else:
+            outcome = "done"
+            return result
+        finally:
+            self._follower.report({**event, "name": self.name, "outcome": outcome})
+
+    async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
+        self.require("admin")
+        return await self._store.names(known, follower=follower)
+
+    async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
+        """Needs no right: it reveals only member ids, and must work for an admin who has just removed itself."""
+        return await self._store.names_unconfirmed(number, timeout_s=timeout_s)
+
+    async def audit(self, event: Mapping[str, Any]) -> None:
+        self.require("admin")
+        await self._store.audit({**event, "name": self.name})
+
+    async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
+        self.require("admin")
+        await self._store.tell_figures(transport, figures)
+
+    async def close(self) -> None:
+        """Do nothing: other callers use the same store."""

@@ -1,0 +1,62 @@
+"""Token files, which may change while a transport runs."""
+
+from __future__ import annotations
+
+import hmac
+import logging
+from pathlib import Path
+from time import monotonic
+from typing import Final
+
+from raftkv_core._util.text_files import read_tokens
+from raftkv_core.errors import ConfigError
+
+__all__ = ["TokenFile"]
+
+_logger = logging.getLogger("raftkv.transport")
+
+
+class TokenFile:
+    """One token per line; blank lines and lines that begin with # are ignored. Changes are picked up within a
+    second."""
+
+    LOOK_AGAIN_S: Final = 1.0
+
+    def __init__(self, path: Path) -> None:
+        """Raises ConfigError if the file has no usable token."""
+        self._path = path
+        self._looked_at = monotonic()
+        self._seen = self._stamp()
+        self._tokens = read_tokens(path)
+
+    def allows(self, token: bytes) -> bool:
+        now = monotonic()
+        if now - self._looked_at >= self.LOOK_AGAIN_S:
+            self._looked_at = now
+            self._look_again()
+        # compare with every token, so that the time does not reveal which one matched
+        return sum(hmac.compare_digest(token, known) for known in self._tokens) > 0
+
+    def unchanged_s(self) -> float:
+        """Return for how long `allows` will give the same answers."""
+        return self._looked_at + self.LOOK_AGAIN_S - monotonic()
+
+    def _look_again(self) -> None:
+        stamp = self._stamp()
+        if stamp is not None and stamp == self._seen:
+            return
+        try:
+            self._tokens, self._seen = read_tokens(self._path), stamp
+            _logger.info("token file %s was read again: %d tokens", self._path, len(self._tokens))
+        except ConfigError as error:
+            if self._tokens:
+                _logger.error("token file: %s; nobody is let in until it is back", error)
+            self._tokens, self._seen = [], None
+
+    def _stamp(self) -> tuple[int, int, int] | None:
+        """Return a value that changes with the file's content; None if there is no file."""
+        try:
+            stat = self._path.stat()
+        except OSError:
+            return None
+        return stat.st_mtime_ns, stat.st_size, stat.st_ino

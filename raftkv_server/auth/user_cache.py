@@ -1,0 +1,158 @@
+"""Keeps one process's copy of the names up to date, and looks callers up in it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections import Counter
+from collections.abc import Mapping
+from math import inf
+from typing import Any, Final
+
+from raftkv_core.errors import RequestError, Unavailable
+from raftkv_core.interfaces.transport import NamesNews, Store
+from raftkv_server._util.guards import Guard
+from raftkv_server._util.pause_detector import boottime
+from raftkv_server.auth.callers import TOKEN_PREFIX, Caller, Trust, Unauthorized, digest_of
+from raftkv_server.fsm.users import Name, decode_names
+
+__all__ = ["UNKNOWN_TOKEN", "Follower"]
+
+UNKNOWN_TOKEN: Final = "unknown token"  # noqa: S105 - an error message
+AGAIN_S: Final = 0.1
+"""Delay before retrying a node that did not answer."""
+REVIEW_S: Final = 1.0
+"""Interval between checks of running watches and waits against changed token files and unconfirmed names."""
+REFUSALS_A_SECOND: Final = 10
+"""Limit on the refusals that one process writes to the audit log for each name, so that a flood from strangers hides
+nothing else. The next line that is written counts the omitted ones.
+"""
+
+_PREFIX: Final = TOKEN_PREFIX.encode()
+_logger = logging.getLogger("raftkv.transport")
+
+
+def _only_monitors(known: Name) -> bool:
+    """Whether a name has only the right `metrics`.
+
+    Such a name needs no confirmation: it gets no data, and metrics matter most when there is no leader.
+    """
+    return known.metrics and not (known.admin or known.read or known.write)
+
+
+class Follower:
+    """Follows the node's names. Run `follow` and `review` as tasks.
+
+    Each request to the node also confirms that this process enforces the previous answer.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._id = secrets.randbits(63)
+        self._number = 0
+        self._trust = Trust(-inf)
+        self._names: dict[str, Name] = {}
+        self._credentials: dict[bytes | str, str] = {}
+        """Maps each token's digest, and each subject, to its name."""
+        self.has_asked = asyncio.Event()
+        """Set once the first request to the node has succeeded or failed."""
+        self.guards: set[Guard] = set()
+        """The watches and waits in progress."""
+        self._reports: set[asyncio.Task[None]] = set()
+        self._second = 0
+        self._refusals: Counter[str] = Counter()
+        """Number of refusals in the current second, by name."""
+        self._left_out: Counter[str] = Counter()
+
+    def caller(self, token: bytes, subject: str) -> Caller:
+        """Look up the token, or the subject if there is no token.
+
+        Raises Unauthorized, or Unavailable if this node cannot confirm its names.
+        """
+        if token and not token.startswith(_PREFIX):
+            raise Unauthorized(UNKNOWN_TOKEN)
+        name = self._credentials.get(digest_of(token) if token else subject)
+        if boottime() > self._trust.until and not (name and _only_monitors(self._names[name])):
+            raise Unavailable(
+                "this node cannot confirm that names and rights are up to date, because it has no contact with a "
+                "leader; retry later, or ask another node",
+                code="names_unconfirmed",
+            )
+        if name is None:
+            raise Unauthorized(UNKNOWN_TOKEN if token else f"no name has the certificate's subject {subject!r}")
+        return Caller(self._trust, name, self._names[name])
+
+    async def follow(self) -> None:
+        try:
+            await self._follow()
+        finally:  # without updates, no name can be trusted
+            self._trust.until = -inf
+
+    async def _follow(self) -> None:
+        known = -1
+        while True:
+            try:
+                news = await self._store.names(known, follower=self._id)
+            except RequestError:  # the node is down; its last answer expires by itself
+                known = -1
+                self.has_asked.set()
+                await asyncio.sleep(AGAIN_S)
+            else:
+                self._hear(news)
+                known = news.number
+                self.has_asked.set()
+
+    def _hear(self, news: NamesNews) -> None:
+        """Apply the node's answer. A node that has just started may be behind this process, and confirms nothing."""
+        until = self._trust.until if news.trusted_until == -inf else news.trusted_until
+        if news.number > self._number:
+            self._number, self._names = decode_names(news.row)
+            names = self._names.items()
+            self._credentials = {digest: name for name, known in names for digest, _date in known.tokens}
+            self._credentials.update((known.subject, name) for name, known in names if known.subject)
+            self._trust.until = -inf  # all callers are looked up again
+            self._trust = Trust(until)
+            self._review()
+        else:
+            self._trust.until = until
+
+    async def review(self) -> None:
+        while True:
+            await asyncio.sleep(REVIEW_S)
+            self._review()
+
+    def _review(self) -> None:
+        for guard in list(self.guards):
+            guard.review()
+
+    # ---------------------------------------------------------------- the audit log
+
+    def refused(self, error: RequestError, name: str, **facts: Any) -> None:
+        """Report a refusal to the audit log, unless there are too many."""
+        second = int(boottime())
+        if second != self._second:
+            self._second = second
+            self._refusals.clear()
+        self._refusals[name] += 1
+        if self._refusals[name] > REFUSALS_A_SECOND:
+            self._left_out[name] += 1
+            return
+        facts.update(code=error.code, reason=str(error), left_out=self._left_out.pop(name, 0))
+        self.report({"event": "refused", "name": name, **facts})
+
+    def report(self, event: Mapping[str, Any]) -> None:
+        """Send an event to the node's audit log. If the node is down, it goes to this process's own log."""
+        task = asyncio.get_running_loop().create_task(self._report(event))
+        self._reports.add(task)
+        task.add_done_callback(self._reports.discard)
+
+    async def _report(self, event: Mapping[str, Any]) -> None:
+        try:
+            await self._store.audit(event)
+        except RequestError:
+            _logger.warning("the node did not take a line for the audit log: %r", event)
+
+    async def reported(self) -> None:
+        """Wait until all pending reports are sent."""
+        await asyncio.gather(*self._reports)

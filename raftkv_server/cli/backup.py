@@ -1,0 +1,144 @@
+"""`raftkv backup` and `raftkv restore`: save a node's data to a file, and load it again."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated
+
+import typer
+from rich.console import Console
+from rich.progress import BarColumn, DownloadColumn, TimeRemainingColumn
+from rich.progress import Progress as Bar
+
+from raftkv_core.config import Config, load_config
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_server.node.storage.backup import Backup, Progress, read_backup
+from raftkv_server.node.storage.backup import backup as make_backup
+from raftkv_server.node.storage.backup import restore as make_restore
+from raftkv_server.node.storage.revisions import moment
+
+__all__ = ["MinRevision", "ShortRevisions", "backup", "restore", "show_progress"]
+
+ConfigPath = Annotated[
+    Path, typer.Option("--config", "-c", help="The node's configuration file.", show_default=False)
+]
+
+MinRevision = Annotated[
+    int | None,
+    typer.Option(
+        "--min-revision",
+        help="Start above this revision: the highest that any cluster with this data has reached.",
+        min=0,
+        max=(1 << 53) - 1,  # larger numbers lose digits in programs that read JSON numbers as floats
+        show_default=False,
+    ),
+]
+
+ShortRevisions = Annotated[
+    bool,
+    typer.Option(
+        "--short-revisions",
+        help="Keep revisions below 10^14, for clients in Lua such as APISIX. Fencing tokens stay safe only if no "
+        "cluster with this data was restored or recovered without this option, or averaged over 16,384 writes a "
+        "second.",
+    ),
+]
+
+
+def backup(
+    file: Annotated[
+        Path, typer.Argument(help="Where to write the backup; - is standard output.", show_default=False)
+    ],
+    config: ConfigPath,
+    force: Annotated[bool, typer.Option("--force", help="Replace FILE if it exists.")] = False,
+    stale: Annotated[
+        bool, typer.Option("--stale", help="Back up this node's data even if it may lack acknowledged writes.")
+    ] = False,
+) -> None:
+    """Save a running node's data to a file. The node keeps serving.
+
+    The backup contains every write that was acknowledged before the command began. A node that cannot reach a
+    majority of the members cannot guarantee that; it refuses, unless --stale is given.
+
+    The file appears once it is complete and synced. It holds the data as of one moment, and the idempotency keys.
+    Older values cannot be read after a restore, but the file contains them as long as the store keeps them, deleted
+    values included: protect the file like the data.
+    """
+    to_output = str(file) == "-"
+    if file.exists() and not force and not to_output:
+        raise ConfigError(f"{file} exists; choose another file, or pass --force")
+    resolved, _registry = _resolve(config)
+    with TemporaryDirectory() if to_output else nullcontext() as folder:
+        path = file if folder is None else Path(folder, "backup")
+        with show_progress("backup") as progress:
+            made = asyncio.run(make_backup(resolved, path, progress, stale=stale))
+        if to_output:  # only once it is complete
+            with path.open("rb") as whole:
+                shutil.copyfileobj(whole, sys.stdout.buffer)
+    header = made.header
+    about = f"revision {header.revision}, {header.length_bytes:,} bytes, cluster {header.cluster_id.hex()}"
+    typer.echo(f"{'backup' if to_output else file}: {about}", err=to_output)
+    _say_age(made, err=to_output)
+
+
+def restore(
+    file: Annotated[Path, typer.Argument(help="A backup.", show_default=False)],
+    config: ConfigPath,
+    min_revision: MinRevision = None,
+    short_revisions: ShortRevisions = False,
+) -> None:
+    """Create a data directory from a backup; then start the node with `raftkv serve` and the same configuration.
+
+    The data directory must be empty. If the members of a cluster start together (`cluster.members`), run this on each
+    of them, with the same file and the same options. New revisions start far above those in the
+    backup, so older revisions cannot be read, and nodes that still hold the old data cannot join. The new revisions
+    are derived from the clock: if it is behind the backup's, --min-revision is required.
+    """
+    resolved, registry = _resolve(config)
+    with show_progress("restore") as progress:
+        meta = make_restore(resolved, registry, file, progress, min_revision=min_revision, short=short_revisions)
+    typer.echo(f"{resolved.node.data_dir}: {meta.state.keys:,} keys as of revision {meta.state.revision}")
+    _say_age(read_backup(file))
+    if others := [node_id for node_id in resolved.cluster.members if node_id != resolved.node.id]:
+        how = ", with the same options," if short_revisions or min_revision is not None else ""
+        typer.echo(f"Restore the same file on {', '.join(others)} too{how} before you start the nodes.")
+    if not resolved.node.bootstrap:
+        unless = " If another member has it, change nothing here." if others else ""
+        typer.echo(f"For the first start, one node needs node.bootstrap = true, or BOOTSTRAP=true.{unless}")
+
+
+def _say_age(backup: Backup, *, err: bool = False) -> None:
+    """Print which acknowledged writes the backup may lack, if it was made with --stale."""
+    if backup.label is None:
+        return
+    made_s, complete_s = backup.label
+    made = f"The backup was made at {moment(made_s)} on a node that could not reach a majority"
+    if complete_s == made_s:
+        typer.echo(f"The backup has every write that was acknowledged before {moment(made_s)}.", err=err)
+    elif complete_s is not None:
+        typer.echo(f"{made}, and may lack writes that were acknowledged after {moment(complete_s)}.", err=err)
+    else:
+        typer.echo(f"{made} since its start, and may lack acknowledged writes of any age.", err=err)
+
+
+def _resolve(path: Path) -> tuple[Config, Registry]:
+    registry = Registry.discover()
+    return load_config(path, registry=registry).config, registry
+
+
+@contextmanager
+def show_progress(what: str) -> Iterator[Progress]:
+    """Show a progress bar on a terminal, and nothing elsewhere: cron would mail it."""
+    if not sys.stderr.isatty():
+        yield lambda _done, _total: None
+        return
+    with Bar(what, BarColumn(), DownloadColumn(), TimeRemainingColumn(), console=Console(stderr=True)) as bar:
+        task = bar.add_task(what, total=None)  # the bar pulses until the length is known
+        yield lambda done, total: bar.update(task, completed=done, total=total)

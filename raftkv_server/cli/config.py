@@ -1,0 +1,136 @@
+"""`raftkv config new|secret|check|show`."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from raftkv_core.config import load_config
+from raftkv_core.config.checks import check_machine, load_selected
+from raftkv_core.config.cluster_secret import make_secret
+from raftkv_core.config.text import as_tables, fresh_cluster_id, render, show
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_server.cli.lazy import installed_plugins, names_of
+from raftkv_server.cli.up.layout import consensus_engines
+from raftkv_server.process.datadir import Layout
+from raftkv_server.process.join_credentials import check_join_files
+
+__all__ = ["app"]
+
+app = typer.Typer(add_completion=False, help="Write, check and show configuration files.")
+
+_SECRET = "cluster.secret"  # noqa: S105 - the name of its file
+_TITLE = """\
+raftkv: configuration of node {node}, written by `raftkv config new`.
+Every key is listed; those that are commented out show their default. An environment variable
+RAFTKV_<SECTION>__<KEY> overrides this file: RAFTKV_LOG__SYNC, RAFTKV_STORAGE__LMDB__MAP_SIZE.
+Check it with `raftkv config check`, start the node with `raftkv serve`."""
+
+
+@app.command()
+def new(
+    path: Annotated[Path, typer.Argument(metavar="FILE", help="Where to write; - is standard output.")] = Path(
+        "raftkv.toml"
+    ),
+    node_id: Annotated[str, typer.Option("--node-id", help="The node's id, unique in its cluster.")] = "node1",
+    storage: Annotated[
+        str,
+        typer.Option(
+            help="Storage engine. Default: lmdb if it is installed, else memory.", autocompletion=names_of("storage")
+        ),
+    ] = "",
+    consensus: Annotated[str, typer.Option(help="Consensus engine.", autocompletion=names_of("consensus"))] = "solo",
+    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
+) -> None:
+    """Write a commented configuration file for the first node of a new cluster."""
+    values: dict[str, Any] = {
+        "cluster.name": "raftkv",
+        "cluster.id": fresh_cluster_id(),
+        "node.id": node_id,
+        "node.data_dir": "data",
+        "node.bootstrap": True,
+        "consensus.use": consensus,
+    }
+    if storage:
+        values["storage.use"] = storage
+    registry = installed_plugins()
+    shared = str(path) != "-" and consensus in consensus_engines(registry)
+    if shared:
+        values["cluster.secret_file"] = _SECRET
+    text = render(registry, values, title=_TITLE.format(node=node_id))
+    if str(path) == "-":
+        typer.echo(text, nl=False)
+        return
+    try:
+        with path.open("w" if force else "x", encoding="utf-8") as file:
+            file.write(text)
+    except FileExistsError:
+        raise ConfigError(f"{path} exists; pass --force to overwrite it, with a new cluster id") from None
+    if shared and make_secret(path.parent / _SECRET):
+        typer.echo(f"wrote {path.parent / _SECRET}; copy it to every node of the cluster")
+    typer.echo(f"wrote {path}; start the node with: raftkv serve {path}")
+
+
+@app.command()
+def secret(
+    path: Annotated[Path, typer.Argument(metavar="FILE", help="Where to write.")] = Path(_SECRET),
+) -> None:
+    """Create the secret of a cluster. Run this once, then copy the file to every node.
+
+    Only the file's owner can read it. An existing file is not changed.
+    """
+    if make_secret(path):
+        typer.echo(f"wrote {path}; copy it to every node, and set cluster.secret_file to its path")
+    else:
+        typer.echo(f"{path} exists and was not changed")
+
+
+@app.command()
+def check(
+    path: Annotated[Path, typer.Argument(metavar="FILE", help="The configuration file.")],
+) -> None:
+    """Check a configuration file as `raftkv serve` would, together with the environment variables.
+
+    This loads the selected plugins, so it finds missing libraries. It also finds unusable token, secret and
+    certificate files. It starts, writes and builds nothing.
+    """
+    registry = Registry.discover()
+    resolution = load_config(path, registry=registry)
+    config = resolution.config
+    load_selected(config, registry)
+    check_join_files(config.node, Layout(config.node.data_dir))
+    check_machine(config, registry, prepare=False)
+    for warning in resolution.warnings:
+        typer.echo(f"warning: {warning}", err=True)
+    transports = ", ".join(transport.name for transport in config.transports) or "none"
+    typer.echo(
+        f"{path}: ok (storage {config.storage.name}, consensus {config.consensus.name}, transport {transports})"
+    )
+
+
+@app.command("show")
+def show_command(
+    path: Annotated[
+        Path | None, typer.Argument(metavar="FILE", help="The configuration file; without one, the defaults.")
+    ] = None,
+    origin: Annotated[bool, typer.Option("--origin", help="Show where each value comes from.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="JSON, for programs.")] = False,
+) -> None:
+    """Show the configuration that `raftkv serve` would use, from file, environment and defaults.
+
+    Secrets are masked. --json with --origin prints an object with `config` and `origins`.
+    """
+    resolution = load_config(path, registry=Registry.discover())
+    for warning in resolution.warnings:
+        typer.echo(f"warning: {warning}", err=True)
+    if as_json:
+        tables = as_tables(resolution.config)
+        plain = {"config": tables, "origins": resolution.origins} if origin else tables
+        typer.echo(json.dumps(plain, indent=2))
+    else:
+        sys.stdout.write(show(resolution, origins=origin))

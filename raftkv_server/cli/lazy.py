@@ -1,0 +1,157 @@
+"""Commands that `raftkv` lists and completes without importing them.
+
+A command is a `CommandPlugin`: a name, a help text, and `load`, the path of one of
+- a `typer.Typer` with one command, or with several (a group, like `raftkv config`);
+- a plain function with typer's annotations;
+- a click command.
+
+The module is imported when the command runs, or when its own help or completion is requested. To exit with a status
+other than 0, a command raises `typer.Exit(code)` or a `RaftkvError` (`cli/errors.py` lists the codes).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
+
+import typer
+import typer.main
+from typer.core import TyperCommand, TyperGroup
+
+from raftkv_core._util.suggest import did_you_mean
+from raftkv_core.errors import PluginError
+
+if TYPE_CHECKING:
+    from raftkv_core.hookspecs import CommandPlugin
+    from raftkv_core.registry import Registry
+
+__all__ = ["LazyGroup", "at_hand", "installed_plugins", "names_of"]
+
+UsageError: type[Any] = typer.BadParameter.__mro__[1]
+"""click's UsageError. Newer typers bundle click and older ones depend on it; this finds the class in both."""
+
+AT_HAND: Final = "raftkv_transport_http_falcon.commands"
+"""Module that lists the client commands shipped with `raftkv`. Scripts call them often, so they are imported
+directly: discovering all plugins takes longer than a request to a node."""
+
+_DISABLED: Final = "RAFTKV_PLUGINS__DISABLED"
+_ELSEWHERE = {"set": "put", "rm": "delete", "del": "delete", "remove": "delete", "list": "ls", "start": "serve"}
+"""Maps commands of other stores to ours, for which suggestions by spelling would be wrong."""
+
+_COMPLETION_OPTIONS = {"install_completion", "show_completion"}
+
+
+def installed_plugins() -> Registry:
+    """Return the plugins, except those that the environment disables, so that a harmful one can be switched off."""
+    from raftkv_core.registry import Registry  # noqa: PLC0415 - client commands do not need it
+
+    disabled = os.environ.get(_DISABLED, "")
+    return Registry.discover([name.strip() for name in disabled.split(",") if name.strip()])
+
+
+def names_of(kind: str) -> Callable[[str], list[str]]:
+    """Return a completer for `autocompletion=` that offers the installed plugins of one kind."""
+
+    def complete(incomplete: str) -> list[str]:
+        return [name for name in installed_plugins().names(kind) if name.startswith(incomplete)]
+
+    return complete
+
+
+def at_hand(name: str) -> Any:
+    """Return a client command without plugin discovery, or None.
+
+    Also returns None if any plugin is disabled, because that plugin may be the one that provides the command.
+    """
+    if os.environ.get(_DISABLED):
+        return None
+    try:
+        listed = import_module(AT_HAND).COMMANDS
+    except ModuleNotFoundError:
+        return None
+    for known, load, _help in listed:
+        if known == name:
+            module, _, attribute = load.partition(":")
+            return as_command(getattr(import_module(module), attribute))
+    return None
+
+
+class LazyCommand(TyperCommand):
+    """Knows a command's name and help; imports the command when it is invoked."""
+
+    def __init__(self, plugin: CommandPlugin, distribution: str) -> None:
+        from raftkv_core.registry.loading import CORE  # noqa: PLC0415
+
+        panel = None if distribution == CORE else f"Commands of {distribution}"
+        super().__init__(name=plugin.name, help=plugin.help, rich_help_panel=panel)
+        self._plugin = plugin
+        self._distribution = distribution
+
+    def make_context(self, info_name: str | None, args: list[str], parent: Any = None, **extra: Any) -> Any:
+        from raftkv_core.registry.loading import load_object  # noqa: PLC0415
+
+        command = as_command(load_object(self._plugin, self._distribution))
+        command.name = self.name
+        if not isinstance(command, TyperCommand.__mro__[1] | TyperGroup):  # from another copy of click
+            info_name, parent = f"{parent.command_path} {info_name}" if parent else info_name, None
+        return command.make_context(info_name, args, parent=parent, **extra)
+
+
+def as_command(loaded: Any) -> Any:
+    """Convert any object that `load` may name into a click command."""
+    if callable(getattr(loaded, "make_context", None)):
+        return loaded
+    app = loaded
+    if not isinstance(app, typer.Typer):
+        app = typer.Typer(add_completion=False)
+        app.command()(loaded)
+    command = typer.main.get_command(app)
+    command.params = [param for param in command.params if param.name not in _COMPLETION_OPTIONS]
+    return command
+
+
+class LazyGroup(TyperGroup):
+    """The root command. It knows the core's commands, and discovers plugins only when it needs another one."""
+
+    def __init__(self, **attributes: Any) -> None:
+        from raftkv_core.registry.loading import CORE  # noqa: PLC0415
+        from raftkv_server.cli.plugin import COMMANDS  # noqa: PLC0415 - client commands do not need it
+
+        super().__init__(**attributes)
+        self.commands = {plugin.name: LazyCommand(plugin, CORE) for plugin in COMMANDS}
+        self._registry: Registry | None = None
+
+    def list_commands(self, ctx: Any) -> list[str]:  # noqa: ARG002
+        self._discover()
+        return list(self.commands)
+
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        if cmd_name not in self.commands:
+            row = self._discover().find("command", cmd_name)
+            if row is not None and row.status != "ok" and not ctx.resilient_parsing:
+                raise PluginError(f"command {cmd_name!r} of {row.distribution} cannot be used: {row.reason}")
+        return self.commands.get(cmd_name)
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        try:
+            return super().resolve_command(ctx, args)
+        except UsageError as error:
+            broken = [row for row in self._discover().rows if row.kind == "plugin" and row.reason]
+            meant = _ELSEWHERE.get(args[0]) if args else None
+            if meant in self.commands:
+                error.message = f"No such command {args[0]!r}. Did you mean {meant!r}?"
+            elif "Did you mean" not in error.message and args:
+                error.message += did_you_mean(args[0], self.commands)
+            error.message += "".join(f" Not usable: {row.distribution}: {row.reason}." for row in broken)
+            raise
+
+    def _discover(self) -> Registry:
+        if self._registry is None:
+            self._registry = installed_plugins()
+            for plugin in self._registry.commands():
+                row = self._registry.find("command", plugin.name)
+                if row is not None:
+                    self.commands.setdefault(plugin.name, LazyCommand(plugin, row.distribution))
+        return self._registry

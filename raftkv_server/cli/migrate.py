@@ -1,0 +1,82 @@
+"""`raftkv migrate`: switch a sealed cluster's node to another consensus engine, keeping its data."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftkv_core.config import Config, load_config
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_server.cli.confirmation import confirm_by_name
+from raftkv_server.cli.lazy import names_of
+from raftkv_server.cli.offline.migration import SealedNode
+from raftkv_server.cli.offline.migration import migrate as change_engine
+from raftkv_server.process.observability import configure_logging, get_logger
+
+__all__ = ["migrate"]
+
+
+def migrate(
+    config: Annotated[Path, typer.Option("--config", "-c", help="The node's configuration.", show_default=False)],
+    to: Annotated[
+        str,
+        typer.Option(
+            metavar="ENGINE",
+            help="The consensus engine to switch to; may be the current one.",
+            show_default=False,
+            autocompletion=names_of("consensus"),
+        ),
+    ],
+    *,
+    digest: Annotated[
+        str, typer.Option(help="Refuse data with any other digest; `raftkv seal` and the other nodes show it.")
+    ] = "",
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+) -> None:
+    """Switch a stopped node to another consensus engine, after `raftkv seal`.
+
+    Stop all nodes and run this on each of them; then set consensus.use in
+    their configurations and start them. Keys, revisions, history and indexes
+    are kept. If it is interrupted, run it again.
+    """
+    registry = Registry.discover()
+
+    def config_for(engine: str | None) -> Config:
+        options: Mapping[str, str] = {} if engine is None else {"consensus.use": engine}
+        return load_config(config, options=options, registry=registry).config
+
+    now = config_for(None)
+    configure_logging(now.logging, node=now.node.id)
+
+    def confirm(found: SealedNode) -> None:
+        typer.echo(_told(found, to), err=True)
+        if digest and digest.lower() != found.digest:
+            raise ConfigError(
+                f"the digest of this node's data is {found.digest}, not {digest.lower()}; nothing was changed. Find "
+                "out which node differs before you migrate any"
+            )
+        confirm_by_name(found.cluster_name, yes=yes)
+
+    changed = change_engine(config_for, to, registry, get_logger("raftkv.migrate"), confirm)
+    what = f"now uses {to!r}" if changed else f"already uses {to!r} and is not sealed; nothing to do"
+    typer.echo(f"{now.node.data_dir}: {what}")
+    if now.consensus.name != to:
+        typer.echo(f'Set [consensus] use = "{to}" in {config} before you start the node.')
+
+
+def _told(found: SealedNode, to: str) -> str:
+    index, term = found.sealed
+    return "\n".join(
+        (
+            f"{found.node_id}, cluster {found.cluster_name}: from {found.engine} to {to}",
+            f"  sealed at index {index:,}, term {term}",
+            f"  revision {found.revision:,}, {found.keys:,} keys, digest {found.digest}",
+            "  members " + ", ".join(f"{each.node_id} ({each.address})" for each in found.members),
+            f"  history {found.history_id} continues as {found.next_history_id}",
+            "All lines but the first must be the same on every node.",
+        )
+    )

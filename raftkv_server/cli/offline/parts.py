@@ -1,0 +1,81 @@
+"""The parts of a stopped node, for commands that work on its data directory: `raftkv recover` and `raftkv
+migrate`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from raftkv_core.config import Config
+from raftkv_core.errors import DataDirectoryError
+from raftkv_core.interfaces.consensus import Member, Position
+from raftkv_core.interfaces.storage import WriteTransaction
+from raftkv_core.registry import Registry
+from raftkv_server.node.assembly import Assembly, Surroundings
+from raftkv_server.node.storage.snapshot_file import make_storage
+from raftkv_server.process.datadir import DataDirectory
+
+__all__ = ["OfflineParts", "begin_engine", "change_store"]
+
+STOP_S: Final = 5.0
+
+
+def change_store(
+    config: Config, registry: Registry, data: DataDirectory, change: Callable[[WriteTransaction], None]
+) -> None:
+    """Let `change` write to the store before any engine opens it. The change is durable on return."""
+    storage, keeper = make_storage(config, registry, data)
+    try:
+        if keeper is not None:
+            keeper.load()
+        with storage.write() as txn:
+            change(txn)
+            txn.commit()
+        storage.sync()
+        if keeper is not None:
+            keeper.write()
+    finally:
+        storage.close()
+
+
+async def begin_engine(around: Surroundings, members: Sequence[Member], *, begins_log: bool = False) -> None:
+    """Bootstrap the engine at the store's position if `begins_log` (see `Assembly`), else with a new history.
+
+    Raises DataDirectoryError.
+    """
+    opened = OfflineParts(around, begins_log=begins_log)
+    try:
+        base = opened.parts.machine.applied if begins_log else Position(0, 0)
+        await opened.parts.engine.bootstrap(members, base)
+        if opened.failure:
+            raise DataDirectoryError(f"the new engine did not start; run this again: {opened.failure}")
+    finally:
+        await opened.close(durable=False)
+
+
+class OfflineParts:
+    """The parts of a node without its start. `failure` holds the first fatal error."""
+
+    def __init__(self, around: Surroundings, *, begins_log: bool = False) -> None:
+        """`begins_log`: see `Assembly`."""
+        self.failure = ""
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.parts = Assembly(around, fatal=self._fatal, spawn=self._spawn, begins_log=begins_log)
+
+    def _fatal(self, reason: str, error: BaseException | None = None) -> None:  # noqa: ARG002
+        self.failure = self.failure or reason
+
+    def _spawn(self, work: Any, name: str) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(work, name=name)
+        self._tasks.add(task)
+        return task
+
+    async def close(self, *, durable: bool) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self.parts.engine.stop(transfer=False, deadline_s=STOP_S)
+        await self.parts.store.close()
+        await self.parts.committer.close(durable=durable and not self.failure)
+        self.parts.close_storage()

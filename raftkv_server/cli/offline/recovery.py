@@ -1,0 +1,156 @@
+"""Recovery from the loss of the majority: one node's data becomes a new cluster with that node as its only member.
+
+    recover(config, registry, logger, confirm)     # on a stopped node; then start it
+
+It first applies every entry of the surviving log, committed or not, because acknowledged writes may be among them.
+Then the store begins a new history (`fsm.snapshots.epochs`), so that no node of the old one can join and no revision
+is reused. Finally, the engine is bootstrapped with this node alone. After a crash in between, no node can start on
+the directory until `recover` has completed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from raftkv_core.config import Config
+from raftkv_core.config.checks import capabilities
+from raftkv_core.errors import ConfigError, DataDirectoryError
+from raftkv_core.interfaces.consensus import Member, Position
+from raftkv_core.interfaces.storage import WriteTransaction
+from raftkv_core.registry import Registry
+from raftkv_server.cli.offline.parts import OfflineParts, begin_engine, change_store
+from raftkv_server.cli.progress import progress
+from raftkv_server.fsm.snapshots.epochs import begin_new_history
+from raftkv_server.fsm.storage.meta import read_meta
+from raftkv_server.node.assembly import Assembly, Surroundings
+from raftkv_server.node.storage.revisions import check_revisions
+from raftkv_server.process.datadir import DataDirectory
+
+__all__ = ["Survivor", "recover"]
+
+
+@dataclass(frozen=True)
+class Survivor:
+    """The data that one node has of its cluster."""
+
+    node_id: str
+    cluster_name: str
+    history_id: str
+    revision: int
+    keys: int
+    applied: int
+    last: Position
+    """Position of the log's last entry."""
+
+
+def recover(
+    config: Config,
+    registry: Registry,
+    logger: Any,
+    confirm: Callable[[Survivor], None],
+    *,
+    min_revision: int | None = None,
+    short: bool = False,
+) -> Survivor | None:
+    """Make the stopped node of `config` the only member of a new cluster with its data.
+
+    `confirm` is called before anything changes, and raises an exception to refuse. Returns the recovered data, or
+    None if this completed an interrupted recovery, which was confirmed before. New revisions start above
+    `min_revision`. Without it, they are derived from the clock, which must not be behind the data. `short` keeps them
+    below 10^14. Raises ConfigError, DataDirectoryError or StorageError.
+    """
+    if "replicated" not in capabilities(config, registry):
+        raise ConfigError(
+            f"consensus {config.consensus.name!r} has a single node, so there is no majority to lose. Start the "
+            "node, or restore a backup"
+        )
+    with DataDirectory.open(config, recovering=True) as data:
+        around = Surroundings(config, registry, data, logger)
+        survivor: Survivor | None = None
+        if not data.recovery_file.exists():
+            _check_trusted(data)
+            survivor = asyncio.run(_apply_log(around, confirm))
+            _check_trusted(data)  # applying the log may have revealed a difference
+            check_revisions(survivor.revision, min_revision=min_revision, short=short)
+            data.begin_recovery()
+        logger.warning("a new cluster is made of what this node has; what only others had is lost")
+        with progress("beginning a new history"):
+            change_store(config, registry, data, partial(_begin_history, min_revision or 0, short=short))
+            data.clear_engine()
+            node = config.node
+            asyncio.run(begin_engine(around, [Member(node.id, node.raft_advertise or node.raft_bind)]))
+        data.end_recovery()
+        logger.warning("this node is the only member now; start it, and let others join with empty directories")
+        return survivor
+
+
+def _check_trusted(data: DataDirectory) -> None:
+    """Refuse data that differed from the other members'."""
+    if data.faulty:
+        raise DataDirectoryError(
+            f"{data.path} cannot be recovered: {data.faulty}. Recover another node of the cluster; if there is "
+            f"none, remove {data.faulty_file} first and check the recovered data"
+        )
+
+
+def _check(opened: OfflineParts) -> None:
+    if opened.failure:
+        raise DataDirectoryError(f"this node cannot be recovered, and nothing was changed: {opened.failure}")
+
+
+async def _apply_log(around: Surroundings, confirm: Callable[[Survivor], None]) -> Survivor:
+    with progress("reading the data"):
+        opened = OfflineParts(around)
+    done = False
+    try:
+        parts = opened.parts
+        log = await parts.surviving_log()
+        if log is None:
+            raise ConfigError(
+                f"consensus {around.config.consensus.name!r} does not expose its log, so this node cannot be "
+                "recovered"
+            )
+        if not parts.machine.history_id and not log.begun:
+            raise DataDirectoryError(
+                f"{around.data.path} holds no cluster data; there is nothing to recover. Start it as a new node"
+            )
+        confirm(_survivor(around, parts, log.last))
+        with progress("applying the log") as say:
+            async for entries in log.read(parts.machine.applied.index + 1):
+                parts.node_machine.apply(entries[0].index - 1, entries)
+                await parts.node_machine.wait_for_room()
+                _check(opened)
+                say(f"applying the log: {parts.machine.applied.index:,} of {log.last.index:,}")
+            if parts.machine.applied.index < log.last.index:
+                raise DataDirectoryError(
+                    f"this node cannot be recovered: the log ends at {log.last.index}, but the store only reaches "
+                    f"{parts.machine.applied.index}; the store is an older copy than the log, so recover another node"
+                )
+            await parts.committer.make_durable(parts.machine.applied.index)
+        _check(opened)
+        done = True
+        return _survivor(around, parts, log.last)
+    finally:
+        await opened.close(durable=done)
+
+
+def _survivor(around: Surroundings, parts: Assembly, last: Position) -> Survivor:
+    machine = parts.machine
+    return Survivor(
+        around.config.node.id,
+        around.config.cluster.name,
+        machine.history_id.hex(),
+        machine.revision,
+        machine.state.keys,
+        machine.applied.index,
+        last,
+    )
+
+
+def _begin_history(min_revision: int, txn: WriteTransaction, *, short: bool) -> None:
+    if read_meta(txn).identity.history_id:
+        begin_new_history(txn, min_revision, short=short)

@@ -1,0 +1,103 @@
+"""`raftkv plugins`: list the installed plugins, their capabilities and their errors."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftkv_core.errors import ConfigError, PluginError
+from raftkv_core.hookspecs import ConsensusPlugin
+from raftkv_core.registry import PluginRow, Registry
+from raftkv_server.cli.lazy import installed_plugins
+
+__all__ = ["plugins"]
+
+_TOLD = ("kind", "name", "distribution", "version", "capabilities", "status", "reason", "summary")
+"""The keys of each plugin in JSON."""
+_COLOURS = {"ok": "green", "disabled": "yellow", "incomplete": "yellow"}
+
+
+def plugins(
+    as_json: Annotated[bool, typer.Option("--json", help="A JSON list, for programs.")] = False,
+    config: Annotated[
+        Path | None, typer.Option("--config", help="Apply `[plugins]` of this configuration file.")
+    ] = None,
+) -> None:
+    """List the installed plugins and their errors.
+
+    Capabilities apply to default settings. An unusable plugin only matters to a configuration that selects it. This
+    command does not load engines; `raftkv config check` loads those that a file selects.
+    """
+    registry = installed_plugins()
+    if config is not None:
+        from raftkv_core.config.loading import choose_plugins  # noqa: PLC0415
+
+        choose_plugins(config, os.environ, registry)
+    rows = [_checked(row, registry) for row in registry.rows]
+    if as_json:
+        typer.echo(json.dumps([{name: getattr(row, name) for name in _TOLD} for row in rows], indent=2))
+    else:
+        _print_table(rows)
+
+
+def _checked(row: PluginRow, registry: Registry) -> PluginRow:
+    """Check the settings of a plugin too. Other commands skip this because it is slow."""
+    from raftkv_core.config.loading import settings_of  # noqa: PLC0415
+
+    if row.status == "ok" and row.kind not in {"command", "plugin"}:
+        plugin = registry.plugin(row.kind, row.name)
+        try:
+            settings_of(plugin)
+            if isinstance(plugin, ConsensusPlugin) and row.capabilities:  # so the defaults are valid
+                plugin.check(plugin.settings())
+        except PluginError as error:
+            return replace(row, status="broken", reason=str(error))
+        except ConfigError as error:
+            return replace(row, status="incomplete", reason=str(error))
+    return row
+
+
+def _print_table(rows: list[PluginRow]) -> None:
+    from rich.console import Console  # noqa: PLC0415  (slow to import, and `--json` does not need it)
+    from rich.table import Table  # noqa: PLC0415
+    from rich.text import Text  # noqa: PLC0415
+
+    table = Table(box=None, pad_edge=False)
+    for title in ("kind", "name", "distribution", "version", "status", "capabilities"):
+        table.add_column(title, overflow="fold")
+    faults = []
+    for row in _folded(rows):
+        status = Text(row.status, style=_COLOURS.get(row.status, "red"))
+        capabilities = Text(" ".join(row.capabilities) or "-")
+        table.add_row(row.kind, Text(row.name), row.distribution, row.version, status, capabilities)
+        if row.reason:
+            faults.append(f"{row.kind} {row.name} ({row.distribution}): {row.reason}")
+    console = Console(highlight=False)
+    if not console.is_terminal:
+        console.width = 1_000  # a pipe has no width, and wrapped lines are hard to parse
+    console.print(table)
+    if faults:
+        console.print()
+    for fault in faults:
+        console.print(Text(fault), soft_wrap=True)
+
+
+def _folded(rows: list[PluginRow]) -> list[PluginRow]:
+    """Merge the working commands of each distribution into one row."""
+    working = [row for row in rows if row.kind == "command" and row.status == "ok"]
+    names = {
+        row.distribution: " ".join(each.name for each in working if each.distribution == row.distribution)
+        for row in working
+    }
+    shown = []
+    for row in rows:
+        if row not in working:
+            shown.append(row)
+        elif row.distribution in names:
+            shown.append(replace(row, name=names.pop(row.distribution)))
+    return shown

@@ -1,0 +1,78 @@
+"""`raftkv recover`: start a new cluster from one node after the majority of the old one is lost for good."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftkv_core.config import load_config
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_server.cli.backup import MinRevision, ShortRevisions
+from raftkv_server.cli.confirmation import confirm_by_name
+from raftkv_server.cli.offline.recovery import Survivor
+from raftkv_server.cli.offline.recovery import recover as make_cluster
+from raftkv_server.process.observability import configure_logging, get_logger
+
+__all__ = ["recover"]
+
+
+def recover(
+    config: Annotated[
+        Path,
+        typer.Option("--config", "-c", help="The configuration of the surviving node.", show_default=False),
+    ],
+    *,
+    force_new_cluster: Annotated[
+        bool, typer.Option("--force-new-cluster", help="Create the cluster. Without it, only show the node's data.")
+    ] = False,
+    min_revision: MinRevision = None,
+    short_revisions: ShortRevisions = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+) -> None:
+    """Make a stopped node the only member of a new cluster, with its data.
+
+    Use this only when the majority of the members is lost for good: every
+    acknowledged write that did not reach this node is lost. If several nodes
+    survive, choose the one whose log ends with the highest term, and among
+    those the one with the highest index. New revisions start far above the old
+    ones. They are derived from the clock: if it is behind the data,
+    --min-revision is required.
+    """
+    registry = Registry.discover()
+    resolved = load_config(config, registry=registry).config
+    configure_logging(resolved.logging, node=resolved.node.id)
+
+    def confirm(found: Survivor) -> None:
+        typer.echo(_told(found), err=True)
+        if not force_new_cluster:
+            raise ConfigError(
+                "nothing was changed. Compare the other surviving nodes, then pass --force-new-cluster on the one "
+                "whose log ends with the highest term, and among those at the highest index"
+            )
+        confirm_by_name(found.cluster_name, yes=yes)
+
+    found = make_cluster(
+        resolved, registry, get_logger("raftkv.recover"), confirm, min_revision=min_revision, short=short_revisions
+    )
+    what = "completed an interrupted recovery" if found is None else f"{found.keys:,} keys as of {found.revision:,}"
+    typer.echo(
+        f"{resolved.node.data_dir}: {what}; start the node with `raftkv serve {config}`, then add others with new "
+        "node ids and empty data directories"
+    )
+
+
+def _told(found: Survivor) -> str:
+    return "\n".join(
+        (
+            f"{found.node_id}, cluster {found.cluster_name}, history {found.history_id or 'not begun'}",
+            f"  revision {found.revision:,}, {found.keys:,} keys, applied up to {found.applied:,}",
+            f"  the log ends at {found.last.index:,}, term {found.last.term}",
+            "The new cluster starts with this data and this node as its only member. Acknowledged writes that are "
+            "not in this log are lost.",
+            "Never start the other members on their old data: the new cluster refuses them. They can join with empty "
+            "data directories.",
+        )
+    )

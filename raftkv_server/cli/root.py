@@ -1,0 +1,54 @@
+"""`raftkv` itself: the options before a command, and the choice of the command."""
+
+from __future__ import annotations
+
+import os
+from typing import Annotated, Any, Final
+
+import typer
+import typer.main
+
+from raftkv_core import __version__
+from raftkv_server.cli.lazy import LazyGroup, at_hand
+
+__all__ = ["app", "run"]
+
+_SETTINGS: Final[dict[str, Any]] = {"help_option_names": ["-h", "--help"]}
+
+app = typer.Typer(
+    name="raftkv",
+    cls=LazyGroup,
+    help="A strongly consistent, durable, replicated key-value store.",
+    epilog="Exit codes: 0 done, 1 error, 2 configuration or usage, 3 data directory, 4 not applied (safe to retry), "
+    "5 outcome unknown, 6 node stopped itself, 7 lock held by another client, 130 interrupted.",
+    context_settings=_SETTINGS,
+)
+
+
+def _show_version(value: bool) -> None:
+    if value:
+        typer.echo(f"raftkv {__version__}")
+        raise typer.Exit
+
+
+@app.callback()
+def root(
+    debug: Annotated[bool, typer.Option("--debug", help="Show a traceback with an error.")] = False,
+    _version: Annotated[
+        bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version.")
+    ] = False,
+) -> None:
+    if debug:
+        os.environ["RAFTKV_DEBUG"] = "1"
+
+
+def run(words: list[str]) -> Any:
+    """Run a command line. Return the command's return value or its exit code; other exceptions pass through."""
+    command = at_hand(words[0]) if words else None
+    path = "raftkv" if command is None else f"raftkv {words.pop(0)}"
+    return (command or typer.main.get_command(app)).main(
+        words or ([] if command else ["--help"]),  # `raftkv` alone shows the help
+        prog_name=path,
+        standalone_mode=False,
+        **_SETTINGS,
+    )

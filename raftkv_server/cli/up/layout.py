@@ -1,0 +1,369 @@
+"""The folder in which `raftkv up` keeps its nodes, and their configuration files.
+
+    D/lock                 held while `raftkv up` runs here
+    D/node1/raftkv.toml    the node's configuration; `raftkv serve` can start the node with it
+    D/node1/data/          its data directory
+    D/node1/cluster.secret the secret that members prove to each other; the same in each node's folder
+    D/node1/node.log       output of its processes
+
+The first run writes these files. Later runs keep its choices, and rewrite a configuration file only to change
+ports; everything else that a user set in it stays.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec import Struct
+
+from raftkv_core._util.files import write_file
+from raftkv_core._util.schema import leaves
+from raftkv_core.addresses import Address
+from raftkv_core.config import Config, NodeSettings, load_config
+from raftkv_core.config.cluster_secret import fresh_secret
+from raftkv_core.config.sources import SHORT_VARIABLES, File, variable
+from raftkv_core.config.text import fresh_cluster_id, render
+from raftkv_core.errors import ConfigError, DataDirectoryError
+from raftkv_core.registry import Registry
+from raftkv_server.process.datadir import DirectoryLock, Layout
+
+__all__ = ["HTTP_PORT", "Node", "Wanted", "consensus_engines", "lay_out", "wipe"]
+
+HTTP_PORT: Final = 8080
+_RAFT: Final = NodeSettings().raft_bind
+_UNPRIVILEGED: Final = 1024
+
+_CONFIG: Final = "raftkv.toml"
+_DATA: Final = "data"
+_MANAGEMENT: Final = "transport.http.management_bind"
+_ETCD: Final = "transport.etcd.bind"
+_LOG: Final = "node.log"
+_SEGMENT: Final = "16MiB"
+"""The smallest allowed size: all nodes preallocate two segments each at start, on one disk."""
+_SECRET: Final = "cluster.secret"  # noqa: S105 - the name of its file
+_OURS: Final = frozenset({_CONFIG, _DATA, _SECRET, _LOG, f"{_LOG}.1"})
+_TITLE: Final = """\
+raftkv: {node}, {of} on this machine, written by `raftkv up`.
+`raftkv serve` with this file starts this node alone. Every key is listed; those that are
+commented out show their default. Your changes stay: only `raftkv up --http-port`, `--management-port`
+and `--etcd-port` rewrite this file, to change addresses."""
+
+
+@dataclass(frozen=True)
+class Wanted:
+    """The options of the command line. None keeps the existing cluster's value, or takes the default for a new
+    one."""
+
+    nodes: int | None = None
+    storage: str | None = None
+    consensus: str | None = None
+    http_port: int | None = None
+    management_port: int | None = None
+    restored: bool = False
+    """All nodes start with the data of a backup."""
+    etcd_port: int | None = None
+
+    @property
+    def offset(self) -> int:
+        """How far the first node's ports are shifted from their defaults."""
+        return (self.http_port or HTTP_PORT) - HTTP_PORT
+
+
+@dataclass(frozen=True)
+class Node:
+    """One node's folder and resolved configuration."""
+
+    directory: Path
+    config: Config
+    warnings: list[str]
+
+    @property
+    def name(self) -> str:
+        return self.config.node.id
+
+    @property
+    def config_file(self) -> Path:
+        return self.directory / _CONFIG
+
+    @property
+    def log_file(self) -> Path:
+        return self.directory / _LOG
+
+
+def consensus_engines(registry: Registry) -> list[str]:
+    """Return the installed engines that replicate with their default settings."""
+    return [
+        row.name
+        for row in registry.rows
+        if row.kind == "consensus" and row.status == "ok" and "replicated" in row.capabilities
+    ]
+
+
+def lay_out(root: Path, wanted: Wanted, registry: Registry, environ: Mapping[str, str]) -> list[Node]:
+    """Return the nodes of the cluster in `root`, creating it if necessary. The caller holds the lock of `root`."""
+    directories = _node_directories(root)
+    conflict = _conflict(directories, wanted) if directories else ""
+    if conflict and not any(Layout(directory / _DATA).holds_data() for directory in directories):
+        wipe(root)  # it has never run, so its choices can still change
+        directories = []
+    elif conflict:
+        raise ConfigError(conflict)
+    if directories:
+        _move_ports(directories, wanted, registry)
+    else:
+        directories = _begin(root, wanted, registry)
+    return [_load(directory, registry, environ) for directory in directories]
+
+
+def wipe(root: Path) -> None:
+    """Remove the nodes in `root`, if `raftkv up` made them and none of them is running. Nothing else is removed."""
+    found = sorted(path for path in root.glob("node*") if re.fullmatch(r"node\d+", path.name))
+    for path in found:
+        _check_ours(path)
+    with ExitStack() as locks:
+        for path in found:
+            if (path / _DATA).exists():
+                locks.callback(DirectoryLock.acquire(Layout(path / _DATA)).close)
+        for path in found:
+            shutil.rmtree(path)
+
+
+def _check_ours(path: Path) -> None:
+    """Raise DataDirectoryError if the folder holds anything that `raftkv up` did not create."""
+    remedy = f"so --fresh removed nothing in {path.parent}; move it away or choose another --data-dir"
+    if path.is_symlink() or not path.is_dir():
+        raise DataDirectoryError(f"{path} is not a folder that raftkv up created, {remedy}")
+    names = _names(path)
+    if foreign := sorted(names - _OURS):
+        raise DataDirectoryError(f"{path} holds {foreign[0]!r}, which raftkv up did not create, {remedy}")
+    if names - {_SECRET} and _CONFIG not in names:
+        raise DataDirectoryError(f"{path} holds no {_CONFIG}, {remedy}")
+    data = Layout(path / _DATA)
+    known = {each.name for each in vars(data).values() if each.parent == data.path}
+    if data.path.exists() and (foreign := sorted(_names(data.path) - known)):
+        raise DataDirectoryError(f"{data.path} holds {foreign[0]!r}, which raftkv did not create, {remedy}")
+
+
+def _names(folder: Path) -> set[str]:
+    """Return the names in a folder. A temporary file left by a crash counts as the file it was to replace."""
+    return {each.name.removesuffix(".new") for each in folder.iterdir()}
+
+
+def _node_directories(root: Path) -> list[Path]:
+    """Return the node folders in order, or [] for a new cluster. Raise DataDirectoryError for an incomplete one."""
+    directories: list[Path] = []
+    while (path := root / f"node{len(directories) + 1}").joinpath(_CONFIG).exists():
+        directories.append(path)
+    if not directories and path.exists() and _names(path) - {_SECRET}:  # a crash may leave the secret alone
+        raise DataDirectoryError(
+            f"{path} is not empty and holds no {_CONFIG}; move it away, or choose another --data-dir"
+        )
+    return directories
+
+
+# creating a cluster
+
+
+def _begin(root: Path, wanted: Wanted, registry: Registry) -> list[Path]:
+    count, consensus = _size(wanted, registry)
+    names = [f"node{number}" for number in range(1, count + 1)]
+    shared: dict[str, Any] = {
+        "cluster.name": "raftkv",
+        "cluster.id": fresh_cluster_id(),
+        "consensus.use": consensus,
+        "transport.use": _transports(registry.defaults("transport"), wanted),
+        "log.segment_bytes": _SEGMENT,
+    }
+    if wanted.storage:
+        shared["storage.use"] = wanted.storage
+    if count > 1:
+        shared |= {"cluster.members": names, "cluster.secret_file": _SECRET}
+    texts = []
+    for number, name in enumerate(names):
+        values = {**shared, "node.id": name, "node.data_dir": _DATA, "node.bootstrap": number == 0}
+        values |= _addresses(values, wanted, number, registry)
+        texts.append(_text(root / name, count, values, registry))
+    secret = fresh_secret()
+    for name, text in reversed(list(zip(names, texts, strict=True))):  # node1 last: it marks the cluster complete
+        (root / name).mkdir(mode=0o700, parents=True, exist_ok=True)
+        if count > 1:
+            write_file(root / name / _SECRET, secret)
+        (root / name / _CONFIG).write_text(text, encoding="utf-8")
+    return [root / name for name in names]
+
+
+def _transports(used: Sequence[str], wanted: Wanted) -> list[str]:
+    return [*used, "etcd"] if wanted.etcd_port is not None and "etcd" not in used else [*used]
+
+
+def _size(wanted: Wanted, registry: Registry) -> tuple[int, str]:
+    """Return the number of nodes and their consensus engine."""
+    replicated = consensus_engines(registry)
+    if wanted.consensus is not None:
+        registry.consensus(wanted.consensus)
+        count = wanted.nodes or (3 if wanted.consensus in replicated else 1)
+        consensus = wanted.consensus
+    else:
+        count = wanted.nodes or (3 if replicated else 1)
+        consensus = replicated[0] if replicated and count > 1 else "solo"
+    if count > 1 and consensus not in replicated:
+        remedy = f"--consensus {replicated[0]}" if replicated else "install an engine that does"
+        raise ConfigError(
+            f"--nodes {count}: consensus {consensus!r} does not replicate, so it runs one node; "
+            f"use --nodes 1, or {remedy}"
+        )
+    return count, consensus
+
+
+def _text(directory: Path, count: int, values: Mapping[str, Any], registry: Registry) -> str:
+    of = f"one of {count} nodes" if count > 1 else "the only node"
+    title = _TITLE.format(node=directory.name, of=of)
+    return render(registry, values, title=title)
+
+
+# an existing cluster
+
+
+def _conflict(directories: list[Path], wanted: Wanted) -> str:
+    """Return an error message if the options ask for a different cluster than the existing one, or ""."""
+    first = _values(directories[-1])  # after a restore, the first node's file lists only that node
+    root, members = directories[0].parent, list(first.get("cluster.members", ())) or [first.get("node.id")]
+    if wanted.restored:
+        return f"--restore starts a new cluster, but {root} holds one; choose another --data-dir, or pass --fresh"
+    for asked, what, there in (
+        (wanted.nodes, "--nodes", len(members)),
+        (wanted.storage, "--storage", first.get("storage.use")),
+        (wanted.consensus, "--consensus", first.get("consensus.use")),
+    ):
+        if asked is not None and there is not None and asked != there:
+            remedy = (
+                f"{what} {asked}: {root} holds a cluster with {what} {there}; omit the option to continue with it, "
+                "choose another --data-dir, or start over with --fresh, which removes its data"
+            )
+            if what == "--consensus":
+                remedy += (
+                    f". To keep the data and change to {asked!r}, run raftkv seal and raftkv migrate, then set "
+                    f'use = "{asked}" in each {_CONFIG}'
+                )
+            return remedy
+    if len(directories) != len(members):
+        return (
+            f"{root} holds {len(directories)} of the {len(members)} nodes {', '.join(members)}; restore the missing "
+            "folders, or start over with --fresh, which removes the data of all nodes"
+        )
+    return ""
+
+
+def _move_ports(directories: list[Path], wanted: Wanted, registry: Registry) -> None:
+    """Rewrite the configuration files whose ports differ from the requested ones."""
+    if wanted.http_port is None and wanted.management_port is None and wanted.etcd_port is None:
+        return
+    for number, directory in enumerate(directories):
+        values = _values(directory)
+        moved = {"transport.use": _transports(values.get("transport.use", registry.defaults("transport")), wanted)}
+        addresses = _addresses(values | moved, wanted, number, registry)
+        moved |= {key: address for key, address in addresses.items() if _is_asked_for(key, wanted)}
+        if any(values.get(key) != value for key, value in moved.items()):
+            text = _text(directory, len(directories), {**values, **moved}, registry)
+            write_file(directory / _CONFIG, text.encode())
+
+
+def _is_asked_for(key: str, wanted: Wanted) -> bool:
+    """Return whether an option moves this address of an existing cluster."""
+    if key == _ETCD or wanted.http_port is not None:
+        return True
+    return wanted.management_port is not None and key in {_MANAGEMENT, "node.join_addr"}
+
+
+def _values(directory: Path) -> dict[str, Any]:
+    """Return the keys that the node's file sets, by dotted name."""
+    return _flat(File(directory / _CONFIG).table, "")
+
+
+def _flat(table: Mapping[str, Any], prefix: str) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    for key, value in table.items():
+        name = prefix + key
+        is_table = isinstance(value, dict) and name not in {"cluster.members", "cluster.settings"}
+        found |= _flat(value, f"{name}.") if is_table else {name: value}
+    return found
+
+
+def _load(directory: Path, registry: Registry, environ: Mapping[str, str]) -> Node:
+    """Load the file as `raftkv serve` would, but ignore environment variables for keys that differ between nodes."""
+    own = {
+        variable(tuple(key.split(".")))
+        for key in ("node.data_dir", "node.join_addr", *_values(directory))
+        if key.startswith(("cluster.", "node.")) or _is_bind(key)
+    }
+    shared = {name: value for name, value in environ.items() if name not in own and name not in SHORT_VARIABLES}
+    resolution = load_config(directory / _CONFIG, environ=shared, options={}, registry=registry)
+    return Node(directory, resolution.config, resolution.warnings)
+
+
+# addresses
+
+
+def _addresses(values: Mapping[str, Any], wanted: Wanted, number: int, registry: Registry) -> dict[str, Any]:
+    """Return every address in a node's file, moved from its default. `number` counts nodes from 0.
+
+    `values` is the node's file; its members may be a plain list of names.
+    """
+    offset = wanted.offset + number
+    found: dict[str, Any] = {"node.raft_bind": _shifted(_RAFT, offset)}
+    for name in values.get("transport.use", ()):
+        for key, default in _binds(registry.transport(name).settings, ("transport", name)):
+            if key != _ETCD:  # etcd's clients expect their own port, wherever the others are
+                found[key] = _shifted(default, offset)
+    if wanted.etcd_port is not None:
+        found[_ETCD] = f"127.0.0.1:{wanted.etcd_port + number}"
+    if wanted.management_port is not None and _MANAGEMENT in found:
+        found[_MANAGEMENT] = f"127.0.0.1:{wanted.management_port + number}"
+    consensus = values.get("consensus.use", "solo")
+    own = _binds(registry.consensus(consensus).settings, ("consensus", consensus))
+    for key, default in own:
+        found[key] = _moved(default, offset * len(own))  # its default ports may be adjacent
+    if members := values.get("cluster.members"):
+        found["cluster.members"] = {
+            name: _shifted(_RAFT, wanted.offset + place) for place, name in enumerate(members)
+        }
+    if values.get("node.join_addr"):  # set by an earlier --restore
+        found["node.join_addr"] = _shifted(found[_MANAGEMENT], -number)
+    return found
+
+
+def _binds(settings: type[Struct], path: tuple[str, ...]) -> list[tuple[str, str]]:
+    """Return the addresses that a plugin listens on by default."""
+    return [
+        (".".join(key), field.default)
+        for key, field in leaves(settings, path)
+        if _is_bind(key[-1]) and isinstance(field.default, str) and field.default
+    ]
+
+
+def _is_bind(key: str) -> bool:
+    """By convention, plugins name these keys `bind` or `…_bind`."""
+    return key.rpartition(".")[2] == "bind" or key.endswith("_bind")
+
+
+def _moved(address: str, offset: int) -> str:
+    """Shift a port and wrap around at 65535: an engine's own ports may be high, and are rarely in use."""
+    _host, port = Address.parse(address)
+    wrapped = _UNPRIVILEGED + (port + offset - _UNPRIVILEGED) % (65_536 - _UNPRIVILEGED)
+    return _shifted(address, wrapped - port)
+
+
+def _shifted(address: str, offset: int) -> str:
+    host, port = Address.parse(address)
+    if not 1 <= port + offset <= 65_535:
+        raise ConfigError(
+            f"--http-port shifts all ports by the same amount, and {port} would become {port + offset}; "
+            f"choose one from {HTTP_PORT - 6_000 + 1} to 65000"
+        )
+    return f"[{host}]:{port + offset}" if ":" in host else f"{host}:{port + offset}"

@@ -1,0 +1,199 @@
+"""One node of `raftkv up`: its processes, latest status and log."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TextIO
+
+from raftkv_core.registry import Registry
+from raftkv_server.cli.up.layout import Node
+from raftkv_server.cli.up.metrics import Samples, next_round
+from raftkv_server.cli.up.ports import accepts, url
+from raftkv_server.cli.up.view import Row
+from raftkv_server.process.addresses import bound
+from raftkv_server.process.datadir import Layout
+from raftkv_server.process.launch import prepare
+from raftkv_server.process.log_format import Lines
+from raftkv_server.process.supervisor import REFUSALS, State, Supervised
+
+if TYPE_CHECKING:
+    from raftkv_server.cli.up.status import StatusProbe
+
+__all__ = ["Member"]
+
+ANSWER_S: Final = 3.0
+"""Seconds after which a node's last answer is considered out of date."""
+STARTING_S: Final = 0.03
+"""Seconds between polls while a node starts."""
+RESTART_S: Final = 2.0
+"""Seconds between the end of a node's last process and its restart."""
+LOG_BYTES_MAX: Final = 8 << 20
+"""At start, a larger log is rotated; one old file is kept."""
+LAST_LINES: Final = 5
+
+_WORDS: Final = {
+    State.STARTING: "starting",
+    State.RESTARTING: "restarting",
+    State.DRAINING: "stopping",
+    State.STOPPING: "stopping",
+    State.ENDED: "stopped",
+}
+
+
+class Member:
+    """Holds the data directory's lock from construction until `close`."""
+
+    def __init__(self, node: Node, registry: Registry, *, restart: bool) -> None:
+        """Raises DirectoryLocked if the node is already running."""
+        self.node = node
+        self._restart = restart
+        self._bound = [each for each in bound(node.config, registry) if each.transport]
+        self.urls: Final = [(each.what, url(node.config, each)) for each in self._bound]
+        self._log = _open_log(node.log_file)
+        self._launch = prepare(node.config, registry, output=self._log.buffer)
+        self._supervised = Supervised(
+            self._launch, Lines(node.config.logging, self._log, node=node.name), restart=restart
+        )
+        self._probe: StatusProbe | None = None
+        """Set while the node runs."""
+        self._status: dict[str, Any] | None = None
+        """The latest answer."""
+        self._heard_at = 0.0
+        """Time of the latest answer, or of the node's start before the first one."""
+        self.samples: Final = Samples()
+        self._listening = False
+        """Whether its transports have accepted connections since the start."""
+        self._ask_at = 0.0
+        self._ended_at: float | None = None
+        self._stopping = False
+        self.down = False
+        """The node stopped, or is stopping, without being asked to."""
+        self.failures: list[str] = []
+        """Messages about unexpected stops. The caller removes each one that it prints."""
+
+    def start(self) -> None:
+        self._listening = False
+        self._ended_at = None
+        self.down = False
+        self._supervised.start()
+
+    def stop(self) -> None:
+        self._stopping = True
+        self._supervised.stop()
+
+    def force(self) -> None:
+        self._stopping = True
+        self._supervised.force()
+
+    @property
+    def ended(self) -> bool:
+        """Whether all of the node's processes have ended and it will not be restarted."""
+        return self._ended_at is not None and not self._comes_back
+
+    @property
+    def _comes_back(self) -> bool:
+        """Whether it is restarted after it ends. A node that refused its configuration or data would refuse again."""
+        return self._restart and not self._stopping and self.exit_code not in REFUSALS
+
+    @property
+    def exit_code(self) -> int:
+        return self._supervised.exit_code
+
+    @property
+    def descriptors(self) -> list[int]:
+        return [*self._supervised.descriptors, *([] if self._probe is None else [self._probe.descriptor])]
+
+    @property
+    def wake_at(self) -> float | None:
+        """When to call `step` even without an event."""
+        if self._ended_at is not None:
+            return self._ended_at + RESTART_S if self._comes_back else None
+        asks = self._supervised.state is State.RUNNING
+        times = [self._supervised.wake_at, self._ask_at if asks else None]
+        return min((time for time in times if time is not None), default=None)
+
+    def step(self, now: float) -> None:
+        """Process events since the last call, and restart or poll the node when due."""
+        if self._ended_at is not None:
+            if self._comes_back and now >= self._ended_at + RESTART_S:
+                self.start()
+            return
+        supervised = self._supervised
+        supervised.step()
+        if supervised.exit_code and not self._stopping:
+            self.down = True
+        if supervised.state is State.RUNNING:
+            self._look(now)
+        else:
+            self._forget()
+        if supervised.state is State.ENDED:
+            self._ended_at = now
+            if self.down and not self._stopping:
+                self.failures += _last_lines(self.node)
+
+    def _look(self, now: float) -> None:
+        if self._probe is None:
+            from raftkv_server.cli.up.status import StatusProbe  # noqa: PLC0415  (slow, and by now the nodes run)
+
+            self._probe = StatusProbe(Layout(self.node.config.node.data_dir), self.node.name)
+            self._heard_at = now
+        if now >= self._ask_at:
+            self._listening = self._listening or all(accepts(each.address) for each in self._bound)
+            self._probe.ask()
+            ready = self._listening and (self._status or {}).get("ready")
+            self._ask_at = next_round(now) if ready else now + STARTING_S
+        if (answer := self._probe.step()) is not None:
+            self._status, self._heard_at = answer, now
+            self.samples.take(answer, now)
+
+    def _forget(self) -> None:
+        """Drop the connection and the last answer, because the node is no longer running."""
+        if self._probe is not None:
+            self._probe.close()
+            self._probe = self._status = None
+            self.samples.forget_rate()
+
+    def row(self, now: float) -> Row:
+        """The node's row in the table, without the comparison to other nodes."""
+        silent = now - self._heard_at > ANSWER_S
+        status = None if silent else self._status
+        state, detail = self._state(status, silent=silent)
+        row = Row(self.node.name, state, detail, urls=self.urls, pid=self._supervised.node_pid)
+        if status is None:
+            return row
+        said = {name: status[name] for name in ("role", "term", "revision", "lag")}
+        return replace(row, applied=status["applied_index"], writes_s=self.samples.writes_s, **said)
+
+    def _state(self, status: dict[str, Any] | None, *, silent: bool) -> tuple[str, str]:
+        if self.down:
+            return "down", ""
+        if self._supervised.state is not State.RUNNING:
+            return _WORDS[self._supervised.state], ""
+        if status is None or not self._listening:
+            return "not answering" if silent else "starting", ""
+        if status["ready"]:
+            return "ready", ""
+        reason = str(status["reasons"][0])
+        what, _, figures = reason.partition(": ")
+        return (what, figures) if what == "catching up" else ("waiting", reason)
+
+    def close(self) -> None:
+        """Release the lock and the log. Call it after everything has ended."""
+        self._forget()
+        self._launch.close()
+        self._log.close()
+
+
+def _open_log(path: Path) -> TextIO:
+    if path.exists() and path.stat().st_size > LOG_BYTES_MAX:
+        path.replace(path.with_name(path.name + ".1"))
+    return path.open("a", encoding="utf-8")
+
+
+def _last_lines(node: Node) -> list[str]:
+    """Return the end of the log, which shows the reason."""
+    with node.log_file.open("rb") as file:
+        file.seek(max(0, file.seek(0, 2) - (16 << 10)))
+        lines = file.read().decode(errors="replace").splitlines()[-LAST_LINES:]
+    return [f"{node.name} is down; the end of {node.log_file}:", *(f"  {line}" for line in lines)]

@@ -1,0 +1,76 @@
+"""Figures that `raftkv up` computes from the nodes' statuses: writes per second, and whether digests agree.
+
+It polls all nodes at the same moments (`next_round`); otherwise their answers could not be compared.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from raftkv_server.cli.up.view import Row
+
+__all__ = ["ROUND_S", "Samples", "compare", "next_round"]
+
+ROUND_S: Final = 1.0
+"""Seconds between polls."""
+_DIGESTS_KEPT: Final = 60
+"""Nodes under load rarely report the same index, so a minute of digests is kept to find one in common."""
+
+Place = tuple[str, int]
+"""History and applied index. Two nodes at the same place must hold the same data."""
+
+
+def next_round(now: float) -> float:
+    """Return the time of the next poll, the same for all nodes."""
+    return (math.floor(now / ROUND_S) + 1) * ROUND_S
+
+
+class Samples:
+    """Recent answers of one node."""
+
+    def __init__(self) -> None:
+        self.digests: dict[Place, str] = {}
+        self.writes_s: float | None = None
+        """Changes per second since the previous poll; None before the second one."""
+        self._history = ""
+        self._since: tuple[float, int] | None = None
+        """Time and revision of the last rate calculation."""
+
+    def take(self, status: Mapping[str, Any], now: float) -> None:
+        """Record an answer that arrived at `now`. A new history resets the rate: its first revisions are not
+        writes."""
+        if status["history_id"] != self._history:
+            self._history = status["history_id"]
+            self.forget_rate()
+            self.digests.clear()
+        self.digests[self._history, status["applied_index"]] = status["digest"]
+        while len(self.digests) > _DIGESTS_KEPT:
+            del self.digests[next(iter(self.digests))]
+        began, revision = self._since = self._since or (now, status["revision"])
+        if now - began >= ROUND_S / 2:
+            self.writes_s = max(0, status["revision"] - revision) / (now - began)
+            self._since = (now, status["revision"])
+
+    def forget_rate(self) -> None:
+        """Restart the rate calculation after the node was down: replayed entries are not new writes."""
+        self._since = self.writes_s = None
+
+
+def compare(rows: Sequence[Row], digests: Mapping[str, dict[Place, str]]) -> list[Row]:
+    """Fill in `digest` for each row. `digests` holds those of the nodes that answer, by node name."""
+    return [replace(row, digest=_agreement(digests.get(row.name, {}), digests.values())) for row in rows]
+
+
+def _agreement(own: dict[Place, str], of_all: Collection[dict[Place, str]]) -> str:
+    """Compare at the newest place that other nodes reported too: `same`, or `DIFFERS` from the majority. "" if there
+    is no such place."""
+    for place in reversed(own):
+        there = Counter(digests[place] for digests in of_all if place in digests)
+        if there.total() > 1:
+            most, count = there.most_common(1)[0]
+            return "same" if own[place] == most and count > 1 else "DIFFERS"
+    return ""

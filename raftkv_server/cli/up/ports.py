@@ -1,0 +1,109 @@
+"""The ports of a cluster on this machine: checks them before the start, and probes them afterwards."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Iterable, Sequence
+from itertools import combinations
+from typing import Final
+
+from raftkv_core.addresses import Address
+from raftkv_core.config import Config
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_server.cli.up.layout import HTTP_PORT, Node
+from raftkv_server.process.addresses import Bound, bind_error, bound
+
+__all__ = ["accepts", "check", "moved", "url"]
+
+_PORTS: Final = 65_536
+_ACCEPT_S: Final = 0.2
+
+
+def check(nodes: Iterable[Node], registry: Registry) -> None:
+    """Raise ConfigError if two listeners share a port, or a port is in use."""
+    found = [(f"{node.name} ({each.what})", each) for node in nodes for each in bound(node.config, registry)]
+    for (one, here), (other, there) in combinations(found, 2):
+        if here.address.overlaps(there.address):
+            raise ConfigError(
+                f"{one} and {other} would both listen on port {here.address.port}; use fewer --nodes, or change "
+                "one of the ports in its raftkv.toml"
+            )
+    for name, listener in found:
+        address = listener.address
+        if not (fault := _fault(address)):
+            continue
+        is_etcd = listener.transport == "etcd"
+        free = _free_first_port([each for _name, each in found if (each.transport == "etcd") == is_etcd])
+        what, option = ("these ports", f"--etcd-port {free}") if is_etcd else ("all ports", f"--http-port {free}")
+        raise ConfigError(
+            f"{name} cannot listen on {address.host}:{address.port}: {fault}; stop the process that uses it, or "
+            f'move {what} with {option}, or with make: make up ARGS="{option}"'
+        )
+
+
+def moved(node: Node, registry: Registry) -> str:
+    """Explain why the node listens on other ports than the defaults; "" if it does not."""
+    found = [(each.what, each.address.port) for each in bound(node.config, registry) if each.address.port > 0]
+    if dict(found).get("http", HTTP_PORT) == HTTP_PORT:
+        return ""
+    ports = ", ".join(f"{port} ({what})" for what, port in found)
+    return (
+        f"{node.name} listens on {ports}, as {node.config_file} says (set by an earlier --http-port, or by hand). "
+        f"--http-port {HTTP_PORT} moves all ports back to the defaults."
+    )
+
+
+def accepts(address: Address) -> bool:
+    """Return whether a process on this machine listens there now. Always true for a UNIX socket."""
+    if address.port == -1:
+        return True
+    try:
+        socket.create_connection((_reached_at(address), address.port), _ACCEPT_S).close()
+    except OSError:
+        return False
+    return True
+
+
+def url(config: Config, listener: Bound) -> str:
+    """Return the address as a URL to paste into a browser or client."""
+    address = listener.address
+    if address.port == -1:
+        return address.host
+    settings = next(each.settings for each in config.transports if each.name == listener.transport)
+    scheme = listener.transport
+    if scheme in {"http", "etcd"}:
+        scheme = "https" if settings.get("tls_cert_file") else "http"
+    host = _reached_at(address)
+    return f"{scheme}://{f'[{host}]' if ':' in host else host}:{address.port}"
+
+
+def _reached_at(address: Address) -> str:
+    """Return the host under which this machine reaches the address."""
+    if address.is_wildcard:
+        return "::1" if ":" in address.host else "127.0.0.1"
+    return address.host
+
+
+def _fault(address: Address, offset: int = 0) -> str:
+    """Explain why the address cannot be bound, or return "". A UNIX socket is never checked: its file may be
+    stale."""
+    if address.port == -1:
+        return ""
+    port = address.port + offset if address.port else 0
+    if port >= _PORTS:
+        return "there is no such port"
+    error = bind_error(Address(address.host, port))
+    if error is None:
+        return ""
+    return "the port is in use" if error.errno == errno.EADDRINUSE else str(error.strerror)
+
+
+def _free_first_port(found: Sequence[Bound]) -> int:
+    """Return a port for the first node's clients, in steps of 100, that leaves all listeners on free ports."""
+    first = next((each.address.port for each in found if each.what in {"http", "etcd"}), HTTP_PORT)
+    for step in range(100, 10_000, 100):
+        if not any(_fault(each.address, step) for each in found):
+            return first + step
+    return first + 1_000

@@ -1,0 +1,72 @@
+"""Polls a node's status over its node socket, without blocking. That socket exists whatever transports are
+configured.
+
+`raftkv up` supervises all nodes in one thread, which a stopped node must not hold up. The client of the node socket
+needs an event loop, so this module runs one, in short turns, whenever `step` is called.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from selectors import EpollSelector
+from typing import Any, Final
+
+import msgspec
+
+from raftkv_core.errors import RequestError
+from raftkv_server.ipc.calls import NoArguments
+from raftkv_server.ipc.client import NodeClient
+from raftkv_server.process.datadir import Layout
+
+__all__ = ["StatusProbe"]
+
+ANSWER_S: Final = 60.0
+"""Long, because a suspended node answers once it resumes, and the end of a node is noticed anyway."""
+TURNS: Final = 10
+"""Turns of the loop per `step`: more than an answer needs to reach its waiter."""
+
+_STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decoder(dict[str, Any])
+
+
+class StatusProbe:
+    """Polls one node for as long as it runs. Use a new probe after a restart, because it connects sooner."""
+
+    def __init__(self, layout: Layout, node_id: str) -> None:
+        selector = EpollSelector()
+        self.descriptor: Final = selector.fileno()
+        """Call `step` when this descriptor is readable."""
+        self._loop = asyncio.SelectorEventLoop(selector)
+        self._client = self._loop.run_until_complete(_client(layout, node_id))
+        self._asking: asyncio.Task[dict[str, Any]] | None = None
+
+    def ask(self) -> None:
+        """Request the status, unless a request is already pending."""
+        if self._asking is None:
+            self._asking = self._loop.create_task(self._client.call("status", NoArguments(), _STATUS, ANSWER_S))
+
+    def step(self) -> dict[str, Any] | None:
+        """Send and receive without blocking. Return the status if a new one has arrived."""
+        self._loop.run_until_complete(_turns())
+        if self._asking is None or not self._asking.done():
+            return None
+        asked, self._asking = self._asking, None
+        try:
+            return asked.result()
+        except RequestError:  # the next poll retries
+            return None
+
+    def close(self) -> None:
+        self._loop.run_until_complete(self._client.close())
+        self.step()
+        self._loop.close()
+
+
+async def _client(layout: Layout, node_id: str) -> NodeClient:
+    client = NodeClient(layout.node_socket, node_id, pending_max=1)
+    await client.start(wait_s=0.0)
+    return client
+
+
+async def _turns() -> None:
+    for _turn in range(TURNS):
+        await asyncio.sleep(0)

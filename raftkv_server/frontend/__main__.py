@@ -1,0 +1,83 @@
+"""`python -m raftkv_server.frontend SETTINGS TRANSPORT`, each `module:Class`: the first process of a transport that
+`in_workers` describes. The users' settings come from the resolved configuration, not from the command line."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import sys
+from collections.abc import Callable
+from pkgutil import resolve_name
+from typing import Any
+
+import uvloop
+
+from raftkv_core._util.schema import convert_table
+from raftkv_core.config.listening import END_S
+from raftkv_core.errors import RaftkvError
+from raftkv_core.registry import Registry
+from raftkv_server._util.gc_tuning import limit_pauses
+from raftkv_server.frontend.processes import run
+from raftkv_server.frontend.settings import ServingSettings
+from raftkv_server.frontend.shared_metrics import Figures
+from raftkv_server.frontend.sockets import listen
+from raftkv_server.frontend.worker import connect, resolved_config
+from raftkv_server.process.children import follow_supervisor, wait_for_node
+from raftkv_server.process.observability import configure_logging, keep_logging
+
+
+def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
+    """Run the transport's workers until SIGTERM. `make` creates an `InProcessTransport`."""
+    follow_supervisor()
+    config, name = resolved_config(), schema.transport
+    keep_logging()
+    configure_logging(config.logging, node=config.node.id, process=name)
+    table = next(selected.settings for selected in config.transports if selected.name == name)
+    settings: ServingSettings = convert_table(schema, table, f"transport.{name}")
+    count = settings.worker_count
+    settings.check_files()  # fail here once, instead of in every worker
+    wait_for_node()
+    sockets = listen(f"transport.{name}.bind", settings.bind, count)
+    logging.getLogger("raftkv.transport").info("listening at %s", settings.bind)
+    figures = Figures(settings.figures(), count)
+
+    async def serve(number: int) -> None:
+        stop = asyncio.Event()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+        store = await connect()
+        transport = make(store, settings)
+        transport.listener, transport.figures = sockets[number], figures
+        await transport.start()
+        limit_pauses()
+        await stop.wait()
+        await transport.stop(settings.graceful_timeout_s)
+        await store.close()
+
+    def work(number: int) -> None:
+        figures.enter(number)
+        for other in sockets[:number] + sockets[number + 1 :]:
+            other.close()
+        try:
+            uvloop.run(serve(number))
+        except RaftkvError as error:
+            _end(error)
+
+    def close() -> None:
+        for each in sockets:
+            each.close()
+
+    return run(count, work, stopping=close, stop_s=settings.graceful_timeout_s + END_S / 2)
+
+
+def _end(error: RaftkvError) -> None:
+    logging.getLogger("raftkv.transport").error(str(error))
+    sys.exit(error.exit_code)
+
+
+if __name__ == "__main__":
+    try:
+        _ = Registry.discover(resolved_config().disabled).rows  # imports plugins that are files
+        sys.exit(main(resolve_name(sys.argv[1]), resolve_name(sys.argv[2])))
+    except RaftkvError as error:
+        _end(error)

@@ -1,0 +1,157 @@
+"""Accepts connections up to the limit, and performs their TLS handshakes.
+
+A server of asyncio reports a connection only after its handshake, which a client can delay. Here it counts from the
+start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import sys
+from collections.abc import Callable, Sequence, Sized
+from contextlib import suppress
+from functools import partial
+from ssl import SSLError
+from typing import Any, Final
+
+from raftkv_core.config.listening import ListenerSettings
+from raftkv_server._util.pause_detector import STILL_S
+from raftkv_server.frontend.sockets import allow_files
+from raftkv_server.frontend.tcp import silent_s
+from raftkv_server.frontend.tls_failures import FailureLog, ReportingContext
+
+__all__ = ["NOTICE_S", "Acceptor"]
+
+NOTICE_S: Final = 0.01
+"""Time in which the loop notices that clients have left."""
+RETRY_INTERVAL_S: Final = 1.0
+ACCEPTED_AT_ONCE: Final = 64
+SPARE: Final = 64
+"""TLS connections above the limit that may finish their handshake, to learn why they are refused."""
+NEVER_S: Final = 86_400.0
+"""uvloop's timeout for closing TLS. Connections have their own, which spares a client that is still reading."""
+
+_PROBES: Final = {socket.TCP_KEEPIDLE: 60, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 3}
+"""Find a client whose machine is gone: its quiet watch or waiting lock would otherwise stay for ever."""
+
+_logger = logging.getLogger("raftkv.transport")
+
+
+class Acceptor:
+    """Serves the listening sockets of one worker, on uvloop."""
+
+    def __init__(
+        self,
+        settings: ListenerSettings,
+        connect: Callable[[bool], asyncio.Protocol],
+        connections: Sized,
+        count_refused: Callable[[], None],
+        *,
+        handshake_timeout_s: float,
+        alpn: Sequence[str] = (),
+        protocol_refuses: bool = False,
+    ) -> None:
+        """`connect(is_stale)` makes the protocol of a connection, which keeps itself in `connections`. A stale one
+        has waited so long, as for a worker that was replaced, that its client may have given up: the protocol must
+        refuse the writes that it finds there (`raftkv_server._util.pause_detector`).
+
+        With `protocol_refuses`, the protocol refuses clients beyond `connections_max` itself, with a reason.
+        Raises ConfigError for unusable certificates."""
+        self.connections_max = allow_files(settings.connections_max)
+        self.opening: dict[asyncio.Task[None], socket.socket] = {}
+        """Connections that their protocol does not know yet."""
+        self._loop: Any = asyncio.get_running_loop()
+        self._connect = connect
+        self._connections = connections
+        self._count_refused = count_refused
+        self._handshake_timeout_s = handshake_timeout_s
+        self._listening: list[asyncio.Task[None]] = []
+        self._failures = FailureLog()
+        self._tls = settings.tls()
+        self._open_max = self.connections_max
+        if protocol_refuses:
+            self._open_max = sys.maxsize if self._tls is None else self.connections_max + SPARE
+        if self._tls is not None and alpn:
+            self._tls.set_alpn_protocols(alpn)
+
+    def start(self, listener: socket.socket) -> None:
+        """Accept from a socket, and close it in the end."""
+        listener.setblocking(False)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # its connections inherit the options
+        for option, value in _PROBES.items():
+            listener.setsockopt(socket.IPPROTO_TCP, option, value)
+        self._listening.append(self._loop.create_task(self._listen(listener)))
+        self._listening[-1].add_done_callback(lambda _task: listener.close())
+
+    async def stop(self) -> None:
+        """Stop accepting, and end the handshakes."""
+        tasks = [*self._listening, *self.opening]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _listen(self, listener: socket.socket) -> None:
+        is_readable = asyncio.Event()
+        while True:
+            self._loop.add_reader(listener, is_readable.set)
+            try:
+                await is_readable.wait()
+            finally:
+                self._loop.remove_reader(listener)
+            is_readable.clear()
+            if not self._room():
+                await asyncio.sleep(NOTICE_S)
+            try:
+                for _ in range(min(self._room(), ACCEPTED_AT_ONCE) or ACCEPTED_AT_ONCE):
+                    self._admit(listener.accept()[0])
+            except (BlockingIOError, ConnectionError):  # nobody else waits, or a client has given up
+                continue
+            except OSError as error:
+                _logger.warning("cannot accept a connection: %s", error)
+                await asyncio.sleep(RETRY_INTERVAL_S)
+
+    def _room(self) -> int:
+        return max(0, self._open_max - len(self._connections) - len(self.opening))
+
+    def _admit(self, client: socket.socket) -> None:
+        if not self._room():
+            self._count_refused()
+            client.close()
+            return
+        task = self._loop.create_task(self._open(client))
+        self.opening[task] = client
+        task.add_done_callback(self._opened)
+
+    async def _open(self, client: socket.socket) -> None:
+        if self._tls is None:
+            await self._loop.connect_accepted_socket(partial(self._connect, silent_s(client) > STILL_S), client)
+            return
+        context = ReportingContext(self._tls, partial(self._report, client, client.getpeername()))
+        try:
+            await self._loop.connect_accepted_socket(
+                partial(self._connect, False),  # no request can precede our part of the handshake
+                client,
+                ssl=context,
+                ssl_handshake_timeout=self._handshake_timeout_s,
+                ssl_shutdown_timeout=NEVER_S,
+            )
+        finally:
+            context.detach()
+
+    def _report(self, client: socket.socket, peer: tuple[Any, ...], error: SSLError, alert: bytes) -> None:
+        """Tell the client and the log why a handshake failed. The connection stays open until the client closes it
+        or its time is up, because closing with unread input would reset it before the client has read the alert."""
+        self._failures.log(error, peer[0], self._loop.time())
+        with suppress(OSError):  # the client has left
+            client.send(alert)
+            client.shutdown(socket.SHUT_WR)
+
+    def _opened(self, task: asyncio.Task[None]) -> None:
+        client = self.opening.pop(task)
+        if task.cancelled():
+            client.close()
+        elif (error := task.exception()) is not None:  # not TLS, too slow, or gone
+            _logger.debug("a connection ended before its first request: %r", error)
+            client.close()

@@ -1,0 +1,64 @@
+"""The processes of a transport: the first one binds the address and supervises workers, which serve clients.
+
+    run(3, work)     # `work(number)` in three processes, until SIGTERM
+
+A worker that was killed or stopped is replaced. If a worker exits with an error, all of them stop, and the first
+process exits with the same status; the supervisor of the node then decides how to continue.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable
+from multiprocessing import get_context
+from multiprocessing.process import BaseProcess
+from typing import Final
+
+from raftkv_server.process.children import die_with_parent
+from raftkv_server.process.signals import Signals
+
+__all__ = ["run"]
+
+STOPS: Final = {signal.SIGTERM, signal.SIGINT}
+REPLACE_S: Final = 0.1
+"""Pause before a killed worker is replaced, because its successor may fail in the same way."""
+
+
+def run(count: int, work: Callable[[int], None], *, stopping: Callable[[], None], stop_s: float) -> int:
+    """Run `work(number)` in `count` processes; return the exit status after all have ended. To stop, call `stopping`,
+    send SIGTERM to the workers, and kill those that are still running after `stop_s`."""
+    with Signals() as signals:
+
+        def start(number: int) -> BaseProcess:
+            worker = get_context("fork").Process(target=_enter, args=(signals, os.getpid(), work, number))
+            signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)
+            worker.start()
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)
+            return worker
+
+        workers = [start(number) for number in range(count)]
+        status = 0
+        while not (signals.stops or status):
+            signals.wait([worker.sentinel for worker in workers])
+            for number, worker in enumerate(workers):
+                status = max(status, worker.exitcode or 0)
+                if worker.exitcode is not None and not (status or signals.stops):
+                    time.sleep(REPLACE_S)
+                    workers[number] = start(number)
+        stopping()
+        deadline = time.monotonic() + stop_s
+        for worker in workers:
+            worker.terminate()
+        for worker in workers:
+            worker.join(max(0.0, deadline - time.monotonic()))
+            worker.kill()
+        return status
+
+
+def _enter(signals: Signals, parent_pid: int, work: Callable[[int], None], number: int) -> None:
+    signals.__exit__()  # inherited handlers would swallow an early SIGTERM
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)
+    die_with_parent(parent_pid)
+    work(number)

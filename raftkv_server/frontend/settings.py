@@ -1,0 +1,70 @@
+"""Settings that every transport offers to its users, and the descriptor built from them."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, ClassVar
+
+from msgspec import Meta
+
+from raftkv_core.config.listening import END_S, ListenerSettings, Seconds
+from raftkv_core.errors import ConfigError
+from raftkv_core.hookspecs import Listener, TransportPlugin
+
+if TYPE_CHECKING:
+    from raftkv_server.frontend.tokens import TokenFile
+
+__all__ = ["ServingSettings", "in_workers"]
+
+
+class ServingSettings(ListenerSettings, kw_only=True):
+    """`[transport.<name>]`. A plugin's schema subclasses it, sets `transport` and `bind`, and adds its own keys."""
+
+    transport: ClassVar[str]
+    """The name for `[transport] use`."""
+    counts: ClassVar[tuple[str, ...]] = ()
+    """Names of additional counters, besides those of connections and requests. One that only grows ends in
+    `_total`."""
+
+    request_timeout_s: Annotated[Seconds, Meta(description="from a request's first byte to its last")] = 30.0
+
+    def figures(self) -> tuple[str, ...]:
+        """Return the names of all counters."""
+        return ("connections", "connections_refused_total", "requests_total", *self.counts)
+
+    def tokens(self) -> TokenFile | None:
+        """Return the accepted tokens, or None if clients need none. Raises ConfigError for an unusable file.
+
+        This is for transports that check tokens themselves. They do not support names, so `access = "names"` requires
+        a token file.
+        """
+        from raftkv_server.frontend.tokens import TokenFile  # noqa: PLC0415 - slow to import
+
+        if self.access == "names" and not self.token_file:
+            raise ConfigError(
+                f"transport {self.transport} does not support names; set transport.{self.transport}.token_file"
+            )
+        return TokenFile(Path(self.token_file)) if self.token_file else None
+
+
+def in_workers(settings: type[ServingSettings], *, load: str, summary: str = "") -> TransportPlugin:
+    """Describe a transport that runs `load`, an `InProcessTransport`, in a configurable number of processes."""
+    schema = f"{settings.__module__}:{settings.__qualname__}"
+    return TransportPlugin(
+        name=settings.transport,
+        settings=settings,
+        command=lambda _settings: [sys.executable, "-m", "raftkv_server.frontend", schema, load],
+        listeners=lambda chosen: [
+            Listener(
+                "clients",
+                chosen.bind,
+                protected=bool(chosen.token_file or chosen.tls_cert_file or chosen.access == "names"),
+                insecure=chosen.insecure,
+            )
+        ],
+        stop_s=lambda chosen: chosen.graceful_timeout_s + END_S,
+        check=lambda chosen: chosen.check_files(),
+        waits=True,
+        summary=summary,
+    )

@@ -1,0 +1,453 @@
+"""The store for processes that a transport starts: `store = await connect()`.
+
+    store = await connect()                     # RAFTKV_RESOLVED is the path of the node's resolved configuration
+    outcome = await store.propose(put(b"a", b"1"))
+    record, info = await store.get(b"a")
+
+If the storage has `shared_readers`, this process reads storage itself, and asks the node only for the barrier that
+makes a read fresh; concurrent reads share one. Otherwise reads go over the node socket, like commands. While the node
+is down, requests raise Unavailable and stale reads continue; the store reconnects by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from raftkv_core.commands import check_key
+from raftkv_core.commands.records import decode_record
+from raftkv_core.config import Config
+from raftkv_core.errors import ConfigError, Overloaded, StorageError, Unavailable, node_stopping
+from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapshot
+from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
+from raftkv_core.interfaces.transport import ChangesPage, Lease, NamesNews, Range, ReadInfo, Record, Standing, Store
+from raftkv_core.registry import Registry
+from raftkv_core.values import Outcome
+from raftkv_server.auth import Administration
+from raftkv_server.ipc.calls import (
+    AdvertiseCall,
+    AuditCall,
+    ChangesCall,
+    FiguresCall,
+    GetCall,
+    GetRowsCall,
+    LeaseCall,
+    LeasesCall,
+    MemberCall,
+    NamesCall,
+    NoArguments,
+    NodeCall,
+    QueryCall,
+    RangeCall,
+    TransportCall,
+    UnconfirmedCall,
+)
+from raftkv_server.ipc.client import NodeClient
+from raftkv_server.ipc.messages import PROTOCOL
+from raftkv_server.process.children import PARENT_PID, follow_supervisor
+from raftkv_server.process.datadir import Layout
+from raftkv_server.process.launch import RESOLVED
+from raftkv_server.reads.leader import Monitor
+from raftkv_server.reads.reading import Reading, copy_error
+from raftkv_server.reads.store import ReadingStore
+
+__all__ = ["administration", "connect", "resolved_config"]
+
+CONNECT_WAIT_S: Final = 1.0
+NAMES_S: Final = 5.0
+"""Timeout for the node's answer about names, which it gives within a second."""
+
+ResultT = TypeVar("ResultT")
+
+
+async def connect(resolved_path: Path | str | None = None) -> Store:
+    """Return a store that connects to its node, and reconnects after each restart of the node.
+
+    Returns once connected, or after a second without a connection. Raises ConfigError or PluginError if the resolved
+    configuration is unusable. A process that the supervisor started ends with the supervisor from now on.
+    """
+    if os.environ.get(PARENT_PID) == str(os.getppid()):
+        follow_supervisor()
+    store = _open(resolved_config(resolved_path))
+    await store.start()
+    return store
+
+
+@asynccontextmanager
+async def administration(config: Config) -> AsyncIterator[Administration]:
+    """Manage names through the socket of a running node. Only the node's own user can open it, so this needs no
+    token. Requests raise Unavailable if the node is not running."""
+    store = SocketStore(config, Layout(config.node.data_dir))
+    await store.start()
+    try:
+        yield Administration(store)
+    finally:
+        await store.close()
+
+
+def resolved_config(path: Path | str | None = None) -> Config:
+    """Return the node's complete configuration, from the file in RAFTKV_RESOLVED. Raises ConfigError."""
+    path = path or os.environ.get(RESOLVED)
+    if not path:
+        raise ConfigError(
+            f"{RESOLVED} is not set: start this process through `raftkv serve`, or set it to the path "
+            "of the resolved configuration"
+        )
+    try:
+        return Config.from_json(Path(path).read_bytes())
+    except (OSError, msgspec.MsgspecError) as error:
+        raise ConfigError(
+            f"the resolved configuration {path} cannot be read: {error}; `raftkv serve` writes it"
+        ) from error
+
+
+def _open(config: Config) -> SharedStore | SocketStore:
+    layout = Layout(config.node.data_dir)
+    registry = Registry.discover(config.disabled)
+    plugin = registry.storage(config.storage.name)
+    settings = registry.settings(plugin, config.storage.settings)
+    if "shared_readers" not in plugin.capabilities(settings):
+        return SocketStore(config, layout)
+    engine = registry.load(plugin)
+    return SharedStore(config, layout, lambda: engine.open_reader(layout.storage, settings))
+
+
+class SharedReader:
+    """This process's reader of the node's storage, which opens on demand."""
+
+    def __init__(self, open_reader: Callable[[], StorageReader]) -> None:
+        self._open_reader = open_reader
+        self._open: _Counted | None = None
+
+    def read(self) -> ReadTransaction:
+        return (self._open or self._current()).reader.read()
+
+    @contextmanager
+    def hold(self) -> Iterator[Callable[[], ReadTransaction]]:
+        held = self._current()
+        held.users += 1
+        try:
+            yield held.reader.read
+        finally:
+            held.users -= 1
+            if held is not self._open and not held.users:
+                held.reader.close()
+
+    def reopen(self) -> None:
+        """Close the reader, so that the next read reopens it. Does nothing while a thread uses it; the caller then
+        retries."""
+        if self._open is not None and not self._open.users:
+            self.close()
+
+    def close(self) -> None:
+        """Close the reader until the next read. If a thread still uses it, that thread closes it."""
+        retired, self._open = self._open, None
+        if retired is not None and not retired.users:
+            retired.reader.close()
+
+    def _current(self) -> _Counted:
+        if self._open is None:
+            try:
+                self._open = _Counted(self._open_reader())
+            except StorageError as error:
+                raise Unavailable(f"the store cannot be read yet: {error}", code="storage_away") from error
+        return self._open
+
+
+class _Counted:
+    """An open reader, with the number of threads that use it."""
+
+    __slots__ = ("reader", "users")
+
+    def __init__(self, reader: StorageReader) -> None:
+        self.reader = reader
+        self.users = 0
+
+
+class WorkerStore:
+    """The operations that always go to the node."""
+
+    def __init__(self, config: Config, layout: Layout) -> None:
+        self._client = NodeClient(
+            layout.node_socket,
+            config.node.id,
+            pending_max=config.limits.queue_commands,
+            timeout_s=config.limits.request_timeout_s,
+            protocol=PROTOCOL,
+        )
+        self._timeout_s = config.limits.request_timeout_s
+        self.propose = self._client.propose
+
+    async def start(self) -> None:
+        await self._client.start(CONNECT_WAIT_S)
+
+    def standing(self) -> Standing:
+        return self._client.standing
+
+    def leader_monitor(self) -> Monitor:
+        return self._client.leader_monitor
+
+    async def advertise(self, transport: str, urls: Sequence[str]) -> None:
+        await self._call("advertise", AdvertiseCall(transport, list(urls)), _NOTHING)
+
+    async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
+        return await self._call("client_urls", TransportCall(transport), _URLS)
+
+    async def backup(self) -> Snapshot:
+        return await self._client.backup()
+
+    async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
+        await self._call("tell_figures", FiguresCall(transport, dict(figures)), _NOTHING)
+
+    async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
+        return await self._call("names", NamesCall(known, follower), _NAMES, NAMES_S)
+
+    async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
+        return await self._call("names_unconfirmed", UnconfirmedCall(number), _NODE_IDS, timeout_s)
+
+    async def audit(self, event: Mapping[str, Any]) -> None:
+        await self._call("audit", AuditCall(dict(event)), _NOTHING)
+
+    async def status(self) -> dict[str, Any]:
+        return await self._call("status", NoArguments(), _STATUS)
+
+    async def members(self) -> Sequence[MemberStatus]:
+        return await self._call("members", NoArguments(), _MEMBERS)
+
+    async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:
+        await self._call("add_member", MemberCall(member.node_id, member.address), _NOTHING, timeout_s)
+
+    async def remove_member(self, node_id: str, *, timeout_s: float | None = None) -> None:
+        await self._call("remove_member", NodeCall(node_id), _NOTHING, timeout_s)
+
+    async def transfer_leadership(self, node_id: str | None, *, timeout_s: float | None = None) -> None:
+        await self._call("transfer_leadership", NodeCall(node_id), _NOTHING, timeout_s)
+
+    async def close(self) -> None:
+        self._client.news.fail(node_stopping())
+        self._client.feed.fail(node_stopping())
+        self._client.feed.close()
+        await self._client.close()
+
+    async def _call(
+        self,
+        method: str,
+        arguments: Any,
+        decoder: msgspec.msgpack.Decoder[ResultT],
+        timeout_s: float | None = None,
+    ) -> ResultT:
+        patience = self._timeout_s if timeout_s is None else timeout_s
+        return await self._client.call(method, arguments, decoder, patience)
+
+
+class SharedStore(ReadingStore, WorkerStore):
+    """Reads storage in this process."""
+
+    def __init__(self, config: Config, layout: Layout, open_reader: Callable[[], StorageReader]) -> None:
+        WorkerStore.__init__(self, config, layout)
+        self._reader = SharedReader(open_reader)
+        self._client.on_other_store = self._let_go
+        ReadingStore.__init__(
+            self,
+            Reading(self._reader, self._client.barrier, self._client.news, self._client.seen.index),
+            self._client.feed,
+            timeout_s=config.limits.request_timeout_s,
+        )
+
+    def _let_go(self) -> None:
+        """Close the reader of a store that the node has replaced."""
+        self._reading.let_go()
+        self._reader.close()
+
+    async def close(self) -> None:
+        await WorkerStore.close(self)
+        await self._reading.close()
+        self._reader.close()
+
+
+class SocketStore(WorkerStore):
+    """Lets the node read storage."""
+
+    def __init__(self, config: Config, layout: Layout) -> None:
+        super().__init__(config, layout)
+        self._client.feed.changes = self.changes
+        self.progress = self._client.feed.progress
+        self.quiet_until = self._client.feed.quiet_until
+        self._gets = _Gets(self._get_rows, config.limits.queue_commands)
+
+    async def _get_rows(
+        self, keys: list[bytes], level: Level, timeout_s: float
+    ) -> tuple[ReadInfo, list[bytes | None]]:
+        return await self._call("get_rows", GetRowsCall(keys, level), _ROWS, timeout_s)
+
+    async def get_many(
+        self, keys: Sequence[bytes], *, level: Level = "linearizable", timeout_s: float | None = None
+    ) -> tuple[list[Record | None], ReadInfo]:
+        return await self._call("get_many", GetRowsCall(list(keys), level), _RECORDS, timeout_s)
+
+    async def get(
+        self,
+        key: bytes,
+        *,
+        level: Level = "linearizable",
+        revision: int | None = None,
+        min_revision: int | None = None,
+        max_lag_s: float | None = None,
+        timeout_s: float | None = None,
+    ) -> tuple[Record | None, ReadInfo]:
+        check_key(key)
+        if revision is None and min_revision is None and max_lag_s is None:
+            patience = self._timeout_s if timeout_s is None else timeout_s
+            return await self._gets.get(key, level, patience)
+        return await self._call("get", GetCall(key, level, revision, min_revision, max_lag_s), _RECORD, timeout_s)
+
+    async def range(
+        self,
+        start: bytes,
+        end: bytes | None,
+        *,
+        level: Level = "linearizable",
+        revision: int | None = None,
+        min_revision: int | None = None,
+        max_lag_s: float | None = None,
+        limit: int = 100,
+        keys_only: bool = False,
+        count: bool = False,
+        reverse: bool = False,
+        timeout_s: float | None = None,
+    ) -> Range:
+        call = RangeCall(start, end, level, revision, min_revision, max_lag_s, limit, keys_only, count, reverse)
+        return await self._call("range", call, _RANGE, timeout_s)
+
+    async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        return await self._call("query", QueryCall(command), _OUTCOME, timeout_s)
+
+    async def lease(
+        self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None
+    ) -> tuple[Lease | None, ReadInfo]:
+        return await self._call("lease", LeaseCall(lease, level, owner), _LEASE, timeout_s)
+
+    async def leases(
+        self,
+        first: int = 1,
+        *,
+        limit: int = 100,
+        level: Level = "linearizable",
+        timeout_s: float | None = None,
+        owner: str | None = None,
+    ) -> tuple[list[Lease], ReadInfo]:
+        return await self._call("leases", LeasesCall(first, limit, level, owner), _LEASES, timeout_s)
+
+    async def changes(
+        self,
+        after: int,
+        *,
+        start: bytes = b"",
+        end: bytes | None = None,
+        limit: int = 1_000,
+        from_compacted: bool = False,
+    ) -> ChangesPage:
+        return await self._call("changes", ChangesCall(after, start, end, limit, from_compacted), _CHANGES)
+
+    def watch(
+        self,
+        after: int,
+        *,
+        start: bytes = b"",
+        end: bytes | None = None,
+        is_patient: bool = True,
+        heartbeat_s: float = 15.0,
+        is_early: bool = False,
+    ) -> AsyncIterator[ChangesPage]:
+        return self._client.feed.follow(
+            after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s, is_early=is_early
+        )
+
+
+_Asked = tuple[bytes, asyncio.Future[tuple[Record | None, ReadInfo]]]
+
+
+class _Gets:
+    """Batches reads of single keys. Reads of the same level in one turn of the loop are sent and answered together,
+    which costs the node a tenth of separate calls."""
+
+    def __init__(
+        self,
+        get_rows: Callable[[list[bytes], Level, float], Awaitable[tuple[ReadInfo, list[bytes | None]]]],
+        waiting_max: int,
+    ) -> None:
+        self._waiting = 0
+        self._waiting_max = waiting_max
+        self._loop = asyncio.get_running_loop()
+        self._get_rows = get_rows
+        self._gathered: dict[tuple[Level, float], list[_Asked]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def get(self, key: bytes, level: Level, timeout_s: float) -> asyncio.Future[tuple[Record | None, ReadInfo]]:
+        """Read a key. Raises the node's error, Unavailable, or Overloaded at once."""
+        if self._waiting >= self._waiting_max:
+            raise Overloaded(f"{self._waiting_max} reads of this worker are waiting; retry later")
+        self._waiting += 1
+        kind = level, timeout_s
+        gathered = self._gathered.get(kind)
+        if gathered is None:
+            gathered = self._gathered[kind] = []
+            self._loop.call_soon(self._send, kind)
+        future: asyncio.Future[tuple[Record | None, ReadInfo]] = self._loop.create_future()
+        gathered.append((key, future))
+        return future
+
+    def _send(self, kind: tuple[Level, float]) -> None:
+        task = self._loop.create_task(self._ask(*kind, self._gathered.pop(kind)))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _ask(self, level: Level, timeout_s: float, asked: list[_Asked]) -> None:
+        deadline = self._loop.time() + timeout_s
+        count = len(asked)
+        try:
+            while asked:
+                keys = [key for key, _future in asked]
+                info, rows = await self._get_rows(keys, level, max(0.001, deadline - self._loop.time()))
+                for (_key, future), row in zip(asked, rows, strict=False):
+                    if not future.done():
+                        future.set_result((None if row is None else decode_record(row), info))
+                asked = asked[len(rows) :]  # request the rows that did not fit into this answer
+        except Exception as error:  # noqa: BLE001 - every waiting reader gets the error
+            for _key, future in asked:
+                if not future.done():
+                    future.set_exception(copy_error(error))
+        finally:
+            self._waiting -= count
+
+
+_ROWS: Final[msgspec.msgpack.Decoder[tuple[ReadInfo, list[bytes | None]]]] = msgspec.msgpack.Decoder(
+    tuple[ReadInfo, list[bytes | None]]
+)
+_STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decoder(dict[str, Any])
+_NAMES: Final[msgspec.msgpack.Decoder[NamesNews]] = msgspec.msgpack.Decoder(NamesNews)
+_NODE_IDS: Final[msgspec.msgpack.Decoder[list[str]]] = msgspec.msgpack.Decoder(list[str])
+_MEMBERS: Final[msgspec.msgpack.Decoder[list[MemberStatus]]] = msgspec.msgpack.Decoder(list[MemberStatus])
+_URLS: Final[msgspec.msgpack.Decoder[dict[str, list[str]]]] = msgspec.msgpack.Decoder(dict[str, list[str]])
+_NOTHING: Final[msgspec.msgpack.Decoder[None]] = msgspec.msgpack.Decoder(type(None))
+_RECORD: Final[msgspec.msgpack.Decoder[tuple[Record | None, ReadInfo]]] = msgspec.msgpack.Decoder(
+    tuple[Record | None, ReadInfo]
+)
+_RECORDS: Final[msgspec.msgpack.Decoder[tuple[list[Record | None], ReadInfo]]] = msgspec.msgpack.Decoder(
+    tuple[list[Record | None], ReadInfo]
+)
+_LEASE: Final[msgspec.msgpack.Decoder[tuple[Lease | None, ReadInfo]]] = msgspec.msgpack.Decoder(
+    tuple[Lease | None, ReadInfo]
+)
+_LEASES: Final[msgspec.msgpack.Decoder[tuple[list[Lease], ReadInfo]]] = msgspec.msgpack.Decoder(
+    tuple[list[Lease], ReadInfo]
+)
+_RANGE: Final[msgspec.msgpack.Decoder[Range]] = msgspec.msgpack.Decoder(Range)
+_OUTCOME: Final[msgspec.msgpack.Decoder[Outcome]] = msgspec.msgpack.Decoder(Outcome)
+_CHANGES: Final[msgspec.msgpack.Decoder[ChangesPage]] = msgspec.msgpack.Decoder(ChangesPage)

@@ -1,0 +1,638 @@
+"""Executes commands. No other code changes the data.
+
+`Applier.execute` depends only on the state, the command and the entry's term, not on a clock, random numbers or
+configuration. A command either changes something and returns OK, returns OK without a change (a delete that finds no
+key, a transaction without writes), or is refused and has no effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from raftkv_core.commands.arguments import plain_puts
+from raftkv_core.commands.decode import BadCommand, decode_in_turn
+from raftkv_core.commands.operations import NO_BASE, Base, Op, count_parts, format_of
+from raftkv_core.commands.principal import name_of, split_author
+from raftkv_core.commands.records import (
+    CHANGE_DELETE,
+    CHANGE_KEY,
+    CHANGE_OVERHEAD,
+    CHANGE_PUT,
+    KEY_PREFIX,
+    KEYS_END,
+    RECORD_HEAD,
+    check_head,
+    decode_record,
+    encode_change,
+    encode_pointer,
+    encode_record,
+    row_hash,
+    table_key,
+    user_key,
+)
+from raftkv_core.errors import MachineFault, StreamNeeded
+from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT, WIDE_BYTES_MAX, WIDE_KEYS_MAX
+from raftkv_core.values import WRITER, Outcome, Position, Status
+from raftkv_server.fsm.format_1 import amend
+from raftkv_server.fsm.idempotency import Remembered
+from raftkv_server.fsm.keys.bulk_put import put_together
+from raftkv_server.fsm.keys.compare import holds
+from raftkv_server.fsm.keys.counters import added
+from raftkv_server.fsm.keys.puts import put_run, unbury
+from raftkv_server.fsm.keys.wide import ROW_BYTES, Steps, Wide
+from raftkv_server.fsm.leases import LEASE_RULES_FORM, Leases
+from raftkv_server.fsm.storage.buffer import Refusal, WriteBuffer
+from raftkv_server.fsm.storage.compaction import HistoryBound
+from raftkv_server.fsm.storage.meta import (
+    IDENTITY_KEY,
+    SEAL_KEY,
+    SETTINGS_KEY,
+    HistoryIdentity,
+    Meta,
+    State,
+    encode_seal,
+    encode_settings,
+)
+from raftkv_server.fsm.storage.side_rows import SideRows
+from raftkv_server.fsm.users import Author, Names
+
+__all__ = ["SEALED", "Applier", "Check", "MemberReport"]
+
+SEALED: Final = (
+    "the store is sealed: nothing changes any more until its nodes were stopped and migrated (raftkv migrate)"
+)
+"""The error for commands after the seal."""
+
+PAUSE_ROWS: Final = 2_500
+"""Rows after which apply pauses between two commands, or within the end of a lease. A pause wakes all watchers, so
+one transaction of the usual kind stays below it."""
+
+_MASK: Final = (1 << 64) - 1
+
+
+class MemberReport(NamedTuple):
+    """A member's report about itself."""
+
+    formats: tuple[int, ...]
+    low_space: bool
+    urls: Mapping[str, tuple[str, ...]] = MappingProxyType({})
+    """Where clients reach it, by transport."""
+
+
+class Check(NamedTuple):
+    """A member's digests (`digest`, `digest_local`) right after the entry at `index`."""
+
+    node_id: str
+    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    digests: tuple[int, int]
+
+
+class Applier:
+    """Executes commands on a write buffer and the state that belongs to it."""
+
+    def __init__(self, buffer: WriteBuffer, meta: Meta) -> None:
+        self._buffer = buffer
+        self.state: State = meta.state
+        """The current state. Only commands change it."""
+        self.identity: HistoryIdentity = meta.identity
+        self.next_history_id = meta.next_history_id
+        """Id of the history that `raftkv migrate` begins after the seal; b"" if the store is not sealed."""
+        self.settings: dict[str, int] = meta.settings
+        self.members: dict[str, MemberReport] = {
+            key.decode(): _decode_member(row) for key, row in buffer.scan("members", b"", None)
+        }
+        self.others = 0
+        """Number of executed commands that changed no key, and thus perhaps something else."""
+        self.checks: list[Check] = []
+        """Checks from members since `take_checks` was last called. They do not change the store."""
+        self.tick_allowed_ms: int | None = None
+        """How far the newest tick could advance the clock; None if it had no effect."""
+        self.names = Names(buffer, self.state)
+        self.names_seen: dict[str, int] = {}
+        """The newest change of names that each member has reported to enforce. It is not part of the store."""
+        self._by: Author | None = None
+        """The name that sent the current command."""
+        self._side = SideRows(buffer, self.state)
+        self.remembered = Remembered(buffer, self.state, self._side)
+        self.leases = Leases(buffer, self.state, self._side)
+        self._bound = HistoryBound(buffer.get, self.state)
+        self._wide = Wide(buffer, self.state)
+        self._know_history()
+        self._at = Position(0, 0)
+        """Position of the entry being applied."""
+        self._revision = 0
+        self._sub = 0
+        self._touched = 0
+        self._touched_bytes = 0
+        self._compared_bytes = 0
+        self._touched_max = self._touched_bytes_max = 0
+        self._form = 0
+        self._work = 0
+        """Rows handled since the last pause, except within wide transactions, which count their own."""
+
+    def _know_history(self) -> None:
+        """Update the fields that follow from `identity` and the seal, which every command reads."""
+        self.history_id = self.identity.history_id
+        """16 bytes, or b"" before genesis."""
+        self.is_sealed = self.state.sealed_index > 0
+        self.takes_commands = bool(self.history_id) and not self.is_sealed
+        """Whether a history has begun and is not sealed. Otherwise, commands are refused."""
+
+    @property
+    def _released(self) -> bool:
+        """Whether the current entry comes from the first release. Commands acknowledged by that release must not be
+        refused now."""
+        return self._form == 1
+
+    def execute_all(
+        self, commands: Sequence[bytes], at: Position, form: int, outcomes: list[Outcome]
+    ) -> Steps[Outcome] | None:
+        """Execute the encoded commands of the entry at `at` that have no outcome yet, by the rules of its format, and
+        append their outcomes. Stops at a command that may pause, and returns its steps, which the caller must run."""
+        self._form = form
+        remembered = self.remembered if form >= _FORM_OF_TURNS else None
+        authors = self.names.authors if form >= _FORM_OF_NAMES else {}
+        while (done := len(outcomes)) < len(commands):
+            if self.takes_commands:
+                outcomes += put_run(
+                    commands,
+                    done,
+                    self._buffer,
+                    self.state,
+                    self._bound,
+                    self.settings,
+                    self.leases,
+                    remembered,
+                    authors,
+                )
+            if (done := len(outcomes)) < len(commands):
+                if self._work >= PAUSE_ROWS:
+                    return self._pause_and_execute(commands[done], at)
+                outcome = self.execute(commands[done], at)
+                if not isinstance(outcome, Outcome):
+                    return outcome
+                outcomes.append(outcome)
+                self._work += self._touched + (self._touched_bytes + self._compared_bytes) // ROW_BYTES
+        return None
+
+    def execute(self, data: bytes, at: Position) -> Outcome | Steps[Outcome]:  # noqa: PLR0911 - one for each ending
+        """Execute one encoded command of the entry at `at`."""
+        state = self.state
+        self.remembered.write_turns()
+        self._sub = self._touched = self._touched_bytes = self._compared_bytes = 0
+        author, data = split_author(data) if self._form >= _FORM_OF_NAMES else (b"", data)
+        try:
+            command, data, turn, form = decode_in_turn(data, self._amend if self._released else None)
+        except BadCommand as error:
+            return Outcome(Status.INVALID, state.revision, str(error))
+        op = command[0]
+        self._work += (len(self.names.authors) if op in _OF_NAMES else count_parts(command)) + len(data) // ROW_BYTES
+        if not self.history_id and op != Op.GENESIS:
+            return Outcome(Status.NO_GENESIS, state.revision, "the store has no history yet")
+        self._by = self.leases.by = by = self.names.authors.get(author)
+        if author and by is None:
+            return Outcome(Status.RIGHTS_CHANGED, state.revision, f"the rights of {name_of(author)} have changed")
+        if by is not None and command[1] is not None:
+            command[1] = by.scope + command[1]
+        idempotency_key = command[1]
+        if idempotency_key is not None and not turn:
+            turn = self.remembered.turn_of(idempotency_key)
+        if self.is_sealed:
+            return self._after_the_seal(idempotency_key, data, turn)
+        if idempotency_key is not None:
+            remembered = self.remembered.answer(
+                idempotency_key, data, self.settings, turn=turn, released=self._released, by=by
+            )
+            if remembered is not None:
+                return remembered
+        self._buffer.begin_command()
+        saved = state.copy() if op in _MANY_STEPS or idempotency_key is not None else None
+        self._at = at
+        self._revision = state.revision + 1
+        self._touched_max, self._touched_bytes_max = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
+        try:
+            if form > max(2, self._form):
+                raise Refusal(Status.UNSUPPORTED, f"an entry of format {self._form} has no {Op(op).name}")
+            if op in _IN_STEPS:
+                return self._execute_in_steps(command, data, turn, form)
+            payload = _CARRY_OUT[op](self, *command[2:])
+        except Refusal as refusal:
+            self._buffer.roll_back()
+            if saved is not None:
+                state.become(saved)
+            return Outcome(refusal.status, self.state.revision, str(refusal))
+        return self._succeed(command, data, turn, form, payload)
+
+    def _execute_in_steps(self, command: Sequence[Any], data: bytes, turn: int, form: int) -> Steps[Outcome]:
+        saved = self.state.copy()
+        try:
+            payload = yield from _IN_STEPS[command[0]](self, *command[2:])
+        except Refusal as refusal:
+            yield from self._wide.roll_back()
+            self.state.become(saved)
+            return Outcome(refusal.status, saved.revision, str(refusal))
+        return self._succeed(command, data, turn, form, payload)
+
+    def _pause(self) -> Steps[None]:
+        self._work = 0
+        yield
+
+    def _pause_and_execute(self, data: bytes, at: Position) -> Steps[Outcome]:
+        yield from self._pause()
+        outcome = self.execute(data, at)
+        return outcome if isinstance(outcome, Outcome) else (yield from outcome)
+
+    def _succeed(self, command: Sequence[Any], data: bytes, turn: int, form: int, payload: Any) -> Outcome:
+        """Finish a command that was not refused."""
+        state, op, idempotency_key = self.state, command[0], command[1]
+        if self._sub:
+            state.revision = self._revision
+        self.others += not self._sub
+        state.form = max(state.form, form)
+        if self._sub or op in (Op.SETTINGS, Op.COMPACT):
+            state.compacted = self._bound.compacted(state, self.settings)
+        outcome = Outcome(Status.OK, state.revision, payload)
+        if idempotency_key is not None:
+            self.remembered.remember(idempotency_key, data, outcome, self.settings, turn=turn)
+        return outcome
+
+    def _amend(self, command: list[Any]) -> None:
+        amend(command, self.state, self.settings)
+
+    # ---------------------------------------------------------------- keys
+
+    def _put(self, key: bytes, value: bytes, lease: int, attributes: Mapping[str, str] | None, want: bool) -> Any:
+        if lease:
+            raise Refusal(Status.LEASE_NOT_FOUND, f"there is no lease {lease}")
+        old = self._buffer.get("kv", table_key(key))
+        self._write(key, old, value, 0, attributes)
+        return old if want else None
+
+    def _put_leased(  # noqa: PLR0917 - in the order of the encoding
+        self, key: bytes, value: bytes, lease: int, ttl_ms: int, attributes: Mapping[str, str] | None, want: bool
+    ) -> Any:
+        if ttl_ms:
+            self.leases.own(lease, key, ttl_ms, self.settings["tick_ms"])
+        else:
+            self.leases.attach(lease, key)
+        old = self._buffer.get("kv", table_key(key))
+        self._write(key, old, value, lease, attributes)
+        return old if want else None
+
+    def _put_keeping(self, key: bytes, value: bytes | None, lease: int | None, want: bool) -> Any:
+        old = self._buffer.get("kv", table_key(key))
+        if old is None:
+            raise Refusal(Status.KEY_NOT_FOUND, "the key does not exist, so it has no value or lease to keep")
+        record = decode_record(old)
+        if lease:
+            self.leases.attach(lease, key)
+        attributes = None
+        if value is None:
+            value, attributes = record.value, record.attributes
+            self._touched_bytes += len(value)
+        self._write(key, old, value, record.lease if lease is None else lease, attributes)
+        return old if want else None
+
+    def _add(self, key: bytes, delta: int) -> int:
+        old = self._buffer.get("kv", table_key(key))
+        record = None if old is None else decode_record(old)
+        if record is None:
+            total = added(key, b"0", delta)
+            self._write(key, old, b"%d" % total, 0, None)
+        else:
+            total = added(key, record.value, delta)
+            self._write(key, old, b"%d" % total, record.lease, record.attributes)
+        return total
+
+    def _write(
+        self, key: bytes, old: bytes | None, value: bytes, lease: int, attributes: Mapping[str, str] | None
+    ) -> None:
+        """Write the key's next record, replacing `old`. The key leaves its previous lease unless it is the same."""
+        buffer, state = self._buffer, self.state
+        tkey = KEY_PREFIX + key
+        revision, sub = self._revision, self._sub
+        if self._by is not None:
+            attributes = {**(attributes or {}), WRITER: self._by.name}
+        elif attributes and self.names.number:
+            attributes = {name: text for name, text in attributes.items() if name != WRITER}
+        self.touch(0 if old is None else len(old))
+        if old is not None:
+            _form, _flags, create, mod, version, old_lease, old_sub = RECORD_HEAD.unpack_from(old)
+            row = encode_record(create, revision, version + 1, lease, sub, value, attributes)
+            prev = (mod, old_sub)
+            state.kv_digest -= row_hash(key, old)
+            state.live_bytes += len(row) - len(old)
+            if old_lease and old_lease != lease:
+                self.leases.detach(old_lease, key)
+        else:
+            row = encode_record(revision, revision, 1, lease, sub, value, attributes)
+            prev = unbury(buffer, tkey, state.compacted)
+            state.keys += 1
+            state.live_bytes += len(tkey) + len(row)
+        state.kv_digest = (state.kv_digest + row_hash(key, row)) & _MASK
+        buffer.put("kv", tkey, row)
+        self._record_change(CHANGE_PUT, key, prev, old)
+
+    def _delete(self, key: bytes, end: bytes | None, want: bool) -> Any:
+        if end is None:
+            row = self._buffer.get("kv", table_key(key))
+            rows = [] if row is None else [(table_key(key), row)]
+        else:
+            rows = self._range(key, end)
+        for tkey, row in rows:
+            self.touch(len(row))
+            self.remove(tkey, row)
+        return [len(rows), [[user_key(tkey), row] for tkey, row in rows] if want else None]
+
+    def remove(self, tkey: bytes, old: bytes) -> None:
+        """Implement `wide.Keys`."""
+        buffer, state = self._buffer, self.state
+        key = user_key(tkey)
+        _form, _flags, _create, mod, _version, lease, old_sub = RECORD_HEAD.unpack_from(old)
+        if lease:
+            self.leases.detach(lease, key)
+        state.kv_digest = (state.kv_digest - row_hash(key, old)) & _MASK
+        state.keys -= 1
+        state.live_bytes -= len(tkey) + len(old)
+        buffer.put("kv", tkey, None)
+        buffer.put("tombstones", tkey, encode_pointer(self._revision, self._sub))
+        self._record_change(CHANGE_DELETE, key, (mod, old_sub), old)
+
+    def _record_change(self, op: int, key: bytes, prev: tuple[int, int], preimage: bytes | None) -> None:
+        buffer, state = self._buffer, self.state
+        row = encode_change(op, key, prev, state.history_total, preimage)
+        buffer.put("changes", CHANGE_KEY.pack(self._revision, self._sub), row)
+        if prev[0] > state.compacted:
+            buffer.put("next", CHANGE_KEY.pack(*prev), encode_pointer(self._revision, self._sub))
+        state.history_total += CHANGE_OVERHEAD + len(row)
+        self._sub += 1
+
+    def touch(self, size: int) -> None:
+        """Implement `wide.Keys`."""
+        self._touched += 1
+        self._touched_bytes += size
+        if self._touched > self._touched_max:
+            raise Refusal(Status.TOO_LARGE, f"the command touches more than {self._touched_max} keys")
+        if self._touched_bytes > self._touched_bytes_max:
+            raise Refusal(
+                Status.TOO_LARGE, f"the command touches more than {self._touched_bytes_max} bytes of records"
+            )
+
+    def carry_out(self, op: int, arguments: Sequence[Any]) -> Any:
+        """Implement `wide.Keys`."""
+        return _CARRY_OUT[op](self, *arguments)
+
+    def _range(self, start: bytes, end: bytes, limit: int = COMMAND_KEYS_MAX + 1) -> list[tuple[bytes, bytes]]:
+        """Return the rows of a range. It reads only one row more than the limits allow, so that the next check
+        refuses the command."""
+        rows: list[tuple[bytes, bytes]] = []
+        size = self._touched_bytes
+        stop = table_key(end) if end else KEYS_END
+        for tkey, row in self._buffer.scan("kv", table_key(start), stop):
+            if len(rows) >= limit:
+                break
+            rows.append((tkey, row))
+            size += len(row)
+            if size > COMMAND_REPLACED_BYTES_MAX or len(rows) > COMMAND_KEYS_MAX:
+                raise Refusal(
+                    Status.TOO_LARGE,
+                    f"the range has more than {COMMAND_KEYS_MAX} keys or {COMMAND_REPLACED_BYTES_MAX} bytes; "
+                    "take it in parts",
+                )
+        return rows
+
+    # ---------------------------------------------------------------- transactions
+
+    def _txn(self, compares: Sequence[Any], then: Sequence[Any], otherwise: Sequence[Any]) -> Any:
+        succeeded = all(self._holds(*compare) for compare in compares)
+        operations = then if succeeded else otherwise
+        puts = plain_puts(operations)
+        tag = self._by.tag if self._by else b""
+        if puts is not None and put_together(*puts, self._buffer, self.state, self.leases, tag):
+            self._sub = len(operations)
+            return [succeeded, [None] * len(operations)]
+        return [succeeded, [_CARRY_OUT[op](self, *arguments) for op, *arguments in operations]]
+
+    def _txn_wide(self, *transaction: Sequence[Any]) -> Steps[Any]:
+        self._touched_max, self._touched_bytes_max = WIDE_KEYS_MAX, WIDE_BYTES_MAX
+        return self._wide.execute(self, *transaction)
+
+    def _holds(self, key: bytes, target: int, operator: int, operand: Any) -> bool:
+        row = self._buffer.get("kv", table_key(key))
+        if row is not None:
+            self._compared_bytes += len(row)  # storage reads the whole record, whatever part is compared
+            if self._compared_bytes > COMMAND_REPLACED_BYTES_MAX and not self._released:
+                raise Refusal(
+                    Status.TOO_LARGE, f"the command compares more than {COMMAND_REPLACED_BYTES_MAX} bytes of records"
+                )
+        return holds(row, target, operator, operand)
+
+    def _get(self, key: bytes, end: bytes | None, limit: int) -> Any:
+        if end is None:
+            row = self._buffer.get("kv", table_key(key))
+            rows = [] if row is None else [(table_key(key), row)]
+        else:
+            rows = self._range(key, end, limit or COMMAND_KEYS_MAX + 1)
+        for _tkey, row in rows:
+            self.touch(len(row))
+        return [[user_key(tkey), row] for tkey, row in rows]
+
+    # ---------------------------------------------------------------- leases
+
+    def _grant(self, lease: int, ttl_ms: int) -> None:
+        self.leases.grant(lease, ttl_ms, self.settings["tick_ms"])
+
+    def _keep_alive(self, leases: Sequence[int]) -> list[int]:
+        return self.leases.keep_alive(leases, self.settings["tick_ms"])
+
+    def _revoke(self, lease: int) -> Steps[int]:
+        if not self.leases.exists(lease):
+            raise Refusal(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
+        self.leases.check_revoke(lease)
+        return (yield from self._end(lease))
+
+    def _expire(self, lease: int, seen_expiry_ms: int) -> Steps[int]:
+        if not self.leases.is_over(lease, seen_expiry_ms, self.settings["tick_ms"]):
+            return 0
+        return (yield from self._end(lease))
+
+    def _end(self, lease: int) -> Steps[int]:
+        """Remove the lease and its keys, or as many keys as one command may remove. Returns their number."""
+        keys_max, bytes_left = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
+        if self.state.form >= LEASE_RULES_FORM:
+            keys_max, bytes_left = WIDE_KEYS_MAX, WIDE_BYTES_MAX
+        for removed, (tkey, row) in enumerate(self.leases.records(lease)):
+            bytes_left -= len(row)
+            if removed == keys_max or bytes_left < 0:
+                self.leases.end(lease)
+                return removed
+            self.remove(tkey, row)
+            self._work += 1 + len(row) // ROW_BYTES
+            if self._work >= PAUSE_ROWS:
+                yield from self._pause()
+        self.leases.drop(lease)
+        return self._sub
+
+    # ---------------------------------------------------------------- the store itself
+
+    def _compact(self, revision: int) -> None:
+        state = self.state
+        if revision > state.revision:
+            raise Refusal(Status.FUTURE_REVISION, f"the store is at revision {state.revision}")
+        if revision < state.compacted:
+            raise Refusal(Status.COMPACTED, f"history is compacted to revision {state.compacted} already")
+        state.compacted = revision
+
+    def _change_settings(self, changes: Mapping[str, int]) -> None:
+        self.settings = {**self.settings, **changes}
+        self.state.tick_most_ms = min(self.state.tick_most_ms, self.settings["tick_ms"])
+        self._buffer.put("meta", SETTINGS_KEY, encode_settings(self.settings))
+
+    def _genesis(
+        self,
+        cluster_id: bytes,
+        history_id: bytes,
+        _format: int,
+        settings: Mapping[str, int],
+        base_revision: int,
+        base: Sequence[int],
+    ) -> None:
+        state = self.state
+        if self.history_id:
+            raise Refusal(Status.NO_GENESIS, "the store has a history; a second genesis is refused")
+        self._check_base(Base(*base))
+        self.identity = HistoryIdentity(cluster_id, history_id, base_revision)
+        self._buffer.put("meta", IDENTITY_KEY, self.identity.encode())
+        self._change_settings(settings)
+        state.tick_most_ms = settings["tick_ms"]
+        state.revision = state.compacted = base_revision
+        if state.leases:
+            state.lease_grace_ms = state.clock_ms
+        state.history_total = 0  # `base` does not contain the old total, but every later history row depends on it
+        self._bound = HistoryBound(self._buffer.get, state)
+        self._know_history()
+
+    def _check_base(self, said: Base) -> None:
+        """Raise unless this store holds the data that the history begins with. A difference would otherwise show only
+        much later."""
+        mine = self.state.base
+        if said == mine:
+            return
+        if mine == NO_BASE:
+            raise StreamNeeded(
+                f"this history began on the restored data of revision {said.revision}, which no log holds, and this "
+                "store is empty: it needs a stream of a member's store, and the entries after that"
+            )
+        differing = ", ".join(name for name in Base._fields if getattr(said, name) != getattr(mine, name))
+        raise MachineFault(
+            f"genesis begins on {said}, but this store holds {mine} (different: {differing}): it was restored from "
+            "another backup, or with another --min-revision; restore the same one on every member"
+        )
+
+    def _seal(self, next_history_id: bytes) -> None:
+        """End this history. Another engine may continue from this position, under the new id. Every member then holds
+        exactly the entries up to here, so no later command may change anything."""
+        if next_history_id == self.history_id:
+            raise Refusal(Status.INVALID, "a history is not sealed for itself; draw a new id")
+        self.state.sealed_index, self.state.sealed_term = self._at
+        self.next_history_id = next_history_id
+        self._buffer.put("meta", SEAL_KEY, encode_seal(next_history_id))
+        self._know_history()
+
+    def _after_the_seal(self, idempotency_key: bytes | None, data: bytes, turn: int) -> Outcome:
+        """Refuse a command after the seal. A retry of a command that was applied before still gets the original
+        outcome."""
+        if idempotency_key is not None and self.remembered.knows(idempotency_key, turn):
+            remembered = self.remembered.answer(idempotency_key, data, self.settings, turn=turn)
+            assert remembered is not None
+            return remembered
+        return Outcome(Status.SEALED, self.state.revision, SEALED)
+
+    def _report(self, node_id: str, formats: Sequence[int], low_space: bool, gone: bool) -> None:
+        known = self.members.get(node_id)
+        if gone:
+            self.members.pop(node_id, None)
+            self._side.put("members", node_id.encode(), None)
+        else:
+            self._set_member(node_id, MemberReport(tuple(formats), low_space, known.urls if known else {}))
+
+    def _advertise(self, node_id: str, transport: str, urls: Sequence[str]) -> None:
+        known = self.members.get(node_id)
+        if known is None:
+            raise Refusal(Status.INVALID, f"{node_id} has not reported yet")
+        wanted = sorted({**known.urls, transport: tuple(urls)}.items())
+        self._set_member(node_id, known._replace(urls={name: each for name, each in wanted if each}))
+
+    def _set_member(self, node_id: str, report: MemberReport) -> None:
+        self.members[node_id] = report
+        fields = report if report.urls else report[:2]  # older releases read exactly two
+        self._side.put("members", node_id.encode(), bytes((FORMAT, 0)) + msgpack.packb(fields))
+
+    def _see_names(self, node_id: str, number: int) -> None:
+        self.names_seen[node_id] = number
+
+    def _hear(self, node_id: str, index: int, digests: Sequence[int]) -> None:
+        self.checks.append(Check(node_id, index, (digests[0], digests[1])))
+
+    def _tick(self, term: int, interval_ms: int) -> None:
+        """Advance the clock if the proposer still led when its entry was appended, and remove expired idempotency
+        keys.
+
+        The clock advances by the time that the proposer waited, even if the setting has changed since. It never
+        advances further than the allowance in any expiry set since the last tick.
+        """
+        state = self.state
+        self.tick_allowed_ms = None
+        if term == self._at.term:
+            self.tick_allowed_ms = state.tick_most_ms
+            state.clock_ms += min(interval_ms, state.tick_most_ms)
+            state.tick_most_ms = self.settings["tick_ms"]
+            self.remembered.forget_expired()
+
+
+_CARRY_OUT: Final[Mapping[int, Callable[..., Any]]] = {
+    Op.PUT: Applier._put,
+    Op.DELETE: Applier._delete,
+    Op.TXN: Applier._txn,
+    Op.GET: Applier._get,
+    Op.COMPACT: Applier._compact,
+    Op.SETTINGS: Applier._change_settings,
+    Op.GENESIS: Applier._genesis,
+    Op.REPORT: Applier._report,
+    Op.TICK: Applier._tick,
+    Op.SEAL: Applier._seal,
+    Op.CHECK: Applier._hear,
+    Op.NAME_ADD: lambda applier, *arguments: applier.names.add(*arguments),
+    Op.NAME_REMOVE: lambda applier, *arguments: applier.names.remove(*arguments),
+    Op.NAMES_SEEN: Applier._see_names,
+    Op.LEASE_GRANT: Applier._grant,
+    Op.LEASE_KEEPALIVE: Applier._keep_alive,
+    Op.ADD: Applier._add,
+    Op.PUT_LEASED: Applier._put_leased,
+    Op.TXN_LEASED: Applier._txn,
+    Op.PUT_KEEPING: Applier._put_keeping,
+    Op.ADVERTISE: Applier._advertise,
+    Op.FORMAT_5: lambda _applier: None,  # `_succeed` raises the format
+}
+
+_IN_STEPS: Final[Mapping[int, Callable[..., Steps[Any]]]] = {
+    Op.TXN_WIDE: Applier._txn_wide,
+    Op.LEASE_REVOKE: Applier._revoke,
+    Op.EXPIRE: Applier._expire,
+}
+_OF_NAMES: Final = frozenset((Op.NAME_ADD, Op.NAME_REMOVE))
+"""Operations that encode all names again."""
+
+_FORM_OF_TURNS: Final = format_of(Op.IN_TURN)
+_FORM_OF_NAMES: Final = format_of(Op.BY)
+_MANY_STEPS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.PUT_LEASED, Op.ADD))
+"""Operations that may be refused after they have changed something."""
+
+
+def _decode_member(row: bytes) -> MemberReport:
+    check_head("member's report", row)
+    return MemberReport(*msgpack.unpackb(row[2:], use_list=False))

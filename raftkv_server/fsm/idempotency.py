@@ -1,0 +1,227 @@
+"""Remembers the outcomes of commands by idempotency key, so that a retry gets the same answer and is not applied
+again.
+
+A row of `dedupe` contains a hash of the command, its expiry and the answer. Commands sent in turn
+(`commands/sequence_numbers.py`) share one row, under the client's name from their keys. It also contains the number
+of the last turn, before the answer. Such a row is kept for one to two times the configured time, so that not every
+write has to move it in the expiry index.
+
+The keys of a name begin with its `Author.scope`. A name may hold as many as are still free, so however many names
+fill their shares, there is room for another.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Final
+
+import msgpack
+import xxhash
+
+from raftkv_core.commands.arguments import decode_put_in_turn
+from raftkv_core.commands.records import ROW_OVERHEAD, check_head
+from raftkv_core.commands.sequence_numbers import INNER, split_turn
+from raftkv_core.limits import FORMAT
+from raftkv_core.values import Outcome, Status
+from raftkv_server.fsm.storage.buffer import WriteBuffer
+from raftkv_server.fsm.storage.meta import State
+from raftkv_server.fsm.storage.side_rows import Expiries, SideRows, expiry_ms
+from raftkv_server.fsm.users import Author
+
+__all__ = ["Remembered"]
+
+_HEAD: Final = bytes((FORMAT, 0))
+_TURN_HEAD: Final = b"\x93\xcf"
+"""The start of an array of three elements, the first being a turn's number in 8 bytes."""
+_NIL: Final = b"\xc0"
+_pack: Final = msgpack.Packer(autoreset=True).pack
+FORGOTTEN_MOST: Final = 256
+"""Number of expired keys that one tick removes."""
+
+
+_Turn = tuple[int, int, bytes, bytes]
+"""Number of the turn, revision of the answer, the command with its head, and expiry of the client's row."""
+
+
+class Remembered:
+    """The idempotency keys of one store. `settings` are the current ones."""
+
+    def __init__(self, buffer: WriteBuffer, state: State, side: SideRows) -> None:
+        self._buffer = buffer
+        self._state = state
+        self._side = side
+        self._expiries = Expiries(buffer, "dedupe_expiry")
+        self._turns: dict[bytes, _Turn] = {}
+        """Turns by client name that `write_turns` has yet to write."""
+        self._keys_of: Counter[bytes] = Counter()
+        self._bytes_of: Counter[bytes] = Counter()
+        """Both by scope."""
+        for key, row in buffer.txn.scan("dedupe", b"\x00", b"\x01"):
+            self._count(key, 1, ROW_OVERHEAD + len(key) + len(row))
+
+    def _put(self, key: bytes, row: bytes | None) -> None:
+        """Set or remove a row, and count it."""
+        state = self._state
+        rows, size = state.aux_rows, state.aux_bytes
+        self._side.put("dedupe", key, row)
+        rows, size = state.aux_rows - rows, state.aux_bytes - size
+        state.dedupe_keys += rows
+        state.dedupe_bytes += size
+        if not key[0]:
+            self._count(key, rows, size)
+
+    def _count(self, key: bytes, rows: int, size: int) -> None:
+        scope = key[: key.find(0, 1) + 1]
+        self._keys_of[scope] += rows
+        self._bytes_of[scope] += size
+        if not self._keys_of[scope]:
+            del self._keys_of[scope], self._bytes_of[scope]
+
+    def _why_full(self, settings: Mapping[str, int], by: Author | None, *, released: bool) -> str:
+        """Return why no further key is admitted; "" if it is."""
+        keys, size = self._state.dedupe_keys, self._state.dedupe_bytes
+        free_keys, free_bytes = settings["dedupe_keys"] - keys, settings["dedupe_bytes"] - size
+        if free_keys <= 0 or (free_bytes <= 0 and not released):
+            what = f"{keys} idempotency keys are remembered, in {size} bytes"
+        elif by is not None and (self._keys_of[by.scope] >= free_keys or self._bytes_of[by.scope] >= free_bytes):
+            what = f"{by.name} has {self._keys_of[by.scope]} idempotency keys, which is its share"
+        else:
+            return ""
+        return f"{what}; no more are admitted (settings dedupe_keys, dedupe_bytes); retry when some have expired"
+
+    def knows(self, key: bytes, turn: int = 0) -> bool:
+        """Return whether the command with this key was applied, so that a retry would only be answered. `turn` is its
+        number, if it has one."""
+        row = self._buffer.get("dedupe", split_turn(key)[0]) if turn else None
+        if row is not None and (last := _last_turn(row)):
+            return last == turn
+        return self._buffer.get("dedupe", key) is not None
+
+    def turn_of(self, key: bytes) -> int:
+        """Return the turn in the key of a command that was sent without a turn's head, if other commands of this
+        client had one; otherwise 0."""
+        name, turn = split_turn(key)
+        row = self._buffer.get("dedupe", name) if turn else None
+        return turn if row is not None and _last_turn(row) else 0
+
+    def answer(
+        self,
+        key: bytes,
+        data: bytes,
+        settings: Mapping[str, int],
+        *,
+        turn: int = 0,
+        released: bool = False,
+        by: Author | None = None,
+    ) -> Outcome | None:
+        """Return the answer for a command that must not be executed; None if it must be. Set `released` for commands
+        of the first release, which had no limit in bytes."""
+        state = self._state
+        row = self._buffer.get("dedupe", split_turn(key)[0]) if turn else None
+        last = 0 if row is None else _last_turn(row)
+        if 0 < last < turn:
+            return None
+        if not last:  # it may have been sent without a turn, while some members did not know turns
+            row = self._buffer.get("dedupe", key) or row
+        if last > turn or (row is None and turn > 1):
+            reason = (
+                f"turn {last} of this client was carried out before" if last else "this client's turns are forgotten"
+            )
+            return Outcome(Status.TURN_PASSED, state.revision, f"{reason}; go on with another name, from turn 1")
+        if row is None:
+            reason = self._why_full(settings, by, released=released)
+            return Outcome(Status.DEDUPE_FULL, state.revision, reason) if reason else None
+        check_head("remembered idempotency key", row)
+        if row[2:10] != _request_hash(data):
+            return Outcome(
+                Status.IDEMPOTENCY_MISMATCH,
+                state.revision,
+                "this idempotency key was used with another request; take a new key",
+            )
+        *_turn, revision, payload = msgpack.unpackb(row[18:])
+        return Outcome(Status.OK, revision, payload, True)
+
+    def next_put(
+        self, data: bytes, revision: int, settings: Mapping[str, int], scope: bytes = b""
+    ) -> tuple[bytes, bytes] | None:
+        """Return key and value if the command is a plain put and the client's next turn, and needs no other handling.
+        The caller must execute it as `revision`, which is remembered."""
+        put = decode_put_in_turn(data)
+        if put is None:
+            return None
+        idempotency_key, key, value = put
+        name, number = split_turn(scope + idempotency_key)
+        before = self._turns.get(name) or self._turn_before(name, settings)
+        if before is None or number <= before[0]:
+            return None
+        self._turns[name] = number, revision, data, before[3]
+        return key, value
+
+    def _turn_before(self, name: bytes, settings: Mapping[str, int]) -> _Turn | None:
+        """Return a client's last turn, if its row will be kept long enough."""
+        row = self._buffer.get("dedupe", name) if name else None
+        if row is None or not (last := _last_turn(row)) or _expiry(row) < self._expiry(settings):
+            return None
+        return last, 0, b"", row[10:18]
+
+    def write_turns(self) -> None:
+        """Write the rows for turns seen by `next_put`. Call this before reading these rows or their counters. They
+        are written late because most would be replaced at once."""
+        if not self._turns:
+            return
+        turns, self._turns = self._turns, {}
+        for name, (number, revision, data, expiry) in turns.items():
+            answer = _TURN_HEAD + number.to_bytes(8, "big") + _pack(revision) + _NIL
+            self._put(name, _HEAD + _request_hash(data[INNER:]) + expiry + answer)
+
+    def _expiry(self, settings: Mapping[str, int]) -> int:
+        """Return the earliest expiry for a key remembered now."""
+        return expiry_ms(self._state, settings["dedupe_ttl_ms"], settings["tick_ms"])
+
+    def remember(
+        self, key: bytes, data: bytes, outcome: Outcome, settings: Mapping[str, int], *, turn: int = 0
+    ) -> None:
+        packed = msgpack.packb([outcome.revision, outcome.payload])
+        if len(packed) > settings["dedupe_outcome_bytes"]:
+            packed = msgpack.packb([outcome.revision, None])
+        expiry = self._expiry(settings)
+        if turn:
+            packed = _TURN_HEAD + turn.to_bytes(8, "big") + packed[1:]
+            key = split_turn(key)[0]
+            row = self._buffer.get("dedupe", key)
+            known = 0 if row is None else _expiry(row)
+            if known < expiry:
+                if known:
+                    self._expiries.remove(known, key)
+                expiry += settings["dedupe_ttl_ms"]
+                self._expiries.add(expiry, key)
+            else:
+                expiry = known
+        else:
+            self._expiries.add(expiry, key)
+        self._put(key, _HEAD + _request_hash(data) + expiry.to_bytes(8, "big") + packed)
+
+    def forget_expired(self) -> None:
+        """Remove expired keys, up to a limit."""
+        for expiry, key in self._expiries.due(self._state.clock_ms, FORGOTTEN_MOST):
+            self._expiries.remove(expiry, key)
+            self._put(key, None)
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether expired keys are left for the next tick."""
+        return bool(self._expiries.due(self._state.clock_ms, 1))
+
+
+def _request_hash(data: bytes) -> bytes:
+    return xxhash.xxh3_64_digest(data)
+
+
+def _expiry(row: bytes) -> int:
+    return int.from_bytes(row[10:18], "big")
+
+
+def _last_turn(row: bytes) -> int:
+    """Return the last turn in a row; 0 if the row belongs to a single command."""
+    return int.from_bytes(row[20:28], "big") if row[18:20] == _TURN_HEAD else 0

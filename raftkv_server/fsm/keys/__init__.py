@@ -1,0 +1,1 @@
+"""Executes puts, counters and transactions."""

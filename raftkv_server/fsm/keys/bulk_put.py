@@ -1,0 +1,99 @@
+"""Applies transactions of many plain puts, which are used to load data.
+
+`put_together` gives exactly the same bytes as applying one put after another, but does most steps for all keys at
+once. Only existing keys need individual steps. Every member applies the transaction, so a cluster of three saves half
+of the time three times.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import accumulate, repeat
+from operator import add
+from typing import Final
+
+import xxhash
+
+from raftkv_core.commands.records import (
+    CHANGE_HEAD,
+    CHANGE_KEY,
+    CHANGE_OVERHEAD,
+    CHANGE_PUT,
+    HAS_ATTRIBUTES,
+    HAS_PREIMAGE,
+    KEY_LENGTH,
+    KEY_PREFIX,
+    NO_CHANGE,
+    POINTER,
+    RECORD_HEAD,
+    ROW_OVERHEAD,
+    row_hash,
+)
+from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
+from raftkv_server.fsm.keys.puts import POINTER_BYTES, unbury
+from raftkv_server.fsm.leases import Leases
+from raftkv_server.fsm.storage.buffer import ROW_COST_BYTES, WriteBuffer
+from raftkv_server.fsm.storage.meta import State
+
+__all__ = ["put_together"]
+
+_MASK: Final = (1 << 64) - 1
+_PLACES: Final = [place.to_bytes(4, "big") for place in range(COMMAND_KEYS_MAX)]
+"""The last bytes of record heads and change keys."""
+
+
+def put_together(  # noqa: PLR0917 - a single call for many keys
+    keys: Sequence[bytes], values: Sequence[bytes], buffer: WriteBuffer, state: State, leases: Leases, tag: bytes
+) -> bool:
+    """Execute the puts of a transaction. The caller advances the revision. Returns False without doing anything if a
+    put may have to be refused, or if scans depend on the known keys. `tag` is that of their author, or b""."""
+    count, layer = len(keys), buffer.unordered()
+    if layer is None or count > COMMAND_KEYS_MAX or len(set(keys)) < count:
+        return False
+    tkeys = [KEY_PREFIX + key for key in keys]
+    replaced = buffer.get_many("kv", tkeys)
+    replaced_bytes = sum(map(len, replaced.values()))
+    if replaced_bytes > COMMAND_REPLACED_BYTES_MAX:
+        return False
+    revision, places = state.revision + 1, _PLACES[:count]
+    at = CHANGE_KEY.pack(revision, 0)[:-4]
+    mark = HAS_ATTRIBUTES if tag else 0
+    if tag:
+        values = [tag + value for value in values]
+    head = RECORD_HEAD.pack(FORMAT, mark, revision, revision, 1, 0, 0)[:-4]
+    heads = [head + place for place in places]
+    flags, changed = [0] * count, [*keys]
+    mods, subs = ([each] * count for each in NO_CHANGE)
+    if replaced or not buffer.is_empty("tombstones"):
+        for number, tkey in enumerate(tkeys):
+            old = replaced.get(tkey)
+            if old is None:
+                mod, sub = unbury(buffer, tkey, state.compacted)
+            else:
+                _form, _flags, create, mod, version, lease, sub = RECORD_HEAD.unpack_from(old)
+                heads[number] = RECORD_HEAD.pack(FORMAT, mark, create, revision, version + 1, 0, number)
+                flags[number], changed[number] = HAS_PREIMAGE, keys[number] + old
+                state.kv_digest -= row_hash(keys[number], old)
+                if lease:
+                    leases.detach(lease, keys[number])
+            mods[number], subs[number] = mod, sub
+            if mod > state.compacted:
+                layer.tables["next"][CHANGE_KEY.pack(mod, sub)] = POINTER.pack(FORMAT, 0, revision, number)
+                layer.pending_bytes += POINTER_BYTES
+    rows = [*map(add, heads, values)]
+    lengths = [*map(len, keys)]
+    hashed = map(add, map(add, map(KEY_LENGTH.pack, lengths), keys), rows)
+    state.kv_digest = (state.kv_digest + sum(map(xxhash.xxh3_64_intdigest, hashed))) & _MASK
+    fixed = CHANGE_OVERHEAD + CHANGE_HEAD.size
+    totals = [*accumulate([fixed + len(each) for each in changed], initial=state.history_total)]
+    change_heads = map(CHANGE_HEAD.pack, repeat(FORMAT), flags, repeat(CHANGE_PUT), lengths, mods, subs, totals)
+    layer.tables["kv"].update(zip(tkeys, rows, strict=True))
+    layer.tables["changes"].update(zip(map(add, repeat(at), places), map(add, change_heads, changed), strict=True))
+    tkeys_bytes, rows_bytes = sum(map(len, tkeys)), sum(map(len, rows))
+    layer.pending_bytes += (
+        tkeys_bytes + rows_bytes + totals[-1] - totals[0] + (2 * ROW_COST_BYTES - ROW_OVERHEAD) * count
+    )
+    state.history_total = totals[-1]
+    state.live_bytes += tkeys_bytes - sum(map(len, replaced)) + rows_bytes - replaced_bytes
+    state.keys += count - len(replaced)
+    return True

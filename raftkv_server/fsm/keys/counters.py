@@ -1,0 +1,29 @@
+"""Adds to numbers stored as ordinary values, in decimal digits."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from raftkv_core.values import Status
+from raftkv_server.fsm.storage.buffer import Refusal
+
+__all__ = ["added"]
+
+_NUMBER: Final = re.compile(rb"-?[0-9]{1,19}")
+_LEAST: Final = -(1 << 63)
+_MOST: Final = (1 << 63) - 1
+
+
+def added(key: bytes, value: bytes, delta: int) -> int:
+    """Return the sum. Raises Refusal, which names the key, if the value is not a decimal number or if a number needs
+    more than 64 bits."""
+    total = int(value) + delta if _NUMBER.fullmatch(value) else None
+    if total is not None and _LEAST <= total <= _MOST:
+        return total
+    reason = (
+        "holds no decimal number of 64 bits, so nothing can be added"
+        if total is None
+        else "would need more than 64 bits"
+    )
+    raise Refusal(Status.NOT_A_NUMBER, f"{key.decode(errors='backslashreplace')!r} {reason}")

@@ -1,0 +1,154 @@
+"""Applies runs of plain puts. Nearly all commands are plain puts: they set a key and do nothing else.
+
+`put_run` gives exactly the same bytes as calling `Applier.execute` for each command, but skips steps that a plain put
+never needs. Such a command cannot be refused, so no undo information is kept. Every member applies every write, so a
+cluster of three saves the work three times.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import xxhash
+
+from raftkv_core.commands.arguments import decode_put
+from raftkv_core.commands.principal import AUTHOR, BY_HEAD
+from raftkv_core.commands.records import (
+    CHANGE_HEAD,
+    CHANGE_KEY,
+    CHANGE_OVERHEAD,
+    CHANGE_PUT,
+    HAS_ATTRIBUTES,
+    HAS_PREIMAGE,
+    KEY_LENGTH,
+    KEY_PREFIX,
+    NO_CHANGE,
+    POINTER,
+    RECORD_HEAD,
+    decode_pointer,
+)
+from raftkv_core.commands.sequence_numbers import INNER, TURN_HEAD
+from raftkv_core.limits import FORMAT
+from raftkv_core.values import Outcome, Status, new
+from raftkv_server.fsm.idempotency import Remembered
+from raftkv_server.fsm.leases import Leases
+from raftkv_server.fsm.storage.buffer import ROW_COST_BYTES, Layer, WriteBuffer
+from raftkv_server.fsm.storage.compaction import HistoryBound
+from raftkv_server.fsm.storage.meta import State
+from raftkv_server.fsm.users import Author
+
+__all__ = ["POINTER_BYTES", "put_run", "unbury"]
+
+_OK: Final = Status.OK
+_MASK: Final = (1 << 64) - 1
+_FIXED_BYTES: Final = 2 * ROW_COST_BYTES + CHANGE_KEY.size
+"""Size of a put's record and its change, without the variable parts."""
+POINTER_BYTES: Final = ROW_COST_BYTES + CHANGE_KEY.size + POINTER.size
+"""Size of the row that points from the key's previous change to this one."""
+
+_hash: Final = xxhash.xxh3_64_intdigest
+
+
+def put_run(  # noqa: PLR0917 - a single call for a run
+    commands: Sequence[bytes],
+    start: int,
+    buffer: WriteBuffer,
+    state: State,
+    bound: HistoryBound,
+    settings: dict[str, int],
+    leases: Leases,
+    remembered: Remembered | None,
+    authors: Mapping[bytes, Author],
+) -> list[Outcome]:
+    """Execute the encoded commands from position `start` up to the first that is not a plain put. Returns their
+    outcomes. `remembered` is None if the format does not support turns, and `authors` empty if it has no names."""
+    layer = buffer.unordered()
+    if layer is None:
+        return []
+    first = state.revision + 1
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    marks: list[int] = []
+    for place in range(start, len(commands)):
+        data = commands[place]
+        by = None
+        if authors and data[:3] == BY_HEAD and len(data) > AUTHOR:
+            inner = AUTHOR + data[3]
+            if (by := authors.get(data[AUTHOR:inner])) is None:
+                break
+            data = data[inner:]
+        if data[:INNER] == TURN_HEAD and remembered is not None:
+            put = remembered.next_put(data, first + len(keys), settings, by.scope if by else b"")
+        else:
+            put = decode_put(data)
+        if put is None:
+            break
+        key, value = put
+        keys.append(key)
+        values.append(by.tag + value if by else value)
+        marks.append(HAS_ATTRIBUTES if by else 0)
+    if not keys:
+        return []
+    _put_keys(keys, values, marks, buffer, layer, state, leases, bound, settings)
+    return [new(Outcome, (_OK, revision, None, False)) for revision in range(first, state.revision + 1)]
+
+
+def _put_keys(  # noqa: PLR0917 - a single call for many keys
+    keys: Sequence[bytes],
+    values: Sequence[bytes],
+    marks: Sequence[int],
+    buffer: WriteBuffer,
+    layer: Layer,
+    state: State,
+    leases: Leases,
+    bound: HistoryBound,
+    settings: dict[str, int],
+) -> None:
+    """Put each key in its own revision, and update the compacted revision. `marks` are the records' flags, and
+    `values` all that follows their heads."""
+    kv, changes, following = layer.tables["kv"], layer.tables["changes"], layer.tables["next"]
+    history_revisions, history_bytes = settings["history_revisions"], settings["history_bytes"]
+    pending_bytes = 0
+    for revision, (key, value, mark) in enumerate(zip(keys, values, marks, strict=True), state.revision + 1):
+        tkey = KEY_PREFIX + key
+        hashed = KEY_LENGTH.pack(len(key)) + key
+        old = buffer.get("kv", tkey)
+        if old is None:
+            flags, changed = 0, key
+            row = RECORD_HEAD.pack(FORMAT, mark, revision, revision, 1, 0, 0) + value
+            mod, sub = unbury(buffer, tkey, state.compacted)
+            state.keys += 1
+            state.live_bytes += len(tkey) + len(row)
+        else:
+            flags, changed = HAS_PREIMAGE, key + old
+            _form, _flags, create, mod, version, lease, sub = RECORD_HEAD.unpack_from(old)
+            row = RECORD_HEAD.pack(FORMAT, mark, create, revision, version + 1, 0, 0) + value
+            state.kv_digest -= _hash(hashed + old)
+            state.live_bytes += len(row) - len(old)
+            if lease:
+                leases.detach(lease, key)
+        state.kv_digest = (state.kv_digest + _hash(hashed + row)) & _MASK
+        kv[tkey] = row
+        change = CHANGE_HEAD.pack(FORMAT, flags, CHANGE_PUT, len(key), mod, sub, state.history_total) + changed
+        changes[CHANGE_KEY.pack(revision, 0)] = change
+        if mod > state.compacted:
+            following[CHANGE_KEY.pack(mod, sub)] = POINTER.pack(FORMAT, 0, revision, 0)
+            pending_bytes += POINTER_BYTES
+        state.history_total += CHANGE_OVERHEAD + len(change)
+        pending_bytes += _FIXED_BYTES + len(tkey) + len(row) + len(change)
+        state.revision = revision
+        if revision - history_revisions > state.compacted or state.history_total - bound.floor > history_bytes:
+            state.compacted = bound.compacted(state, settings)
+    layer.pending_bytes += pending_bytes
+
+
+def unbury(buffer: WriteBuffer, tkey: bytes, compacted: int) -> tuple[int, int]:
+    """Remove a key's tombstone and return the change that it pointed to. A change at or below the compacted revision
+    counts as absent, because it may already be trimmed."""
+    row = buffer.get("tombstones", tkey)
+    if row is None:
+        return NO_CHANGE
+    buffer.put("tombstones", tkey, None)
+    pointer = decode_pointer(row)
+    return pointer if pointer[0] > compacted else NO_CHANGE

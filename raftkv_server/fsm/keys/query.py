@@ -1,0 +1,118 @@
+"""Answers a transaction without writes from a snapshot, so that it needs no log entry and delays no write.
+
+    if only_reads(command):
+        outcome = Query(command).answer(txn)
+
+The code that applies wide transactions does the work, so the outcome is the one that apply would give.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NoReturn
+
+import msgpack
+
+from raftkv_core import limits
+from raftkv_core.commands.decode import BadCommand, decode_in_turn
+from raftkv_core.commands.operations import Op
+from raftkv_core.commands.sequence_numbers import TURN_HEAD
+from raftkv_core.errors import InvalidRequest
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_core.values import Outcome, Status
+from raftkv_server.fsm.keys.wide import STEP_ROWS, Wide
+from raftkv_server.fsm.storage.buffer import Refusal, WriteBuffer
+from raftkv_server.fsm.storage.meta import read_state
+
+__all__ = ["Query", "only_reads"]
+
+_TRANSACTIONS: Final = (Op.TXN, Op.TXN_LEASED, Op.TXN_WIDE)
+_READS: Final = (Op.GET, Op.RANGE)
+
+
+def only_reads(command: bytes) -> bool:
+    """Return whether `commands.txn` made a command that `Store.query` can answer: it has no write in any branch.
+
+    An empty transaction with an idempotency key counts as a write. Clients send it to use up the key of a write that
+    they gave up.
+    """
+    _op, idempotency_key, compares, then, otherwise = msgpack.unpackb(command.removeprefix(TURN_HEAD), use_list=False)
+    if not (compares or then or otherwise):
+        return idempotency_key is None
+    return _are_reads(then) and _are_reads(otherwise)
+
+
+def _are_reads(operations: Sequence[Any]) -> bool:
+    return all(
+        _are_reads(each[2]) and _are_reads(each[3]) if each[0] == Op.TXN_WIDE else each[0] in _READS
+        for each in operations
+    )
+
+
+class Query:
+    """A checked transaction without writes. Its idempotency key is ignored."""
+
+    def __init__(self, command: bytes) -> None:
+        """Raises InvalidRequest for any other command."""
+        try:
+            op, _idempotency_key, *self._parts = decode_in_turn(command)[0]
+        except BadCommand as error:
+            raise InvalidRequest(f"malformed command: {error}", code="malformed") from error
+        if op not in _TRANSACTIONS or not all(map(_are_reads, self._parts[1:])):
+            raise InvalidRequest("a query is a transaction without writes; propose other commands", code="malformed")
+        self._is_wide = op == Op.TXN_WIDE
+
+    def answer(self, txn: ReadTransaction) -> Outcome:
+        """Return the outcome at the snapshot's revision."""
+        return next(filter(None, self._steps(txn, STEP_ROWS)))
+
+    def answer_if_quick(self, txn: ReadTransaction, rows_max: int) -> Outcome | None:
+        """Like `answer`, but give up and return None after about `rows_max` rows."""
+        return next(self._steps(txn, rows_max))
+
+    def _steps(self, txn: ReadTransaction, first_rows: int) -> Iterator[Outcome | None]:
+        """Yield None at each pause, the first of which comes after `first_rows`; then the outcome."""
+        state = read_state(txn)
+        wide = Wide(WriteBuffer(_Snapshot(txn)), state)
+        wide.work = STEP_ROWS - first_rows
+        try:
+            payload = yield from wide.execute(_Budget(is_wide=self._is_wide), *self._parts)
+        except Refusal as refusal:
+            yield Outcome(refusal.status, state.revision, str(refusal))
+        else:
+            yield Outcome(Status.OK, state.revision, payload)
+
+
+class _Snapshot:
+    """Storage that shows one open transaction."""
+
+    def __init__(self, txn: ReadTransaction) -> None:
+        self._txn = txn
+
+    def read(self) -> ReadTransaction:
+        return self._txn
+
+
+class _Budget:
+    """Implements `wide.Keys` for reads: it counts the returned rows against the limits of the command."""
+
+    def __init__(self, *, is_wide: bool) -> None:
+        self._keys_max = limits.WIDE_KEYS_MAX if is_wide else limits.COMMAND_KEYS_MAX
+        self._bytes_max = limits.WIDE_BYTES_MAX if is_wide else limits.COMMAND_REPLACED_BYTES_MAX
+        self._keys = self._bytes = 0
+        if not is_wide:  # only wide transactions count the bytes of keys
+            self._bytes -= limits.COMMAND_KEYS_MAX * limits.TABLE_KEY_BYTES_MAX
+
+    def touch(self, size: int) -> None:
+        self._keys += 1
+        self._bytes += size
+        if self._keys > self._keys_max or self._bytes > self._bytes_max:
+            raise Refusal(
+                Status.TOO_LARGE,
+                f"the transaction reads more than {self._keys_max} keys or {self._bytes_max} bytes; take it in parts",
+            )
+
+    def carry_out(self, *_write: Any) -> NoReturn:
+        raise AssertionError("a query has no writes")
+
+    remove = carry_out

@@ -1,0 +1,273 @@
+"""Leases: a time to live that several keys can share, and that clients can renew.
+
+| table | key | row after format and flags |
+|---|---|---|
+| lease | id | ttl (ms), expiry (by the cluster's clock), own (a put made it for its key alone), [author] |
+| lease_keys | id, key | - |
+| lease_expiry | expiry, id | - |
+
+A lease ends with its keys in one revision, up to the limits of a wide transaction; in a store below format 5, those
+of an ordinary one. A larger lease has expiry 0 while it ends: no client can use it any more, and further `expire`
+commands remove the rest.
+
+A lease belongs to the name that made it. Its row keeps that author (`commands/principal.py`) with the epoch in which
+its keys were last found writable, so renewals look at the keys again only after the name has lost a right. A revoke
+always does from format 5 on, because an admin may have attached any key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from struct import Struct
+from typing import Final, NamedTuple
+
+from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX, WIDE_WEIGHT_MAX
+from raftkv_core.commands.operations import Op, format_of
+from raftkv_core.commands.principal import name_of
+from raftkv_core.commands.records import check_head, table_key
+from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
+from raftkv_core.values import Status
+from raftkv_server.fsm.storage.buffer import Refusal, WriteBuffer
+from raftkv_server.fsm.storage.meta import State
+from raftkv_server.fsm.storage.side_rows import Expiries, SideRows, expiry_ms
+from raftkv_server.fsm.users import Author
+
+__all__ = ["LEASE_RULES_FORM", "LeaseRow", "Leases", "decode_lease", "lease_key"]
+
+_ROW: Final = Struct(">BBQQB")
+_NOTHING: Final = bytes((FORMAT, 0))
+ID_BYTES: Final = 8
+LEASE_RULES_FORM: Final = format_of(Op.FORMAT_5)
+_PAGE_KEYS: Final = 256
+
+
+class LeaseRow(NamedTuple):
+    ttl_ms: int
+    expiry_ms: int
+    """By the cluster's clock. 0 while the lease is ending."""
+    own: bool
+    author: bytes = b""
+
+    def due_ms(self, state: State, tick_ms: int) -> int:
+        """Return when the lease expires. After a new history began on existing data, it first gets its full time to
+        live again."""
+        if not state.lease_grace_ms:
+            return self.expiry_ms
+        return max(self.expiry_ms, state.lease_grace_ms + given_ms(self.ttl_ms) + tick_ms)
+
+
+def given_ms(ttl_ms: int) -> int:
+    """Return the time that a lease really gets: 1 % more, so that it does not end early even if the cluster's clock
+    runs that much too fast."""
+    return ttl_ms + -(-ttl_ms // 100)
+
+
+def lease_key(lease: int) -> bytes:
+    return lease.to_bytes(ID_BYTES, "big")
+
+
+def decode_lease(row: bytes) -> LeaseRow:
+    check_head("lease", row)
+    _form, _flags, ttl_ms, expiry, own = _ROW.unpack_from(row)
+    return LeaseRow(ttl_ms, expiry, bool(own), row[_ROW.size :])
+
+
+class Leases:
+    """The leases of one store. `tick_ms` is the current value of the setting."""
+
+    def __init__(self, buffer: WriteBuffer, state: State, side: SideRows) -> None:
+        self._buffer = buffer
+        self._state = state
+        self._side = side
+        self._expiries = Expiries(buffer, "lease_expiry")
+        self.by: Author | None = None
+        """The name that sent the current command."""
+
+    def grant(self, lease: int, ttl_ms: int, tick_ms: int, *, own: bool = False) -> None:
+        """Create a lease. Raises Refusal if the id is taken."""
+        if self._row(lease) is not None:
+            raise Refusal(Status.LEASE_EXISTS, f"there is a lease {lease} already; draw another id")
+        expiry = expiry_ms(self._state, given_ms(ttl_ms), tick_ms)
+        self._set(lease, LeaseRow(ttl_ms, expiry, own, self.by.encoded if self.by else b""))
+        self._state.leases += 1
+
+    def keep_alive(self, leases: Sequence[int], tick_ms: int) -> list[int]:
+        """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists. Raises Refusal for
+        another name's lease.
+
+        Clients renew all their leases together. So among several, one whose keys the name may no longer write
+        counts as gone, and the others go on.
+        """
+        if self.by is None:
+            return [self._keep_alive(lease, tick_ms) for lease in leases]
+        lost = {lease for lease in dict.fromkeys(leases) if self._has_lost(lease)}
+        if lost and len(leases) == 1:
+            self._check_rights(*leases)
+        return [0 if lease in lost else self._keep_alive(lease, tick_ms) for lease in leases]
+
+    def _keep_alive(self, lease: int, tick_ms: int) -> int:
+        row = self._row(lease)
+        if row is None or not row.expiry_ms:
+            return 0
+        if self.by is not None and name_of(row.author) == self.by.name:
+            row = row._replace(author=self.by.encoded)
+        self._move(lease, row, expiry_ms(self._state, given_ms(row.ttl_ms), tick_ms))
+        return row.ttl_ms
+
+    def check_revoke(self, lease: int) -> None:
+        """Raise Refusal if the current name may not end the lease."""
+        self._check_rights(lease)
+        if self.by and self._state.form >= LEASE_RULES_FORM and self._has_foreign_key(lease, self.by):
+            raise Refusal(
+                Status.FORBIDDEN,
+                f"lease {lease:x} has a key that {self.by.name} may not write; let it expire, or ask an admin to "
+                "revoke it",
+            )
+
+    def needs_format_5(self, lease: int, by: Author | None = None) -> bool:
+        """Return whether ending the lease now, in the name of `by`, has another result from format 5 on. It may
+        be called while an entry is paused."""
+        row = self._row(lease)
+        if row is None or not row.expiry_ms:
+            return False
+        if by is not None and not by.is_admin:
+            if name_of(row.author) != by.name:
+                return False
+            if self._has_foreign_key(lease, by):
+                return row.author == by.encoded
+        if self.weight(lease) < COMMAND_WEIGHT_MAX:
+            return False
+        size = 0
+        for count, key in enumerate(self.keys(lease), 1):
+            size += len(self._buffer.get("kv", table_key(key)) or b"")  # a paused roll-back may have removed it
+            if count > COMMAND_KEYS_MAX or size > COMMAND_REPLACED_BYTES_MAX:
+                return True
+        return False
+
+    def _check_rights(self, lease: int) -> None:
+        if self.by is not None and self._has_lost(lease):
+            raise Refusal(Status.FORBIDDEN, f"{self.by.name} may no longer write all keys of lease {lease:x}")
+
+    def _has_lost(self, lease: int) -> bool:
+        """Return whether the lease has a key that the current name may not write. Raises Refusal if it is another
+        name's."""
+        by, row = self.by, self._row(lease)
+        if by is None or by.is_admin or row is None or row.author == by.encoded:
+            return False
+        self._check_owner(lease, row)
+        return self._has_foreign_key(lease, by)
+
+    def _has_foreign_key(self, lease: int, by: Author) -> bool:
+        at = None if by.is_admin else b""
+        while at is not None and (key := next(self.keys(lease, at), None)) is not None:
+            if key not in by.writable:
+                return True
+            at = by.writable.first_refused(key)
+        return False
+
+    def _check_owner(self, lease: int, row: LeaseRow) -> None:
+        if self.by is not None and not self.by.is_admin and name_of(row.author) != self.by.name:
+            raise Refusal(Status.FORBIDDEN, f"lease {lease:x} does not belong to {self.by.name}")
+
+    def attach(self, lease: int, key: bytes) -> None:
+        """Make the key end with the lease. Raises Refusal if the lease does not exist or belongs to another key."""
+        row = self._row(lease)
+        if row is None or not row.expiry_ms:
+            raise Refusal(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
+        self._check_owner(lease, row)
+        if row.own and self._buffer.get("lease_keys", lease_key(lease) + key) is None:
+            raise Refusal(Status.LEASE_NOT_FOUND, f"lease {lease} is that of one other key alone; grant one for both")
+        self._side.put("lease_keys", lease_key(lease) + key, _NOTHING)
+
+    def own(self, lease: int, key: bytes, ttl_ms: int, tick_ms: int) -> None:
+        """Create a lease for this key alone."""
+        self.grant(lease, ttl_ms, tick_ms, own=True)
+        self._side.put("lease_keys", lease_key(lease) + key, _NOTHING)
+
+    def detach(self, lease: int, key: bytes) -> None:
+        """Remove the key from the lease, after it was deleted or put without this lease."""
+        self._side.put("lease_keys", lease_key(lease) + key, None)
+        row = self._row(lease)
+        if row is not None and row.own:
+            self.drop(lease)
+
+    def keys(self, lease: int, start: bytes = b"") -> Iterator[bytes]:
+        """Iterate over the lease's keys in order. Do not change anything while iterating."""
+        begin = lease_key(lease) + start
+        return (key[ID_BYTES:] for key, _row in self._buffer.scan("lease_keys", begin, lease_key(lease + 1)))
+
+    def records(self, lease: int) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the table keys and records of the lease's keys. The caller may remove those that it has seen,
+        and may pause."""
+        start = b""
+        while True:
+            page = [*islice(self.keys(lease, start), _PAGE_KEYS)]
+            for tkey in map(table_key, page):
+                record = self._buffer.get("kv", tkey)
+                assert record is not None, "a lease names the keys that name it"
+                yield tkey, record
+            if len(page) < _PAGE_KEYS:
+                return
+            start = page[-1] + b"\0"
+
+    def weight(self, lease: int) -> int:
+        """Return the weight of a command that ends the lease, like `entries.command_weight`: one for each key, up to
+        the maximum.
+
+        Keys attached before that command is applied were written by commands with a weight of their own.
+        """
+        row = self._row(lease)
+        if row is not None and row.own:
+            return 1
+        return max(1, sum(1 for _key in islice(self.keys(lease), WIDE_WEIGHT_MAX)))
+
+    def drop(self, lease: int) -> None:
+        """Remove a lease that has no keys left."""
+        row = self._row(lease)
+        if row is not None:
+            self._expiries.remove(row.expiry_ms, lease_key(lease))
+            self._side.put("lease", lease_key(lease), None)
+            self._state.leases -= 1
+
+    def end(self, lease: int) -> None:
+        """End the lease now. Later commands remove its remaining keys."""
+        row = self._row(lease)
+        if row is not None:
+            self._move(lease, row, 0)
+
+    def is_over(self, lease: int, seen_expiry_ms: int, tick_ms: int) -> bool:
+        """Return whether the lease still has the expiry that the leader saw, and that time has passed. A new history
+        may have extended it."""
+        row = self._row(lease)
+        if row is None or row.expiry_ms != seen_expiry_ms:
+            return False
+        if not row.expiry_ms:
+            return True
+        due = row.due_ms(self._state, tick_ms)
+        if due != row.expiry_ms:
+            self._move(lease, row, due)
+        return due <= self._state.clock_ms
+
+    def exists(self, lease: int) -> bool:
+        row = self._row(lease)
+        return row is not None and row.expiry_ms > 0
+
+    def due(self, most: int) -> list[tuple[int, int]]:
+        """Return id and expiry of expired leases, oldest first."""
+        return [
+            (int.from_bytes(key, "big"), expiry) for expiry, key in self._expiries.due(self._state.clock_ms, most)
+        ]
+
+    def _row(self, lease: int) -> LeaseRow | None:
+        row = self._buffer.get("lease", lease_key(lease))
+        return None if row is None else decode_lease(row)
+
+    def _set(self, lease: int, row: LeaseRow) -> None:
+        key = lease_key(lease)
+        self._side.put("lease", key, _ROW.pack(FORMAT, 0, row.ttl_ms, row.expiry_ms, row.own) + row.author)
+        self._expiries.add(row.expiry_ms, key)
+
+    def _move(self, lease: int, row: LeaseRow, expiry: int) -> None:
+        self._expiries.remove(row.expiry_ms, lease_key(lease))
+        self._set(lease, row._replace(expiry_ms=expiry))

@@ -1,0 +1,1 @@
+"""Snapshots of the whole state, and new epochs on their data."""

@@ -1,0 +1,104 @@
+"""Begins a new history on existing data.
+
+`begin_new_history` is for restores and for recovery from a lost majority. It keeps everything that clients stored:
+keys, leases, settings, idempotency keys (the data contains their writes, so a retry must still find them), and the
+clock by which those expire. It drops everything that belonged to the old history: the position, the history's id, the
+engine's state, the members' reports, and the changes, which are compacted. The next `genesis` starts at a revision
+far above that of the data, so that no revision seen in the lost part of the old history is used again. Every member
+compares the data that it begins with (`commands.Base`).
+
+`continue_after_seal` is for a change of engine. All members hold exactly the same data then, so everything stays,
+including the changes, and indexes and revisions continue. Only the old engine's state and the history's id are
+replaced; the id identifies nodes that were left behind.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv_core.commands.records import ROW_OVERHEAD, row_hash
+from raftkv_core.interfaces.storage import WriteTransaction
+from raftkv_server.fsm.storage.meta import (
+    ENGINE_KEY,
+    IDENTITY_KEY,
+    LABEL_KEY,
+    SEAL_KEY,
+    STATE_KEY,
+    HistoryIdentity,
+    read_meta,
+)
+
+__all__ = [
+    "REVISIONS_A_SECOND",
+    "REVISIONS_SKIPPED",
+    "SHORT_BASE_MAX",
+    "SHORT_REVISIONS_A_SECOND",
+    "base_revision",
+    "begin_new_history",
+    "continue_after_seal",
+]
+
+REVISIONS_A_SECOND: Final = 1 << 20
+"""A new history on existing data begins at this revision times the seconds since 1970."""
+REVISIONS_SKIPPED: Final = 1 << 32
+"""Distance of the new revisions from those of the data, if the clock is wrong."""
+SHORT_REVISIONS_A_SECOND: Final = 1 << 14
+"""The rate for clients that keep only 14 digits of a number. It reaches `SHORT_BASE_MAX` in the year 2144."""
+SHORT_BASE_MAX: Final = 9 * 10**13
+"""Short revisions begin here at the latest, which leaves 10^13 writes with 14 digits."""
+
+
+def base_revision(revision: int, identity: HistoryIdentity, now_s: float) -> int:
+    """Return the base for the `genesis` of a store at `revision`: above all revisions that were ever used.
+
+    A store with data but no history was restored, or its cluster was abandoned. The same data may have been restored
+    before, so the new revisions begin by the clock, with more revisions per second than a cluster can write. Short
+    revisions allow for fewer writes.
+    """
+    if not revision:
+        return 0
+    if identity.base_revision:
+        by_now = min(int(now_s) * SHORT_REVISIONS_A_SECOND, identity.base_revision)
+    else:
+        by_now = int(now_s) * REVISIONS_A_SECOND
+    return by_now if by_now > revision else revision + REVISIONS_SKIPPED
+
+
+def begin_new_history(txn: WriteTransaction, min_revision: int = 0, *, short: bool = False) -> None:
+    """Rewrite `meta` and drop `members` in `txn`, which the caller commits.
+
+    The new history begins above `min_revision`, which must be the same on every member. With `short`, it begins at
+    `SHORT_BASE_MAX` at the latest, if this member proposes its `genesis`.
+    """
+    meta = read_meta(txn)
+    state = meta.state
+    for key, row in list(txn.scan("members")):
+        txn.delete("members", key)
+        state.aux_rows -= 1
+        state.aux_bytes -= ROW_OVERHEAD + len(key) + len(row)
+        state.local_digest = (state.local_digest - row_hash(key, row)) % (1 << 64)
+    state.index = state.term = state.sealed_index = state.sealed_term = 0
+    state.compacted = state.revision = max(state.revision, min_revision)
+    txn.put("meta", STATE_KEY, state.encode())
+    if short:
+        txn.put("meta", IDENTITY_KEY, HistoryIdentity(base_revision=SHORT_BASE_MAX).encode())
+    else:
+        txn.delete("meta", IDENTITY_KEY)
+    txn.delete("meta", ENGINE_KEY)
+    txn.delete("meta", SEAL_KEY)
+    txn.delete("meta", LABEL_KEY)
+
+
+def continue_after_seal(txn: WriteTransaction) -> None:
+    """Continue the sealed store in `txn`, which the caller commits, in the history that its seal names. It continues
+    at the seal's position, because later entries changed nothing."""
+    meta = read_meta(txn)
+    state, identity = meta.state, meta.identity
+    assert state.sealed_index, "only a sealed store goes on"
+    state.index, state.term = state.sealed
+    state.sealed_index = state.sealed_term = 0
+    txn.put("meta", STATE_KEY, state.encode())
+    goes_on = HistoryIdentity(identity.cluster_id, meta.next_history_id, identity.base_revision)
+    txn.put("meta", IDENTITY_KEY, goes_on.encode())
+    txn.delete("meta", ENGINE_KEY)
+    txn.delete("meta", SEAL_KEY)

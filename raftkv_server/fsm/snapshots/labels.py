@@ -1,0 +1,116 @@
+"""Labels of backups: when a backup was made, and up to what time it contains all acknowledged writes.
+
+    labelling = Labelling(Label(made_s, complete_s))
+    file.write(labelling.feed(chunk))       # for each chunk of the node's stream
+    file.write(labelling.finish())
+
+A label is a row of `meta`. Its key sorts before the others of that table, so it is the first row of the file. A
+release without labels restores it like any other `meta` row and ignores it. A later backup of that store contains it
+again. So a label names its history, and is ignored in backups of other histories.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import msgspec
+import xxhash
+
+from raftkv_core.commands.records import ROW_OVERHEAD
+from raftkv_core.errors import StreamInvalid
+from raftkv_core.limits import FORMAT
+from raftkv_server.fsm.snapshots.snapshot import END, HEAD, ROW, read_header
+from raftkv_server.fsm.storage.meta import LABEL_KEY
+
+__all__ = ["LABEL_BYTES_MAX", "Label", "Labelling", "read_label"]
+
+LABEL_BYTES_MAX: Final = 256
+"""Header and label end before this offset."""
+_LABEL: Final[msgspec.msgpack.Decoder[tuple[bytes, int, int | None]]] = msgspec.msgpack.Decoder(
+    tuple[bytes, int, int | None]
+)
+_META: Final = 0
+"""Number of the `meta` table in a stream."""
+
+
+class Label(NamedTuple):
+    """The times of a backup, in seconds since 1970 by the clock of the node's machine."""
+
+    made_s: int
+    complete_s: int | None
+    """The backup contains every write acknowledged before this time. None if the node could not tell."""
+
+
+class Labelling:
+    """Inserts a label into a stream that passes through."""
+
+    def __init__(self, label: Label) -> None:
+        self._label = label
+        self._rest = b""
+        self._begun = False
+        self._read = xxhash.xxh3_64()
+        self._written = xxhash.xxh3_64()
+
+    def feed(self, chunk: bytes) -> bytes:
+        """Process the next chunk, of any length. Returns the bytes to write."""
+        data = self._rest + chunk
+        keep = END.size if self._begun else LABEL_BYTES_MAX + END.size
+        if len(data) < keep:
+            self._rest = data
+            return b""
+        self._rest = data[-END.size :]
+        return self._pass(data[: -END.size])
+
+    def finish(self) -> bytes:
+        """Return the last bytes to write. Raises StreamInvalid if the stream was damaged on its way."""
+        if len(self._rest) < END.size:
+            raise StreamInvalid("the stream is cut short")
+        last = self._pass(self._rest[: -END.size])
+        mark, checksum = END.unpack(self._rest[-END.size :])
+        if checksum != self._read.intdigest():
+            raise StreamInvalid("the stream's checksum does not match: it was damaged on its way")
+        return last + END.pack(mark, self._written.intdigest())
+
+    def _pass(self, data: bytes) -> bytes:
+        self._read.update(data)
+        if not self._begun:
+            data = self._begin(data)
+            self._begun = True
+        self._written.update(data)
+        return data
+
+    def _begin(self, data: bytes) -> bytes:
+        """Insert the label after the header, replacing one that the store was restored with."""
+        header = read_header(data)
+        row = bytes((FORMAT, 0)) + msgspec.msgpack.encode((header.history_id, *self._label))
+        label = ROW.pack(_META, len(LABEL_KEY), len(row)) + LABEL_KEY + row
+        old = _label_row(data)
+        old_bytes = 0 if old is None else ROW_OVERHEAD + len(LABEL_KEY) + len(old)
+        *fields, length_bytes = HEAD.unpack_from(data)
+        return HEAD.pack(*fields, length_bytes + len(label) - old_bytes) + label + data[HEAD.size + old_bytes :]
+
+
+def read_label(data: bytes) -> Label | None:
+    """Return the label of the backup that begins with `data`. Returns None if it has none, as in the first releases.
+
+    Raises StreamInvalid.
+    """
+    row = _label_row(data)
+    if row is None or row[:2] != bytes((FORMAT, 0)):
+        return None
+    try:
+        history_id, made_s, complete_s = _LABEL.decode(row[2:])
+    except msgspec.MsgspecError as error:
+        raise StreamInvalid("the stream is damaged: its label does not read") from error
+    return Label(made_s, complete_s) if history_id == read_header(data).history_id else None
+
+
+def _label_row(data: bytes) -> bytes | None:
+    if len(data) < HEAD.size + ROW.size:
+        return None
+    table, key_length, row_length = ROW.unpack_from(data, HEAD.size)
+    key_at = HEAD.size + ROW.size
+    row_at = key_at + key_length
+    if table != _META or data[key_at:row_at] != LABEL_KEY:
+        return None
+    return data[row_at : row_at + row_length]

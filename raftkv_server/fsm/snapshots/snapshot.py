@@ -1,0 +1,377 @@
+"""Streams: the whole state as bytes, the same under every engine. Used for backup, restore, new members and
+migration.
+
+| part | bytes | |
+|---|---|---|
+| magic | 8 | `RAFTKVST` |
+| stream format, flags | 2, 2 | |
+| cluster id, history id | 16, 16 | |
+| index, term, revision, compacted | 4 x 8 | the position and revisions of the data |
+| length | 8 | of the whole stream, known before its first byte |
+| rows | | table number (1), key length (2), value length (4), key, value |
+| end | 1, 8 | 255, xxh3-64 of everything before |
+
+Rows come table by table: `meta`, `members`, `dedupe`, `kv`, `changes` above the compacted revision, `lease`,
+`lease_keys`. The receiver rebuilds tombstones, `next` and the expiry indexes from them, so these do not count towards
+any length.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from struct import Struct
+from struct import error as StructError
+from typing import Final, NamedTuple
+
+import xxhash
+
+from raftkv_core.commands.records import (
+    CHANGE_DELETE,
+    CHANGE_KEY,
+    ROW_OVERHEAD,
+    change_key,
+    decode_change,
+    encode_pointer,
+    table_key,
+)
+from raftkv_core.errors import StorageError, StreamInvalid
+from raftkv_core.interfaces.storage import ReadTransaction, Restore, WriteTransaction
+from raftkv_core.limits import IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
+from raftkv_core.values import Position
+from raftkv_server.fsm.leases import decode_lease
+from raftkv_server.fsm.storage.compaction import total_before
+from raftkv_server.fsm.storage.meta import Meta, read_meta
+from raftkv_server.fsm.storage.recount import Recount
+from raftkv_server.fsm.users import SCOPE_BYTES_MAX
+
+__all__ = ["Installation", "StreamHeader", "StreamSource", "install", "read_header"]
+
+STREAM_FORMAT: Final = 1
+CHUNK_BYTES: Final = 256 << 10
+BATCH_BYTES: Final = 8 << 20
+"""Bytes of rows that `install` writes in one storage transaction."""
+
+_MAGIC: Final = b"RAFTKVST"
+HEAD: Final = Struct(">8sHH16s16sQQQQQ")
+ROW: Final = Struct(">BHI")
+END: Final = Struct(">BQ")
+END_MARK: Final = 255
+
+_TABLES: Final = ("meta", "members", "dedupe", "kv", "changes", "lease", "lease_keys")
+"""In stream order. The number of a table is its position here."""
+
+_NO_ID: Final = bytes(16)
+
+_Rows = list[tuple[bytes, bytes]]
+
+
+class StreamHeader(NamedTuple):
+    cluster_id: bytes
+    history_id: bytes
+    position: Position
+    revision: int
+    compacted: int
+    length_bytes: int
+
+
+class StreamSource:
+    """Produces a stream of the data that `txn` sees. The caller closes the transaction, after the last chunk."""
+
+    def __init__(self, txn: ReadTransaction) -> None:
+        self._txn = txn
+        self._meta = meta = read_meta(txn)
+        self.label: Position = meta.state.position
+        state = meta.state
+        meta_bytes = sum(ROW_OVERHEAD + len(key) + len(row) for key, row in txn.scan("meta"))
+        kept = state.history_total - total_before(txn.get, state, state.compacted + 1)
+        self.length_bytes: int = (
+            HEAD.size + meta_bytes + state.aux_bytes + state.live_bytes + ROW_OVERHEAD * state.keys + kept + END.size
+        )
+
+    def chunks(self) -> Iterator[bytes]:
+        """Yield the stream in chunks of about 256 KiB. A row is never split."""
+        checksum = xxhash.xxh3_64()
+        piece = [self._header()]
+        size = HEAD.size
+        pack = ROW.pack
+        for number, table in enumerate(_TABLES):
+            start = change_key(self._meta.state.compacted + 1, 0) if table == "changes" else b""
+            for key, row in self._txn.scan(table, start):
+                key_length, row_length = len(key), len(row)
+                piece += pack(number, key_length, row_length), key, row
+                size += ROW_OVERHEAD + key_length + row_length
+                if size >= CHUNK_BYTES:
+                    chunk = b"".join(piece)
+                    checksum.update(chunk)
+                    yield chunk
+                    piece, size = [], 0
+        chunk = b"".join(piece)
+        checksum.update(chunk)
+        yield chunk + END.pack(END_MARK, checksum.intdigest())
+
+    def _header(self) -> bytes:
+        meta = self._meta
+        return HEAD.pack(
+            _MAGIC,
+            STREAM_FORMAT,
+            0,
+            meta.identity.cluster_id or _NO_ID,
+            meta.identity.history_id or _NO_ID,
+            *meta.state.position,
+            meta.state.revision,
+            meta.state.compacted,
+            self.length_bytes,
+        )
+
+
+def read_header(data: bytes) -> StreamHeader:
+    """Read the header from a stream's first bytes. Raises StreamInvalid."""
+    if len(data) < HEAD.size or not data.startswith(_MAGIC):
+        raise StreamInvalid("this is no RaftKV stream: its first bytes are wrong")
+    _magic, form, flags, cluster, history, index, term, revision, compacted, length = HEAD.unpack_from(data)
+    if form != STREAM_FORMAT or flags:
+        raise StreamInvalid(
+            f"this stream has format {form}, flags {flags:#x}; this release reads {STREAM_FORMAT}: upgrade raftkv"
+        )
+    return StreamHeader(
+        b"" if cluster == _NO_ID else cluster,
+        b"" if history == _NO_ID else history,
+        Position(index, term),
+        revision,
+        compacted,
+        length,
+    )
+
+
+def install(
+    chunks: Iterable[bytes],
+    restore: Restore,
+    progress: Callable[[int, int], None] | None = None,
+    *,
+    with_changes: bool = True,
+) -> Meta:
+    """Fill an empty store from a complete stream. `Installation` takes one in chunks."""
+    installation = Installation(restore, progress, with_changes=with_changes)
+    try:
+        for chunk in chunks:
+            installation.feed(chunk)
+        return installation.finish()
+    finally:
+        installation.close()
+
+
+class Installation:
+    """Fills an empty store from a stream and verifies it. The caller then activates the store, or discards it after
+    an error.
+
+    The checksum, both digests and the counters are all recomputed. `progress` is called with the bytes done and the
+    total.
+
+    Use it in a single thread, because the store's write transaction requires that. It never waits for data: the
+    caller feeds each chunk as it arrives. Raises StorageError, and StreamInvalid for any mismatch. Without changes
+    the store is incomplete, and only usable for `begin_new_history`.
+    """
+
+    def __init__(
+        self, restore: Restore, progress: Callable[[int, int], None] | None = None, *, with_changes: bool = True
+    ) -> None:
+        self._reader = _Reader()
+        self._filler = _Filler(restore, with_changes=with_changes)
+        self._progress = progress
+
+    def feed(self, chunk: bytes) -> None:
+        """Process the next chunk, of any length."""
+        reader = self._reader
+        for table, rows in reader.rows(chunk):
+            self._filler.add(table, rows)
+        if self._progress is not None and reader.header is not None:
+            length = reader.header.length_bytes
+            self._progress(min(reader.fed_bytes, length), length)
+
+    def finish(self) -> Meta:
+        """Verify the store after the last chunk. Returns its metadata."""
+        header = self._reader.finish()
+        meta = self._filler.finish()
+        identity = meta.identity
+        said = StreamHeader(
+            identity.cluster_id,
+            identity.history_id,
+            meta.state.position,
+            meta.state.revision,
+            meta.state.compacted,
+            header.length_bytes,
+        )
+        if said != header:
+            raise StreamInvalid("the stream's header and its data name different histories or positions")
+        return meta
+
+    def close(self) -> None:
+        """Close the open transaction, so that the store can be activated or discarded."""
+        self._filler.close()
+
+
+class _Reader:
+    """Decodes a stream, and checks its lengths and its checksum. An incomplete row waits for the next chunk."""
+
+    def __init__(self) -> None:
+        self.header: StreamHeader | None = None
+        self.fed_bytes = 0
+        self._rest = b""
+        self._taken = 0
+        self._last = 0, b""
+        self._ended = False
+        self._checksum = xxhash.xxh3_64()
+
+    def rows(self, chunk: bytes) -> Iterator[tuple[str, _Rows]]:
+        """Yield the rows that are complete now, table by table."""
+        if self._ended and chunk:
+            raise self._wrong_length()
+        self.fed_bytes += len(chunk)
+        data = self._rest = self._rest + chunk
+        at = 0
+        if self.header is None:
+            if len(data) < HEAD.size:
+                return
+            self.header = read_header(data)
+            at = HEAD.size
+        table, last_key = self._last
+        rows: _Rows = []
+        unpack, head_bytes, size = ROW.unpack_from, ROW.size, len(data)
+        while size - at >= head_bytes and data[at] != END_MARK:
+            number, key_length, row_length = unpack(data, at)
+            if number >= len(_TABLES) or not 1 <= key_length <= TABLE_KEY_BYTES_MAX or row_length > ROW_BYTES_MAX:
+                raise self._damaged(at, "no row looks like that")
+            middle = at + head_bytes + key_length
+            end = middle + row_length
+            if size < end:
+                break
+            key = data[at + head_bytes : middle]
+            if number != table or key <= last_key:
+                if number <= table:
+                    raise self._damaged(at, f"rows of {_TABLES[number]} are out of order")
+                if rows:
+                    yield _TABLES[table], rows
+                    rows = []
+                table = number
+            rows.append((key, data[middle:end]))
+            last_key = key
+            at = end
+        if rows:
+            yield _TABLES[table], rows
+        self._last = table, last_key
+        self._checksum.update(memoryview(data)[:at])
+        if size - at >= END.size and data[at] == END_MARK:
+            self._end(*END.unpack_from(data, at))
+            at += END.size
+        self._taken += at
+        self._rest = data[at:]
+        if self._ended and self._rest:
+            raise self._wrong_length()
+
+    def _end(self, _mark: int, checksum: int) -> None:
+        if checksum != self._checksum.intdigest():
+            raise StreamInvalid("the stream's checksum does not match: it is damaged")
+        self._ended = True
+
+    def finish(self) -> StreamHeader:
+        if self.header is None or not self._ended:
+            raise StreamInvalid(f"the stream is cut short after {self.fed_bytes} bytes")
+        if self._taken != self.header.length_bytes:
+            raise self._wrong_length()
+        return self.header
+
+    def _damaged(self, at: int, why: str) -> StreamInvalid:
+        return StreamInvalid(f"the stream is damaged at byte {self._taken + at}: {why}")
+
+    def _wrong_length(self) -> StreamInvalid:
+        said = 0 if self.header is None else self.header.length_bytes
+        return StreamInvalid(f"the stream says it has {said} bytes and has another number")
+
+
+class _Filler:
+    """Writes and counts rows, and rebuilds those that follow from them."""
+
+    def __init__(self, restore: Restore, *, with_changes: bool) -> None:
+        self._restore = restore
+        self._with_changes = with_changes
+        self._txn: WriteTransaction = restore.write()
+        self._batch_bytes = 0
+        self._meta: Meta | None = None
+        self._recount = Recount()
+        self._has_tombstones = False
+
+    def add(self, table: str, rows: _Rows) -> None:
+        """Write the next rows of a table."""
+        if table != "meta" and self._meta is None:
+            self._meta = self._read_meta()
+        if table != "changes":
+            self._txn.put_many(table, rows)
+        elif self._with_changes:
+            self._add_changes(rows)
+        if table != "changes":
+            self._recount.add(table, rows)
+        if table == "dedupe":
+            if any(len(key) > IDEMPOTENCY_KEY_BYTES_MAX + SCOPE_BYTES_MAX or len(row) < 18 for key, row in rows):
+                raise _unreadable(table)
+            self._txn.put_many("dedupe_expiry", [(row[10:18] + key, row[:2]) for key, row in rows])
+        elif table == "lease":
+            self._txn.put_many("lease_expiry", [(_lease_expiry(row) + key, row[:2]) for key, row in rows])
+        self._batch_bytes += sum(map(len, chain.from_iterable(rows)))
+        if self._batch_bytes >= BATCH_BYTES:
+            self._txn.commit()
+            self._txn = self._restore.write()
+            self._batch_bytes = 0
+
+    def _add_changes(self, rows: _Rows) -> None:
+        """Write changes. Also rebuild `next`, and the tombstones of keys whose last change is a deletion."""
+        assert self._meta is not None
+        compacted = self._meta.state.compacted
+        deletions: dict[bytes, bytes | None] = {}
+        following: _Rows = []
+        for key, row in rows:
+            try:
+                change = decode_change(row)
+                this = encode_pointer(*CHANGE_KEY.unpack(key))
+            except (StorageError, StructError) as error:
+                raise _unreadable("changes") from error
+            if not 1 <= len(change.key) <= KEY_BYTES_MAX:
+                raise _unreadable("changes")
+            deletions[table_key(change.key)] = this if change.op == CHANGE_DELETE else None
+            if change.prev[0] > compacted:
+                following.append((change_key(*change.prev), this))
+        txn = self._txn
+        txn.put_many("changes", rows)
+        txn.put_many("next", following)
+        tombstones = [(key, this) for key, this in deletions.items() if this is not None]
+        self._has_tombstones = self._has_tombstones or bool(tombstones)
+        if self._has_tombstones:
+            txn.put_many("tombstones", tombstones)
+            txn.delete_many("tombstones", [key for key, this in deletions.items() if this is None])
+
+    def _read_meta(self) -> Meta:
+        try:
+            return read_meta(self._txn)
+        except (StorageError, StructError, ValueError, TypeError, IndexError) as error:
+            raise _unreadable("meta") from error
+
+    def close(self) -> None:
+        self._txn.close()
+
+    def finish(self) -> Meta:
+        meta = self._read_meta()
+        self._txn.commit()
+        if any(self._recount.differences(meta.state)):
+            raise StreamInvalid("the stream's rows do not add up to the digest and counts it carries")
+        return meta
+
+
+def _lease_expiry(row: bytes) -> bytes:
+    try:
+        return decode_lease(row).expiry_ms.to_bytes(8, "big")
+    except (StorageError, StructError) as error:
+        raise _unreadable("lease") from error
+
+
+def _unreadable(table: str) -> StreamInvalid:
+    return StreamInvalid(f"the stream has a row of {table} that this release cannot read: damage, or a newer format")

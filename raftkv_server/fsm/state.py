@@ -1,0 +1,451 @@
+"""The state machine: applies log entries, returns their outcomes, and writes the resulting rows to storage.
+
+    machine = StateMachine(storage)
+    applied = machine.apply(prev_index, entries)        # outcomes at once
+    layer = machine.begin_commit()                 # now and then, on the loop:
+    machine.write_commit(layer, sync=False)        #   in the writer thread
+    machine.end_commit(layer, synced=False)        #   on the loop again
+
+It tracks three positions: *applied* (the outcome is known) >= *visible* (committed in storage, so that other
+processes can read it) >= *durable* (survives a power loss in storage). Entries at or below *applied* are skipped, so
+each entry is applied exactly once however often the log is replayed.
+
+An entry may take long: it may hold a wide transaction, end a large lease, or have many large commands. With
+`may_pause`, `apply` returns in the middle of such an entry, and `resume` continues it. Nothing is committed until it
+is complete.
+
+Use the machine only on the event loop's thread. Only `write_commit` runs in another thread, on the layer from
+`begin_commit`.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import count
+from operator import itemgetter
+from typing import Any, NamedTuple, NoReturn
+
+from raftkv_core.commands import Op, Outcome
+from raftkv_core.commands.entries import DecodedEntry, ProposalId, decode_entry
+from raftkv_core.commands.records import CHANGE_KEY, CHANGE_PUT, change_key, changed_key, decode_change
+from raftkv_core.errors import MachineFault, RaftkvError
+from raftkv_core.interfaces.storage import Storage
+from raftkv_core.limits import FORMAT
+from raftkv_core.values import Change, Entry, EntryKind, Position, new
+from raftkv_server.fsm.apply import Applier, Check
+from raftkv_server.fsm.keys.wide import Steps
+from raftkv_server.fsm.storage.buffer import Layer, WriteBuffer
+from raftkv_server.fsm.storage.compaction import (
+    TRIM_ROWS_LEAST,
+    total_before,
+    trim_rows,
+    without_forgotten_preimages,
+)
+from raftkv_server.fsm.storage.meta import ENGINE_KEY, STATE_KEY, Meta, State, read_meta
+from raftkv_server.fsm.storage.reads import change_of
+
+__all__ = ["Applied", "StateMachine"]
+
+DIGEST_EVERY_INDEXES = 1_024
+DIGESTS_KEPT = 64
+_GENESIS = bytes((Op.GENESIS,))
+_KIND = itemgetter(slice(1, 4, 2))
+_PUTS = frozenset(map(bytes, ((Op.PUT, 0xC4), (Op.PUT, 0xC5), (Op.IN_TURN, Op.PUT))))
+"""The `_KIND` of plain puts: the operation, then the head of the key or the inner operation. Their entries never
+pause, which saves a copy of the state."""
+
+
+class Applied(NamedTuple):
+    """The outcomes of one entry. `proposal` is None for entries without commands."""
+
+    proposal: ProposalId | None
+    outcomes: list[Outcome]
+
+
+class StateMachine(Applier):
+    """Applies entries and commits them to storage; see the module docstring.
+
+    Set `storage_durable` to False if the storage's `sync` does not make data durable; then only `mark_durable` moves
+    *durable*. Set `settled` to False to call `settle` later; nothing is written before that.
+    """
+
+    def __init__(self, storage: Storage, *, storage_durable: bool = True, settled: bool = True) -> None:
+        self._storage = storage
+        self._storage_durable = storage_durable
+        self._commits: deque[Position] = deque()
+        self._digests: OrderedDict[int, tuple[int, int]] = OrderedDict()
+        self._engine_pending: deque[tuple[bytes, Position]] = deque()
+        self.trim_pending = False
+        """History may be left to remove after the last commit."""
+        self._torn = False
+        """A fault interrupted an entry."""
+        self.on_executed: Callable[[int, DecodedEntry, Sequence[Outcome], int], Steps[None]] | None = None
+        """Called after the commands of each entry, with its index, their outcomes and the revision before them. Its
+        steps are part of the entry."""
+        self._buffer = WriteBuffer(storage)
+        self._load()
+        self.durable = Position(0, 0)
+        if settled:
+            self.settle()
+
+    def settle(self) -> None:
+        """Make the stored data durable before the first commit. A killed process may have committed it without a
+        sync."""
+        if self._storage_durable:
+            self._storage.sync()
+            self._buffer.renew()  # the sync may have been a commit, after which older views need not last
+            self.durable = self.visible
+
+    def _load(self) -> None:
+        meta = read_meta(self._buffer.txn)
+        super().__init__(self._buffer, meta)
+        self._engine_state = meta.engine_state
+        self.steps: Steps[Applied] | None = None
+        """The rest of an entry that is paused, for `resume`; otherwise None."""
+        self._whole: State = self.state
+        """The state after the last complete entry."""
+        self.visible_compacted = meta.state.compacted
+        self.visible: Position = meta.state.position
+        self.visible_revision = meta.state.revision
+        self.applied: Position = meta.state.position
+        """A copy of the state's position, because it is read very often."""
+        self._taken = self.visible  # where the newest layer whose commit has begun ends
+        self._commits.clear()
+        self._digests.clear()
+        self.digest_index = 0
+        """The newest index in `digests`; 0 if there is none."""
+
+    # ---------------------------------------------------------------- state
+
+    @property
+    def revision(self) -> int:
+        return self._whole.revision
+
+    @property
+    def compacted(self) -> int:
+        return self._whole.compacted
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether expired idempotency keys are left for the next tick."""
+        return self.remembered.has_expired
+
+    def remembers(self, idempotency_key: bytes, turn: int) -> bool:
+        """Return whether the command with this key was applied, so that a retry would only be answered."""
+        self.remembered.write_turns()
+        return self.remembered.knows(idempotency_key, turn)
+
+    @property
+    def cluster_id(self) -> bytes:
+        return self.identity.cluster_id
+
+    @property
+    def engine_state(self) -> bytes:
+        return self._engine_pending[-1][0] if self._engine_pending else self._engine_state
+
+    @property
+    def engine_pending(self) -> Sequence[tuple[bytes, Position]]:
+        """The changes passed to `set_engine_state` for entries that are not applied yet."""
+        return tuple(self._engine_pending)
+
+    @property
+    def pending_bytes(self) -> int:
+        """Memory used by both layers of the write buffer."""
+        return self._buffer.pending_bytes
+
+    @property
+    def commit_pending(self) -> bool:
+        """Whether something was applied that `begin_commit` has not taken yet."""
+        return self._taken != self.applied
+
+    @property
+    def digest(self) -> int:
+        return self._meta().digest
+
+    @property
+    def digest_local(self) -> int:
+        return self._meta().digest_local
+
+    @property
+    def history_bytes(self) -> int:
+        """Stream bytes of the changes above the compacted revision."""
+        state = self.state
+        return state.history_total - total_before(self._buffer.get, state, state.compacted + 1)
+
+    def changed_since(self, revision: int) -> list[tuple[int, bytes]]:
+        """Return revision and key of each change above `revision`, in order. Call this before a commit begins,
+        because that takes the changes."""
+        changes = []
+        for at, row in self._buffer.newest("changes"):
+            changed_at, _sub = CHANGE_KEY.unpack(at)
+            if changed_at <= revision:
+                break
+            assert row is not None
+            changes.append((changed_at, changed_key(row)))
+        return changes[::-1]
+
+    def changes_at(self, revision: int) -> Iterator[tuple[bytes, bool]]:
+        """Iterate over the keys that a revision of the current entry changed, with True for a put."""
+        for sub in count():
+            if (row := self._buffer.get("changes", change_key(revision, sub))) is None:
+                return
+            change = decode_change(row)
+            yield change.key, change.op == CHANGE_PUT
+
+    def change(self, revision: int, sub: int) -> Change:
+        """Return one of the changes of `changed_since`, with its records."""
+        row = self._buffer.get("changes", change_key(revision, sub))
+        assert row is not None
+        return change_of(self._buffer.get, revision, sub, decode_change(row))
+
+    def digests(self) -> Mapping[int, tuple[int, int]]:
+        """Return both digests after each of the last 64 multiples of 1,024 indexes that this process applied."""
+        return self._digests
+
+    def take_checks(self) -> Sequence[Check]:
+        """Return the members' digest reports in entries applied since the last call."""
+        checks = self.checks
+        if checks:
+            self.checks = []
+        return checks
+
+    def figures(self) -> dict[str, int | float]:
+        """Return figures about the store's contents."""
+        state = self.state
+        return {
+            "keys": state.keys,
+            "live_bytes": state.live_bytes,
+            "history_bytes": self.history_bytes,
+            "idempotency_keys": state.dedupe_keys,
+            "idempotency_bytes": state.dedupe_bytes,
+            "leases": state.leases,
+            "clock_ms": state.clock_ms,
+        }
+
+    def _meta(self) -> Meta:
+        self.remembered.write_turns()
+        return Meta(self._whole, self.identity, self.settings, self._engine_state, self.next_history_id)
+
+    # ---------------------------------------------------------------- apply
+
+    def apply(self, prev_index: int, entries: Sequence[Entry], *, may_pause: bool = False) -> list[Applied]:
+        """Apply entries in order. Returns the outcomes of those that were not applied before.
+
+        `prev_index` is the index before the first entry. Raises MachineFault for a gap, and for an entry that is
+        damaged, belongs to another history or has a format that this release cannot read; nothing of that entry is
+        applied. After a fault in the middle of an entry (a storage failure or a bug), nothing more is written to
+        storage.
+
+        If `may_pause` is set, check `steps` afterwards. If there are any, call `resume` until the entry is complete,
+        and pass the remaining entries again.
+        """
+        assert self.steps is None, "an entry is paused"
+        self._work = self._wide.work = 0
+        done = self.applied.index
+        if prev_index > done:
+            raise MachineFault(f"entries after {prev_index} were handed over, but only {done} is applied: a gap")
+        results: list[Applied] = []
+        for entry in entries:
+            if entry.index <= done:
+                continue
+            if entry.index != done + 1:
+                raise MachineFault(f"entry {entry.index} was handed over after {done}: a gap")
+            at = new(Position, (entry.index, entry.term))
+            proposal = None
+            outcomes: list[Outcome] = []
+            if entry.kind == EntryKind.COMMAND:
+                form, history_id, proposal, commands = decoded = decode_entry(entry.data)
+                if history_id != self.history_id:
+                    self._check_history(history_id, commands)
+                if self.on_executed is not None or not _PUTS.issuperset(map(_KIND, commands)):
+                    self.steps = self._in_steps(decoded, at)
+                    while (applied := self.resume()) is None:
+                        if may_pause:
+                            return results
+                    results.append(applied)
+                    done = at.index
+                    continue
+                try:
+                    while (steps := self.execute_all(commands, at, form, outcomes)) is not None:
+                        outcomes.append(_finish(steps))
+                except Exception as error:  # noqa: BLE001 - raised again
+                    self._tear(at, error)
+            elif entry.kind not in (EntryKind.CONFIG, EntryKind.NOOP):
+                raise MachineFault(f"entry {entry.index} is of kind {entry.kind}, unknown here; upgrade raftkv")
+            self._move(at)
+            results.append(new(Applied, (proposal, outcomes)))
+            done = at.index
+        return results
+
+    def resume(self) -> Applied | None:
+        """Work on the paused entry for a few milliseconds. Returns its outcomes once it is complete. Raises like
+        `apply`."""
+        assert self.steps is not None
+        try:
+            next(self.steps)
+        except StopIteration as ended:
+            self.steps = None
+            applied: Applied = ended.value
+            return applied
+        return None
+
+    def _in_steps(self, entry: DecodedEntry, at: Position) -> Steps[Applied]:
+        form, _history_id, proposal, commands = entry
+        self.remembered.write_turns()
+        self._whole = self.state.copy()
+        outcomes: list[Outcome] = []
+        try:
+            while (steps := self.execute_all(commands, at, form, outcomes)) is not None:
+                outcome = yield from steps
+                outcomes.append(outcome)
+            if self.on_executed is not None:
+                yield from self.on_executed(at.index, entry, outcomes, self._whole.revision)
+        except Exception as error:  # noqa: BLE001 - raised again
+            self._tear(at, error)
+        self._whole = self.state
+        self._move(at)
+        return Applied(proposal, outcomes)
+
+    def _tear(self, at: Position, error: Exception) -> NoReturn:
+        """End all commits. The write buffer holds half of the entry, while the position is still before it. If that
+        reached storage, a replay would apply it twice."""
+        self._torn = True
+        if isinstance(error, RaftkvError):
+            raise error
+        raise MachineFault(f"entry {at.index} could not be applied, which is a bug: {error!r}") from error
+
+    def _check_history(self, history_id: bytes, commands: Sequence[bytes]) -> None:
+        """Raise MachineFault for an entry of another history, unless it is a genesis. On a store with a history, a
+        genesis alone in its entry is refused as a command: a leader that missed the outcome of its first genesis
+        proposes another, with a new history id."""
+        mine = self.history_id
+        if commands[0][1:2] == _GENESIS and (not mine or len(commands) == 1):
+            return
+        raise MachineFault(
+            f"an entry of history {history_id.hex()} was handed over, "
+            f"but this store is of history {mine.hex() or 'none'}"
+        )
+
+    def advance(self, index: int, term: int) -> None:
+        """Advance the position over entries without effect. Does nothing at or below *applied*."""
+        if index > self.applied.index:
+            self._move(Position(index, term))
+
+    def _move(self, at: Position) -> None:
+        state = self.state
+        index = at.index
+        crossed = index // DIGEST_EVERY_INDEXES > state.index // DIGEST_EVERY_INDEXES
+        state.index, state.term = self.applied = at
+        while self._engine_pending and self._engine_pending[0][1].index <= index:
+            self._engine_state, _at = self._engine_pending.popleft()
+            self._buffer.put("meta", ENGINE_KEY, bytes((FORMAT, 0)) + self._engine_state)
+        if crossed and index % DIGEST_EVERY_INDEXES == 0:
+            meta = self._meta()
+            self._digests[index] = (meta.digest, meta.digest_local)
+            self.digest_index = index
+            if len(self._digests) > DIGESTS_KEPT:
+                self._digests.popitem(last=False)
+
+    def set_engine_state(self, state: bytes, at: Position) -> None:
+        """Change the engine's opaque state, in the storage transaction of the entry at `at`.
+
+        A replayed change is skipped, like its entry. Pending changes at or above `at` are dropped, because their
+        entries were replaced.
+        """
+        if at.index < self.applied.index:
+            return
+        while self._engine_pending and self._engine_pending[-1][1].index >= at.index:
+            self._engine_pending.pop()
+        self._engine_pending.append((state, at))
+
+    # ---------------------------------------------------------------- storage commits
+
+    def begin_commit(self) -> Layer | None:
+        """Take everything applied since the last commit. Returns None if there is nothing to commit, a commit is
+        running, or an entry is paused or was interrupted by a fault."""
+        if self._buffer.committing or self._torn or self.steps or not (self.commit_pending or self.trim_pending):
+            return None
+        self.remembered.write_turns()
+        layer = self._buffer.begin_commit(self.state.copy())
+        self._taken = self.applied
+        self._commits.append(self._taken)
+        return layer
+
+    def write_commit(self, layer: Layer, *, sync: bool) -> None:
+        """Write the layer, trim a limited amount of history, commit, and sync if requested. Runs in the writer
+        thread.
+
+        Raises StorageError. The machine must not be used after that: stop, and replay the log.
+        """
+        state = layer.state
+        assert state is not None
+        written = 0
+        with self._storage.write() as txn:
+            for table, rows in layer.tables.items():
+                if rows:
+                    if table == "changes":
+                        rows = without_forgotten_preimages(rows, state.compacted)  # noqa: PLW2901 - the same rows
+                    written += len(rows)
+                    deleted = [key for key, row in rows.items() if row is None] if None in rows.values() else []
+                    kept: Any = {key: row for key, row in rows.items() if row is not None} if deleted else rows
+                    txn.put_many(table, sorted(kept.items()))
+                    txn.delete_many(table, deleted)
+            txn.put("meta", STATE_KEY, state.encode())
+            more = trim_rows(txn, state.compacted, max(TRIM_ROWS_LEAST, 2 * written))
+            txn.commit()
+        self.trim_pending = more
+        if sync:
+            self._storage.sync()
+
+    def end_commit(self, layer: Layer, *, synced: bool) -> None:
+        """Mark a written layer as visible, and as durable as far as the storage guarantees it."""
+        assert layer.state is not None
+        self._buffer.end_commit()
+        self.visible = layer.state.position
+        self.visible_revision = layer.state.revision
+        self.visible_compacted = layer.state.compacted
+        commits = self._commits
+        if not self._storage_durable:
+            commits.clear()
+            return
+        at_risk = self._storage.commits_at_risk
+        if synced:
+            self.durable = self.visible
+            commits.clear()
+        elif at_risk is None:
+            commits.clear()
+        else:
+            while len(commits) > at_risk:
+                self.durable = max(self.durable, commits.popleft())
+
+    def mark_durable(self, position: Position) -> None:
+        """Note that a stream file outside of storage keeps everything up to `position`."""
+        self.durable = max(self.durable, position)
+
+    # ---------------------------------------------------------------- reloading and closing
+
+    def reload(self) -> None:
+        """Read the state again, after storage was switched to another store (a stream was installed).
+
+        No commit may be running. Pending changes belonged to the old store and are dropped.
+        """
+        assert not self._buffer.committing
+        self._buffer.reload()
+        self._engine_pending.clear()
+        self._load()
+        self.durable = self.visible if self._storage_durable else Position(0, 0)
+
+    def close(self) -> None:
+        """Close apply's read transaction. The caller closes the storage."""
+        self._buffer.close()
+
+
+def _finish(steps: Steps[Outcome]) -> Outcome:
+    """Run steps without pausing."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as ended:
+            outcome: Outcome = ended.value
+            return outcome

@@ -1,0 +1,1 @@
+"""The state machine's tables: the write buffer, reads, metadata and compaction."""

@@ -1,0 +1,283 @@
+"""The write buffer: pending rows on top of storage, in two layers.
+
+Apply writes into the *filling* layer while the writer thread writes the *committing* layer to storage. A row is
+looked up in the filling layer, then in the committing one, then in apply's read transaction. The committing layer is
+dropped only after that transaction was renewed and includes the commit. So apply never waits for a disk, and never
+reads a row older than one it wrote.
+
+A layer always ends at the end of an entry. An entry's weight (`entries.ENTRY_WEIGHT_MAX`) limits how much it can add,
+so no layer has to be written early.
+"""
+
+from __future__ import annotations
+
+import sys
+from bisect import bisect_left, insort
+from collections.abc import Iterator, Sequence
+from heapq import merge
+from itertools import groupby
+from typing import Any, Final, Protocol
+
+from raftkv_core.interfaces.storage import TABLES, ReadTransaction
+from raftkv_core.values import Status
+from raftkv_server.fsm.storage.empty_range_cache import Gaps
+from raftkv_server.fsm.storage.meta import State
+
+__all__ = ["MISSING", "ROW_COST_BYTES", "Layer", "Refusal", "Rows", "WriteBuffer"]
+
+Rows = dict[str, dict[bytes, bytes | None]]
+"""Rows by table; None marks a deleted row."""
+
+MISSING: Final[Any] = object()
+
+ROW_COST_BYTES: Final = 150
+"""Memory that a pending row takes in addition to its bytes: dictionary slot and object headers."""
+
+PUT_TABLES: Final = frozenset(("kv", "changes", "next", "dedupe"))
+"""Tables in which a put of a key leaves rows, including puts with a turn, unless the key was deleted before."""
+
+GAP_ROWS_LEAST: Final = 16
+"""Shortest run of deleted rows worth remembering."""
+
+
+class Readable(Protocol):
+    """The part of a storage that the buffer uses."""
+
+    def read(self) -> ReadTransaction: ...
+
+
+class Refusal(Exception):
+    """Refuses the current command. Its changes so far are undone (`WriteBuffer.roll_back`)."""
+
+    def __init__(self, status: Status, reason: str) -> None:
+        super().__init__(reason)
+        self.status = status
+
+
+class Layer:
+    """Pending rows by table (None marks a deleted row), and the state after the last one."""
+
+    __slots__ = ("is_ordered", "ordered", "pending_bytes", "state", "tables")
+
+    def __init__(self) -> None:
+        self.tables: Rows = {table: {} for table in TABLES}
+        self.pending_bytes = 0
+        self.state: State | None = None
+        """Set when the layer's commit begins."""
+        self.ordered: dict[str, list[bytes]] = {}
+        """Sorted keys of the tables that were scanned."""
+        self.is_ordered = False
+        """Whether the keys of a table that plain puts write to are kept sorted."""
+
+    def forget(self, table: str, key: bytes, before: Any) -> None:
+        """Undo a `put`: restore `before`, or remove the row if that is MISSING. `pending_bytes` remains an upper
+        bound."""
+        rows = self.tables[table]
+        if before is MISSING:
+            del rows[key]
+            if table in self.ordered:
+                keys = self.ordered[table]
+                del keys[bisect_left(keys, key)]
+        else:
+            rows[key] = before
+
+    def keys_between(self, table: str, start: bytes, end: bytes | None) -> Iterator[bytes]:
+        """Iterate over the pending keys in the range, ascending. Keys are produced on demand, so a transaction that
+        wants one row of a long range pays for one. The table's keys are sorted at the first call, and kept sorted
+        from then on."""
+        if not self.tables[table]:
+            return iter(())
+        keys = self.ordered.get(table)
+        if keys is None:
+            keys = self.ordered[table] = sorted(self.tables[table])
+            self.is_ordered = self.is_ordered or table in PUT_TABLES
+        last = len(keys) if end is None else bisect_left(keys, end)
+        return map(keys.__getitem__, range(bisect_left(keys, start), last))
+
+
+class WriteBuffer:
+    """Reads through the pending rows, and writes into the filling layer. The changes of one command can be undone."""
+
+    def __init__(self, storage: Readable) -> None:
+        self._storage = storage
+        self._txn = storage.read()
+        self._filling = Layer()
+        self._committing: Layer | None = None
+        self._undo: list[tuple[str, bytes, Any]] = []
+        self._gaps = Gaps()
+        self._gap_starts = self._gaps.starts
+
+    @property
+    def pending_bytes(self) -> int:
+        return self._filling.pending_bytes + (self._committing.pending_bytes if self._committing else 0)
+
+    @property
+    def committing(self) -> bool:
+        return self._committing is not None
+
+    @property
+    def txn(self) -> ReadTransaction:
+        """Apply's read transaction."""
+        return self._txn
+
+    def get(self, table: str, key: bytes) -> bytes | None:
+        row = self._filling.tables[table].get(key, MISSING)
+        if row is MISSING and self._committing is not None:
+            row = self._committing.tables[table].get(key, MISSING)
+        if row is MISSING:
+            row = self._txn.get(table, key)
+        return row  # type: ignore[no-any-return]
+
+    def put(self, table: str, key: bytes, row: bytes | None) -> None:
+        """Set a pending row; None deletes it."""
+        layer = self._filling
+        rows = layer.tables[table]
+        before = rows.get(key, MISSING)
+        self._undo.append((table, key, before))
+        if before is MISSING and table in layer.ordered:
+            insort(layer.ordered[table], key)
+        rows[key] = row
+        layer.pending_bytes += len(key) + ROW_COST_BYTES + (0 if row is None else len(row))
+        if self._gap_starts and row is not None and table == "kv":
+            self._gaps.fill(key)
+
+    def is_empty(self, table: str) -> bool:
+        """Return whether the table has no rows, and no pending deletions either."""
+        pending = (self._filling, self._committing or self._filling)
+        return not any(layer.tables[table] for layer in pending) and not any(self._txn.scan(table, limit=1))
+
+    def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Return the existing rows by key."""
+        found: dict[bytes, bytes | None] = {**self._txn.get_many(table, keys)}
+        for layer in (self._committing, self._filling):
+            if layer is not None and not (rows := layer.tables[table]).keys().isdisjoint(keys):
+                found.update({key: rows[key] for key in keys if key in rows})
+        return {key: row for key, row in found.items() if row is not None}
+
+    def newest(self, table: str) -> Iterator[tuple[bytes, bytes | None]]:
+        """Iterate over the rows put since the last commit began. Rows of new keys come in reverse order."""
+        return reversed(self._filling.tables[table].items())
+
+    def unordered(self) -> Layer | None:
+        """Return the filling layer for adding many rows directly to its `PUT_TABLES`. The caller must never undo
+        them, and must add their size to `pending_bytes`. Returns None while scans depend on the known keys; then each
+        row must be `put`."""
+        filling = self._filling
+        return None if self._gap_starts or filling.is_ordered else filling
+
+    def scan(self, table: str, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the rows with start <= key < end, ascending, including pending ones. Do not write while
+        iterating."""
+        if table == "kv" and end is not None:
+            return self._scan_keys(start, end)
+        return ((key, row) for key, row in self._merged(table, start, end) if row is not None)
+
+    def keys(self, start: bytes, end: bytes, *, with_deleted: bool) -> Iterator[tuple[bytes, bytes, bool]]:
+        """Iterate over keys with their records and True, ascending. `with_deleted` adds deleted keys, with their
+        tombstones and False."""
+        if end == start + b"\0":  # one key; a scan would make plain puts keep their keys sorted
+            row = self.get("kv", start)
+            found = self.get("tombstones", start) if row is None and with_deleted else row
+            return iter(() if found is None else ((start, found, row is not None),))
+        live = ((key, row, True) for key, row in self._scan_keys(start, end))
+        if not with_deleted:
+            return live
+        return merge(live, ((key, row, False) for key, row in self.scan("tombstones", start, end)))
+
+    def emptied(self, start: bytes, end: bytes) -> None:
+        """Note that all keys in the range were just deleted, so that no scan has to step over them."""
+        self._gaps.add(start, end)
+
+    def _scan_keys(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Scan `kv`. Clients choose its ranges, so each run of deleted keys is skipped only once and then
+        remembered."""
+        gaps = self._gaps
+        at = gaps.past(start)
+        while at < end:
+            known = gaps.next_start(at)
+            deleted = 0
+            for key, row in self._merged("kv", at, end):
+                if known is not None and key >= known:
+                    gaps.add(at, known)
+                    break
+                if row is None:
+                    deleted += 1
+                    continue
+                if deleted >= GAP_ROWS_LEAST:
+                    gaps.add(at, key)
+                yield key, row
+                at, deleted = key + b"\x00", 0
+                if at == known:
+                    break
+            else:
+                if deleted >= GAP_ROWS_LEAST:
+                    gaps.add(at, end)
+                return
+            at = gaps.past(at)
+
+    def _merged(self, table: str, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
+        """Iterate over stored and pending rows in order, with None for deleted ones."""
+        pending = self._filling.keys_between(table, start, end)
+        if self._committing is not None:
+            both = merge(pending, self._committing.keys_between(table, start, end))
+            pending = (key for key, _same in groupby(both))
+        following = next(pending, None)
+        for key, row in self._txn.scan(table, start, end):
+            while following is not None and following < key:
+                yield following, self.get(table, following)
+                following = next(pending, None)
+            if following == key:
+                yield key, self.get(table, key)
+                following = next(pending, None)
+            else:
+                yield key, row
+        while following is not None:
+            yield following, self.get(table, following)
+            following = next(pending, None)
+
+    def begin_command(self) -> None:
+        self._undo.clear()
+
+    def roll_back(self, most: int = sys.maxsize) -> bool:
+        """Undo the changes since `begin_command`, or the newest `most` of them. Returns whether any are left."""
+        undo = self._undo
+        if len(undo) > most:
+            self._gaps.clear()  # cheaper than splitting them at each key
+        for _ in range(min(most, len(undo))):
+            table, key, before = undo.pop()
+            self._filling.forget(table, key, before)
+            if self._gap_starts and table == "kv":
+                self._gaps.fill(key)
+        return bool(undo)
+
+    def begin_commit(self, state: State) -> Layer:
+        """Pass the filling layer, which ends at `state`, to the writer."""
+        assert self._committing is None
+        layer = self._committing = self._filling
+        layer.state = state
+        self._filling = Layer()
+        self._undo.clear()
+        return layer
+
+    def end_commit(self) -> None:
+        """Renew the read transaction after the writer has finished, then drop the layer."""
+        self.renew()
+        self._committing = None
+        self._gaps.clear()  # the gaps are still correct, but few deleted rows are left to skip
+
+    def renew(self) -> None:
+        """Begin a new read transaction, to see what storage shows now."""
+        renewed = self._storage.read()
+        self._txn.close()
+        self._txn = renewed
+
+    def reload(self) -> None:
+        """Drop all pending rows, which belong to the old store, after another store was activated."""
+        self._committing = None
+        self._filling = Layer()
+        self._undo.clear()
+        self._gaps.clear()
+        self.renew()
+
+    def close(self) -> None:
+        self._txn.close()

@@ -1,0 +1,146 @@
+"""Decides how much history is kept, and removes the rest.
+
+The compacted revision C is part of apply, so it depends only on the commands and the replicated settings. Storage
+commits remove the rows at or below C later, a limited number each time. Nothing that apply computes depends on
+whether those rows still exist.
+
+Each change of C itself leaves a stub, with its key and without a value, until C moves on. From these, a watch that
+starts exactly at C learns its deletes. Stubs are local: they are in no digest, no stream and no count of history
+bytes.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable
+from typing import Final
+
+from raftkv_core.commands.records import (
+    CHANGE_DELETE,
+    CHANGE_KEY,
+    NO_CHANGE,
+    change_key,
+    decode_change,
+    decode_pointer,
+    encode_change,
+    table_key,
+)
+from raftkv_core.interfaces.storage import WriteTransaction
+from raftkv_server.fsm.storage.meta import State
+
+__all__ = ["Get", "HistoryBound", "total_before", "trim_rows", "without_forgotten_preimages"]
+
+Get = Callable[[str, bytes], bytes | None]
+
+TRIM_ROWS_LEAST: Final = 2_500
+"""Least number of rows that a commit removes, if there are as many. If it wrote more than half of that, it removes
+twice as many as it wrote, so that trimming keeps up with writing."""
+
+_STUB: Final = (1 << 64) - 1
+"""Takes the place of `total_before` in a stub."""
+
+
+def total_before(get: Get, state: State, revision: int) -> int:
+    """Return the history bytes of all changes before `revision`, which must be above C and at most one above the
+    newest revision."""
+    if revision > state.revision:
+        return state.history_total
+    row = get("changes", change_key(revision, 0))
+    assert row is not None, f"change {revision} is above the compacted revision and missing"
+    return decode_change(row).total_before
+
+
+class HistoryBound:
+    """Finds the compacted revision that the settings require.
+
+    `floor` caches the total before some revision at or below C + 1. It gives an upper limit on the bytes kept, so
+    most commands need not read any row. The result never depends on it.
+    """
+
+    def __init__(self, get: Get, state: State) -> None:
+        self._get = get
+        self.floor = total_before(get, state, state.compacted + 1)
+
+    def compacted(self, state: State, settings: dict[str, int]) -> int:
+        """Return C after a command that left `state`: at least `state.compacted`, and at most the current
+        revision."""
+        least = max(state.compacted, state.revision - settings["history_revisions"])
+        bytes_most = settings["history_bytes"]
+        if state.history_total - self.floor <= bytes_most:
+            return least
+        self.floor = total_before(self._get, state, least + 1)
+        if state.history_total - self.floor <= bytes_most:
+            return least
+        # The bytes above `low` are too many, those above `high` are not. Most commands push out one or two revisions.
+        # So search in growing steps, then bisect the last one.
+        low, step = least, 1
+        while low + step < state.revision and self._kept(state, low + step) > bytes_most:
+            low, step = low + step, 2 * step
+        high = min(low + step, state.revision)
+        while high - low > 1:
+            middle = (low + high) // 2
+            if self._kept(state, middle) > bytes_most:
+                low = middle
+            else:
+                high = middle
+        self.floor = total_before(self._get, state, high + 1)
+        return high
+
+    def _kept(self, state: State, compacted: int) -> int:
+        return state.history_total - total_before(self._get, state, compacted + 1)
+
+
+def without_forgotten_preimages(rows: dict[bytes, bytes | None], compacted: int) -> dict[bytes, bytes | None]:
+    """Remove the replaced records from pending changes at or below `compacted`. They can no longer be read, and a
+    full store may have no room for them, even until it is trimmed. `rows` must be ordered by revision."""
+    end = change_key(compacted + 1, 0)
+    if next(iter(rows)) >= end:
+        return rows
+    return {key: row if row is None or key >= end else _without_preimage(row) for key, row in rows.items()}
+
+
+def _without_preimage(row: bytes) -> bytes:
+    change = decode_change(row)
+    return encode_change(change.op, change.key, change.prev, change.total_before, None)
+
+
+def trim_rows(txn: WriteTransaction, compacted: int, rows_most: int) -> bool:
+    """Remove changes below `compacted` and turn its own into stubs. Remove the rows that belong to both. Returns
+    whether more may be left.
+
+    If an older release removed the first change of `compacted`, the others are of no use and are removed too."""
+    has_first = txn.get("changes", change_key(compacted, 0)) is not None
+    kept = change_key(compacted if has_first else compacted + 1, 0)
+    rows = [*txn.scan("changes", b"", kept, limit=rows_most)]
+    if has_first and len(rows) < rows_most:
+        first = change_key(compacted, _count_stubs(txn, compacted))
+        rows += txn.scan("changes", first, change_key(compacted + 1, 0), limit=rows_most - len(rows))
+    stubs: list[tuple[bytes, bytes]] = []
+    tombstones: list[bytes] = []
+    for key, row in rows:
+        change = decode_change(row)
+        if key >= kept:
+            stubs.append((key, encode_change(change.op, change.key, NO_CHANGE, _STUB, None)))
+        if change.op == CHANGE_DELETE:
+            tombstone = txn.get("tombstones", table_key(change.key))
+            if tombstone is not None and decode_pointer(tombstone) == CHANGE_KEY.unpack(key):
+                tombstones.append(table_key(change.key))
+    changes = [key for key, _row in rows]
+    txn.delete_many("changes", changes[: len(changes) - len(stubs)])
+    txn.put_many("changes", stubs)
+    txn.delete_many("next", changes)
+    txn.delete_many("tombstones", tombstones)
+    return len(rows) == rows_most
+
+
+def _count_stubs(txn: WriteTransaction, revision: int) -> int:
+    """Return how many changes of `revision` are stubs. These are its first ones."""
+
+    def is_no_stub(sub: int) -> bool:
+        row = txn.get("changes", change_key(revision, sub))
+        return row is None or decode_change(row).total_before != _STUB
+
+    above = 1
+    while not is_no_stub(above - 1):
+        above *= 2
+    return bisect_left(range(above), True, above // 2, key=is_no_stub)

@@ -1,0 +1,241 @@
+"""The store's metadata in the `meta` table: position, counters, digests, identity and settings.
+
+Each storage transaction writes `State` as one row, so it always matches the data. The identity, the settings and the
+engine's state change rarely and have their own rows. A sealed store also has a row that names the next history.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from operator import attrgetter
+from struct import Struct
+from typing import Final
+
+import msgpack
+import xxhash
+
+from raftkv_core.commands.cluster_settings import DEFAULTS, SETTINGS_ADDED
+from raftkv_core.commands.operations import Base
+from raftkv_core.commands.records import ROW_OVERHEAD, check_head
+from raftkv_core.errors import StorageError
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_core.limits import FORMAT
+from raftkv_core.values import Position
+
+__all__ = ["HistoryIdentity", "Meta", "State", "read_meta", "read_state", "stored_digest"]
+
+STATE_KEY: Final = b"state"
+IDENTITY_KEY: Final = b"identity"
+SETTINGS_KEY: Final = b"settings"
+ENGINE_KEY: Final = b"engine"
+SEAL_KEY: Final = b"seal"
+NAMES_KEY: Final = b"names"
+"""Exists once a name was made: see `names`."""
+LABEL_KEY: Final = b"backup"
+"""Exists only in backups: see `labels`."""
+
+_MASK: Final = (1 << 64) - 1
+
+
+@dataclass(slots=True)
+class State:
+    """Numbers that change with every entry. Bytes are counted as in a stream unless stated otherwise."""
+
+    index: int = 0
+    term: int = 0
+    revision: int = 0
+    compacted: int = 0
+    clock_ms: int = 0
+    tick_most_ms: int = 0
+    """The smallest `tick_ms` since the last tick. It limits how far the next tick advances the clock."""
+    kv_digest: int = 0
+    """Sum of the row hashes in `kv`, modulo 2^64."""
+    local_digest: int = 0
+    """The same sum over idempotency keys, leases and members."""
+    keys: int = 0
+    live_bytes: int = 0
+    """Table keys and rows of `kv`."""
+    history_total: int = 0
+    """History bytes of all changes in this history. The bytes kept are this total minus the total before the oldest
+    change kept."""
+    aux_rows: int = 0
+    aux_bytes: int = 0
+    """Rows of idempotency keys, leases and members, as in a stream."""
+    dedupe_keys: int = 0
+    dedupe_bytes: int = 0
+    """The part of `aux_bytes` that idempotency keys take."""
+    leases: int = 0
+    sealed_index: int = 0
+    """Index of the `seal` that ended this history; 0 if it is not sealed."""
+    sealed_term: int = 0
+    lease_grace_ms: int = 0
+    """The clock when this history began with leases of another one. Each of them gets its full time to live from then
+    on."""
+    form: int = 2
+    """The highest format of any executed command, at least 2. A release that does not know this format refuses to
+    open the store, because it could not execute later commands. From 5 on, it also selects the rules of some older
+    operations."""
+
+    @property
+    def position(self) -> Position:
+        return Position(self.index, self.term)
+
+    @property
+    def sealed(self) -> Position:
+        """The position at which this history ended; (0, 0) if it is not sealed."""
+        return Position(self.sealed_index, self.sealed_term)
+
+    @property
+    def base(self) -> Base:
+        """The data that a history starting from this state begins with."""
+        return Base(self.revision, self.clock_ms, self.kv_digest, self.local_digest)
+
+    def copy(self) -> State:
+        return State(*_values(self))
+
+    def become(self, other: State) -> None:
+        """Take over the numbers of `other`, so that all users of this object see them."""
+        for name, value in zip(_NAMES, _values(other), strict=True):
+            setattr(self, name, value)
+
+    def encode(self) -> bytes:
+        row, names = _ROWS[self.form]
+        return row.pack(self.form, 0, *(getattr(self, name) for name in names))
+
+
+_NAMES: Final = [field.name for field in fields(State)]
+_values: Final = attrgetter(*_NAMES)
+
+
+def _row(missing: set[str]) -> tuple[Struct, list[str]]:
+    names = [name for name in _NAMES if name not in missing]
+    return Struct(">BB" + "Q" * len(names)), names
+
+
+_ROWS: Final = {2: _row({"form", "lease_grace_ms"}), **dict.fromkeys((3, 4, 5), _row({"form"}))}
+"""The layout of the state row in each format."""
+
+_RELEASED_STATE, _RELEASED_FIELDS = _row({"form", "lease_grace_ms", "tick_most_ms", "dedupe_bytes"})
+"""The first release's layout, with format 1."""
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryIdentity:
+    """Identifies the cluster and its unbroken sequence of commands. Ids have 16 bytes, or are b"" before genesis."""
+
+    cluster_id: bytes = b""
+    history_id: bytes = b""
+    base_revision: int = 0
+    """Before genesis: the highest base that it may choose, or 0 for any (see `histories`)."""
+
+    def encode(self) -> bytes:
+        packed: bytes = msgpack.packb([self.cluster_id, self.history_id, self.base_revision])
+        return bytes((FORMAT, 0)) + packed
+
+    @classmethod
+    def decode(cls, row: bytes) -> HistoryIdentity:
+        check_head("history's identity", row)
+        return cls(*msgpack.unpackb(row[2:]))
+
+
+def encode_seal(next_history_id: bytes) -> bytes:
+    """Encode the row of a sealed store: the id of the history that `raftkv migrate` begins, which is the same on
+    every member."""
+    return bytes((FORMAT, 0)) + next_history_id
+
+
+def decode_seal(row: bytes) -> bytes:
+    check_head("seal", row)
+    return row[2:]
+
+
+def encode_settings(settings: Mapping[str, int]) -> bytes:
+    """Encode settings in canonical form: sorted by name, and without later additions that still have their first
+    value. So the digest of a store made by the first release stays the same."""
+    said = [(name, value) for name, value in sorted(settings.items()) if SETTINGS_ADDED.get(name) != value]
+    packed: bytes = msgpack.packb(said)
+    return bytes((FORMAT, 0)) + packed
+
+
+def decode_settings(row: bytes) -> dict[str, int]:
+    check_head("set of settings", row)
+    return {**SETTINGS_ADDED, **dict(msgpack.unpackb(row[2:]))}
+
+
+@dataclass(slots=True)
+class Meta:
+    """The contents of the `meta` table in one snapshot."""
+
+    state: State
+    identity: HistoryIdentity
+    settings: dict[str, int]
+    engine_state: bytes
+    next_history_id: bytes = b""
+    """Id of the history that may follow a sealed one; otherwise b""."""
+
+    @property
+    def digest(self) -> int:
+        return stored_digest(self.state, self.settings)
+
+    @property
+    def digest_local(self) -> int:
+        return (self.state.local_digest + xxhash.xxh3_64_intdigest(self.state.clock_ms.to_bytes(8, "big"))) & _MASK
+
+
+def stored_digest(state: State, settings: Mapping[str, int]) -> int:
+    """Return the digest that is equal under every engine: the sum over `kv`, combined with settings, revision and
+    compacted revision, modulo 2^64."""
+    tail = encode_settings(settings) + state.revision.to_bytes(8, "big") + state.compacted.to_bytes(8, "big")
+    return (state.kv_digest + xxhash.xxh3_64_intdigest(tail)) & _MASK
+
+
+def read_state(txn: ReadTransaction) -> State:
+    """Read only the state row, which every read needs. In a new store all numbers are zero."""
+    row = txn.get("meta", STATE_KEY)
+    if row is None:
+        return State()
+    form = row[0]
+    if form == FORMAT and len(row) == _RELEASED_STATE.size:
+        return _released_state(row, txn)
+    if form not in _ROWS or row[1]:
+        raise StorageError(
+            f"the store's state has format {form}, flags {row[1]:#x}, unknown to this release: upgrade raftkv"
+        )
+    packed = _ROWS[form][0]
+    if len(row) != packed.size:
+        raise StorageError(
+            f"the store's state has {len(row)} bytes where this release has {packed.size}: an unreleased build "
+            "wrote it; begin with an empty data directory"
+        )
+    state = State(*packed.unpack(row)[2:])
+    state.form = form
+    return state
+
+
+def _released_state(row: bytes, txn: ReadTransaction) -> State:
+    """Read the state row of the first release. Numbers that it lacks are computed from other rows, and the next
+    commit writes them all."""
+    state = State(**dict(zip(_RELEASED_FIELDS, _RELEASED_STATE.unpack(row)[2:], strict=True)))
+    settings = txn.get("meta", SETTINGS_KEY)
+    if settings is not None:
+        state.tick_most_ms = decode_settings(settings)["tick_ms"]
+    members = sum(ROW_OVERHEAD + len(key) + len(report) for key, report in txn.scan("members"))
+    state.dedupe_bytes = state.aux_bytes - members
+    return state
+
+
+def read_meta(txn: ReadTransaction) -> Meta:
+    identity = txn.get("meta", IDENTITY_KEY)
+    settings = txn.get("meta", SETTINGS_KEY)
+    engine = txn.get("meta", ENGINE_KEY)
+    if engine is not None:
+        check_head("engine's state", engine)
+    seal = txn.get("meta", SEAL_KEY)
+    return Meta(
+        read_state(txn),
+        HistoryIdentity() if identity is None else HistoryIdentity.decode(identity),
+        dict(DEFAULTS) if settings is None else decode_settings(settings),
+        b"" if engine is None else engine[2:],
+        b"" if seal is None else decode_seal(seal),
+    )

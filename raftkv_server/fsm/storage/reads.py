@@ -1,0 +1,294 @@
+"""Reads records, ranges and changes from a snapshot, at the newest or an older revision. Pure functions on a read
+transaction.
+
+A read at an older revision Q starts at the key's newest record or tombstone, and steps back through the changes above
+Q. The answer is the record that the last of these changes replaced. This is exact for every Q at or above the
+compacted revision, because all changes above that are kept. The cost grows with the number of later changes to the
+key, so callers on an event loop should run such reads in a thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Final
+
+from raftkv_core.commands.principal import name_of
+from raftkv_core.commands.records import (
+    CHANGE_DELETE,
+    CHANGE_KEY,
+    KEY_PREFIX,
+    KEYS_END,
+    NO_CHANGE,
+    RECORD_HEAD,
+    ChangeRow,
+    change_key,
+    changed_key,
+    decode_change,
+    decode_pointer,
+    decode_record,
+    table_key,
+    user_key,
+)
+from raftkv_core.errors import Compacted, InvalidRequest, StorageError
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_core.limits import COMMAND_KEYS_MAX
+from raftkv_core.values import Change, ChangesPage, Lease, Record
+from raftkv_server.fsm.leases import ID_BYTES, decode_lease, lease_key
+from raftkv_server.fsm.storage.compaction import Get
+from raftkv_server.fsm.storage.meta import read_meta, read_state
+
+__all__ = ["change_of", "changes", "get", "has_few_changes", "leases", "newest_rows", "range_rows"]
+
+_LOOKED_AT: Final = 1_000
+"""Limit on changes examined for one page, unless `limit` is higher."""
+_PAGE_BYTES: Final = 4 << 20
+"""Size of the records after which a page ends."""
+
+
+def get(txn: ReadTransaction, key: bytes, revision: int | None = None) -> Record | None:
+    """Return the record of `key`, the newest or that at `revision`. Raises Compacted, or InvalidRequest for a future
+    revision."""
+    tkey = KEY_PREFIX + key
+    row = txn.get("kv", tkey)
+    if revision is not None:
+        compacted = _check_revision(txn, revision)
+        row = _row_at(txn, tkey, row, revision, compacted)
+    return None if row is None else decode_record(row)
+
+
+def leases(txn: ReadTransaction, first: int, limit: int, *, keys: bool, owner: str | None = None) -> list[Lease]:
+    """Return the leases from id `first` on, of all names or of `owner`. With `keys`, return only the lease `first`,
+    with its keys."""
+    meta = read_meta(txn)
+    tick_ms = meta.settings["tick_ms"]
+    found = []
+    stored = txn.scan("lease", lease_key(first), lease_key(first + 1) if keys else None)
+    rows = ((key, decode_lease(packed)) for key, packed in stored)
+    for key, row in islice((each for each in rows if owner in (None, name_of(each[1].author))), limit):
+        until_ms = row.due_ms(meta.state, tick_ms) - meta.state.clock_ms - tick_ms if row.expiry_ms else 0
+        left_ms = min(row.ttl_ms, max(0, until_ms))
+        lease = int.from_bytes(key, "big")
+        names = txn.scan("lease_keys", key, lease_key(lease + 1), limit=COMMAND_KEYS_MAX) if keys else ()
+        found.append(Lease(lease, row.ttl_ms, left_ms, [name[ID_BYTES:] for name, _row in names]))
+    return found
+
+
+def newest_rows(txn: ReadTransaction, keys: Iterable[bytes], bytes_max: int) -> list[bytes | None]:
+    """Return the newest encoded records of `keys`, with None for missing keys. The list ends early once the rows have
+    `bytes_max` bytes together, but has at least one element."""
+    rows: list[bytes | None] = []
+    size = 0
+    for key in keys:
+        row = txn.get("kv", table_key(key))
+        rows.append(row)
+        size += len(row or b"")
+        if size >= bytes_max:
+            break
+    return rows
+
+
+def range_rows(
+    txn: ReadTransaction,
+    start: bytes,
+    end: bytes | None,
+    *,
+    revision: int | None = None,
+    limit: int = 100,
+    keys_only: bool = False,
+    count: bool = False,
+    reverse: bool = False,
+) -> tuple[list[tuple[bytes, Record]], bool, int | None]:
+    """Return the rows with start <= key < end (None: to the last key), whether there are more, and the number of all
+    rows if `count` is set.
+
+    With `keys_only` the values are b"". Raises the same errors as `get`.
+    """
+    bounds = table_key(start), KEYS_END if end is None else table_key(end)
+    known: int | None = None
+    if revision is None:
+        rows = txn.scan("kv", *bounds, reverse=reverse)
+        if count and not start and end is None:
+            known = read_state(txn).keys
+    else:
+        rows = _rows_at(txn, bounds, revision, _check_revision(txn, revision), reverse)
+    result: list[tuple[bytes, Record]] = []
+    total = 0
+    for tkey, row in rows:
+        total += 1
+        if total <= limit:
+            record = decode_record(row)
+            result.append((user_key(tkey), record._replace(value=b"") if keys_only else record))
+        elif not count or known is not None:
+            break
+    return result, total > limit, total if count and known is None else known
+
+
+def changes(
+    txn: ReadTransaction,
+    after: int,
+    start: bytes = b"",
+    end: bytes | None = None,
+    limit: int = 1_000,
+    *,
+    from_compacted: bool = False,
+) -> ChangesPage:
+    """Return changes with revision > `after` to keys in the range, oldest first. A page always ends with a complete
+    revision.
+
+    A page has about `limit` changes at most. It has fewer if they are large or far apart, so that its cost is
+    limited. The page's revision says how far it got. Raises Compacted if changes after `after` have been removed;
+    `Store.changes` explains `from_compacted`.
+    """
+    state = read_state(txn)
+    if from_compacted and after == state.compacted - 1:
+        return ChangesPage(_compacted_changes(txn, state.compacted, start, end), state.compacted)
+    if after < state.compacted:
+        raise _compacted(after, state.compacted)
+    found: list[Change] = []
+    covered = after
+    looked_at_most = max(limit, _LOOKED_AT)
+    size = 0
+    for looked_at, (ckey, row) in enumerate(txn.scan("changes", change_key(after + 1, 0))):
+        revision, sub = CHANGE_KEY.unpack(ckey)
+        is_full = len(found) >= limit or looked_at >= looked_at_most or size >= _PAGE_BYTES
+        if is_full and revision != covered:
+            return ChangesPage(found, covered)
+        covered = revision
+        change = decode_change(row)
+        if change.key >= start and (end is None or change.key < end):
+            found.append(whole := change_of(txn.get, revision, sub, change))
+            size += sum(len(record.value) for record in (whole.record, whole.previous) if record is not None)
+    return ChangesPage(found, max(after, state.revision))
+
+
+def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> bool:
+    """Return whether the page after `after` is quick to read: few revisions follow, and none of them is wide."""
+    newest = read_state(txn).revision
+    return newest - after <= revisions_max and not any(
+        txn.get("changes", change_key(revision, _LOOKED_AT)) for revision in range(max(after, 0) + 1, newest + 1)
+    )
+
+
+def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: bytes | None) -> list[Change]:
+    """Return the changes of the compacted revision in the range, from the rows that trimming keeps.
+
+    A store that was filled from a stream lacks these rows, and older releases removed them. They began with the
+    first, so that one proves that all are there. The base revision of a history has no changes."""
+    if txn.get("changes", change_key(compacted, 0)) is None and compacted != read_meta(txn).identity.base_revision:
+        raise _compacted(compacted - 1, compacted)
+    found = []
+    for ckey, row in txn.scan("changes", change_key(compacted, 0), change_key(compacted + 1, 0)):
+        (_revision, sub), change = CHANGE_KEY.unpack(ckey), decode_change(row)
+        if change.key < start or (end is not None and change.key >= end):
+            continue
+        if change.op == CHANGE_DELETE:
+            found.append(Change(compacted, sub, change.key, None, None))
+            continue
+        tkey = table_key(change.key)
+        made = _row_at(txn, tkey, txn.get("kv", tkey), compacted, compacted)
+        if made is not None and _change_that_made(made) == (compacted, sub):
+            found.append(Change(compacted, sub, change.key, decode_record(made), None))
+    return found
+
+
+def change_of(get_row: Get, revision: int, sub: int, change: ChangeRow) -> Change:
+    """Return the change with its records, given its row in the history."""
+    previous = None if change.preimage is None else decode_record(change.preimage)
+    new = None if change.op == CHANGE_DELETE else _record_made(get_row, change.key, revision, sub)
+    return Change(revision, sub, change.key, new, previous)
+
+
+def _record_made(get_row: Get, key: bytes, revision: int, sub: int) -> Record:
+    """Return the record that the change (revision, sub) wrote: the key's newest one, or the one that the key's next
+    change replaced."""
+    if (follower := get_row("next", change_key(revision, sub))) is not None:
+        following = get_row("changes", change_key(*decode_pointer(follower)))
+        row = None if following is None else decode_change(following).preimage
+    elif (row := get_row("kv", table_key(key))) is None or _change_that_made(row) != (revision, sub):
+        row = _replaced_later(get_row, key, revision, sub)
+    if row is None or _change_that_made(row) != (revision, sub):
+        raise StorageError(f"the store contradicts itself: the record of change {revision}.{sub} is missing")
+    return decode_record(row)
+
+
+def _replaced_later(get_row: Get, key: bytes, revision: int, sub: int) -> bytes | None:
+    """Search the later changes for the key's next one, and return the row that it replaced. This is for changes that
+    were compacted before their commit, to which apply adds no `next` pointer."""
+    while True:
+        sub += 1
+        if (row := get_row("changes", change_key(revision, sub))) is None:
+            if sub == 0:
+                return None
+            revision, sub = revision + 1, -1
+        elif changed_key(row) == key:
+            return decode_change(row).preimage
+
+
+def _change_that_made(row: bytes) -> tuple[int, int]:
+    """Return the revision of an encoded record, and its number within that revision."""
+    head = RECORD_HEAD.unpack_from(row)
+    return head[3], head[6]
+
+
+def _check_revision(txn: ReadTransaction, revision: int) -> int:
+    """Return the compacted revision, after checking that `revision` can be read."""
+    state = read_state(txn)
+    if revision > state.revision:
+        raise InvalidRequest(
+            f"revision {revision} is in the future; this node has {state.revision}", code="future_revision"
+        )
+    if revision < state.compacted:
+        raise _compacted(revision, state.compacted)
+    return state.compacted
+
+
+def _compacted(revision: int, compacted: int) -> Compacted:
+    error = Compacted(f"revision {revision} is no longer kept; the oldest that can be read is {compacted}")
+    error.compacted = compacted
+    return error
+
+
+def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: int, compacted: int) -> bytes | None:
+    """Return the row of a key at `revision`. `newest` is its current row, or None if it has none."""
+    row = newest
+    if row is not None:
+        at = _change_that_made(row)
+    else:
+        tombstone = txn.get("tombstones", tkey)
+        at = NO_CHANGE if tombstone is None else decode_pointer(tombstone)
+    while at[0] > revision and at[0] > compacted:
+        change_row = txn.get("changes", change_key(*at))
+        if change_row is None:
+            raise StorageError(f"the store contradicts itself: change {at[0]}.{at[1]} is missing")
+        change = decode_change(change_row)
+        row = change.preimage
+        at = change.prev
+    return row
+
+
+def _rows_at(
+    txn: ReadTransaction, bounds: tuple[bytes, bytes], revision: int, compacted: int, reverse: bool
+) -> Iterator[tuple[bytes, bytes]]:
+    """Iterate over the rows of a range at `revision`, in order. This includes keys that have been deleted since."""
+    for tkey, newest in _merge(
+        txn.scan("kv", *bounds, reverse=reverse), txn.scan("tombstones", *bounds, reverse=reverse), reverse
+    ):
+        row = _row_at(txn, tkey, newest, revision, compacted)
+        if row is not None:
+            yield tkey, row
+
+
+def _merge(
+    live: Iterator[tuple[bytes, bytes]], dead: Iterator[tuple[bytes, bytes]], reverse: bool
+) -> Iterator[tuple[bytes, bytes | None]]:
+    """Merge two ordered sequences without common keys. Deleted keys have no newest row."""
+    one, other = next(live, None), next(dead, None)
+    while one is not None or other is not None:
+        if other is None or (one is not None and (one[0] < other[0]) is not reverse):
+            assert one is not None
+            yield one
+            one = next(live, None)
+        else:
+            yield other[0], None
+            other = next(dead, None)

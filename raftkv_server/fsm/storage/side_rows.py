@@ -1,0 +1,72 @@
+"""Writes the rows for members' reports, idempotency keys and leases, and indexes the latter two by expiry.
+
+All these rows are counted, and are part of streams and of the second digest. Expiry follows the cluster's clock,
+which only `tick` commands advance. Each expiry allows for one extra interval, because that much time may have passed
+since the last tick. So nothing expires early.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv_core.commands.records import ROW_OVERHEAD, row_hash
+from raftkv_core.limits import FORMAT
+from raftkv_server.fsm.storage.buffer import WriteBuffer
+from raftkv_server.fsm.storage.meta import State
+
+__all__ = ["Expiries", "SideRows", "expiry_ms"]
+
+_MASK: Final = (1 << 64) - 1
+_NOTHING: Final = bytes((FORMAT, 0))
+_STAMP_BYTES: Final = 8
+
+
+class SideRows:
+    """Writes these rows and keeps their counters and digest up to date. No other code may write them."""
+
+    def __init__(self, buffer: WriteBuffer, state: State) -> None:
+        self._buffer = buffer
+        self._state = state
+
+    def put(self, table: str, key: bytes, row: bytes | None) -> None:
+        """Set a row, or remove it (None)."""
+        state = self._state
+        old = self._buffer.get(table, key)
+        if old is not None:
+            state.aux_rows -= 1
+            state.aux_bytes -= ROW_OVERHEAD + len(key) + len(old)
+            state.local_digest -= row_hash(key, old)
+        if row is not None:
+            state.aux_rows += 1
+            state.aux_bytes += ROW_OVERHEAD + len(key) + len(row)
+            state.local_digest += row_hash(key, row)
+        state.local_digest &= _MASK
+        if old is not None or row is not None:
+            self._buffer.put(table, key, row)
+
+
+def expiry_ms(state: State, ttl_ms: int, tick_ms: int) -> int:
+    """Return the expiry for something that begins now and must live for `ttl_ms`."""
+    return state.clock_ms + ttl_ms + tick_ms
+
+
+class Expiries:
+    """An index of rows by expiry. It can be rebuilt from other rows, so it is not part of streams and digests."""
+
+    def __init__(self, buffer: WriteBuffer, table: str) -> None:
+        self._buffer = buffer
+        self._table = table
+
+    def add(self, expiry: int, key: bytes) -> None:
+        self._buffer.put(self._table, expiry.to_bytes(_STAMP_BYTES, "big") + key, _NOTHING)
+
+    def remove(self, expiry: int, key: bytes) -> None:
+        self._buffer.put(self._table, expiry.to_bytes(_STAMP_BYTES, "big") + key, None)
+
+    def due(self, clock_ms: int, most: int) -> list[tuple[int, bytes]]:
+        """Return expiry and key of everything that expired by `clock_ms`, oldest first."""
+        rows = self._buffer.scan(self._table, b"", (clock_ms + 1).to_bytes(_STAMP_BYTES, "big"))
+        return [
+            (int.from_bytes(key[:_STAMP_BYTES], "big"), key[_STAMP_BYTES:])
+            for _n, (key, _row) in zip(range(most), rows, strict=False)
+        ]

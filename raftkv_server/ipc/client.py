@@ -1,0 +1,453 @@
+"""The client side of the node socket, for workers and the command line.
+
+It connects, and reconnects with growing delays, by itself. Requests that were not written to the socket before a
+connection was lost can be sent again (`Unavailable`). A command that was written may have been applied
+(`OutcomeUnknown`). The client never sends anything twice.
+
+Commands of one event loop iteration are sent as one message, or as several if there are many. Their outcomes arrive
+in groups.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from raftkv_core import __version__
+from raftkv_core.commands import Outcome
+from raftkv_core.errors import OutcomeUnknown, Overloaded, RequestError, Unavailable
+from raftkv_core.interfaces.consensus import Level, Position
+from raftkv_core.values import LeaderState, Standing
+from raftkv_server._util.deadlines import Deadlines
+from raftkv_server._util.pause_detector import LOOK_S, Standstill
+from raftkv_server.ipc.acknowledged import Seen
+from raftkv_server.ipc.calls import CHANGES
+from raftkv_server.ipc.frames import FrameProtocol
+from raftkv_server.ipc.incoming import IncomingStream
+from raftkv_server.ipc.messages import (
+    CALLS_PROTOCOL,
+    FRAME_BYTES_TARGET,
+    Applied,
+    BarrierRequest,
+    Call,
+    Cancel,
+    Changed,
+    Chunk,
+    Failed,
+    Hello,
+    News,
+    NodeFrame,
+    NodeMessage,
+    Outcomes,
+    Propose,
+    Reached,
+    Refusal,
+    Result,
+    Subscribe,
+    Watch,
+    Watching,
+    Welcome,
+    WorkerMessage,
+    pack,
+    to_error,
+)
+from raftkv_server.reads.feed import Feed
+from raftkv_server.reads.leader import Monitor
+from raftkv_server.reads.ranges import Range
+from raftkv_server.reads.revision_notifier import RevisionNews
+
+__all__ = ["NodeClient"]
+
+RECONNECT_FIRST_S: Final = 0.02
+RECONNECT_MOST_S: Final = 1.0
+GRACE_S: Final = 0.25
+"""Extra time to wait for the node's answer after a deadline. The node enforces deadlines itself, and its errors are
+more precise."""
+
+COMMANDS_TARGET: Final = 32
+"""Number of commands sent at once without waiting for the end of the loop iteration. The node can then process them
+while this process still reads other requests; with one frame per iteration, the two would take turns. Fewer make
+smaller groups, and thus more syncs."""
+
+ResultT = TypeVar("ResultT")
+
+
+_Gathered = tuple[bytes, int, asyncio.Future[Outcome]]
+"""A command that was not written yet, its timeout in ms, and the future of its outcome."""
+
+
+class NodeClient:
+    """Keeps one connection to a node."""
+
+    def __init__(
+        self,
+        socket_path: Callable[[], Path],
+        node_id: str,
+        *,
+        pending_max: int,
+        timeout_s: float = 5.0,
+        protocol: int = CALLS_PROTOCOL,
+    ) -> None:
+        """`socket_path` raises Unavailable while the location of the node's socket is unknown. `timeout_s` applies to
+        commands without their own timeout. `protocol` is the version that the node must speak; watches need
+        `PROTOCOL`."""
+        self._loop = asyncio.get_running_loop()
+        self._socket_path = socket_path
+        self._hello = Hello(protocol, node_id, os.getpid(), __version__)
+        self._pending_max = pending_max
+        self._timeout_s = timeout_s
+        self.on_other_store: Callable[[], None] = lambda: None
+        """Called for the first store and whenever the node replaces its store, before messages about that store are
+        handled."""
+        self._generation = 0
+        self._deadlines = Deadlines(self._loop)
+        self._standstill = Standstill()
+        self._protocol: _NodeProtocol | None = None
+        self._why_not = "no connection yet"
+        self._changed = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._next_id = 1
+        self._gathered: list[_Gathered] = []
+        self._commands: dict[int, asyncio.Future[Outcome]] = {}
+        self._requests: dict[int, tuple[asyncio.Future[Any], bool]] = {}
+        """The future, and whether the request may change something."""
+        self._streams: dict[int, IncomingStream] = {}
+        self.seen = Seen()
+        """The node's acknowledged index: a read that sees it is linearizable. With 0, ask for a `barrier`."""
+        self.news = RevisionNews(on_watched=self._watched, check=self._check_connected)
+        self.feed = Feed(self._watch, self.news.hurry, check=self._check_connected)
+        self.node_pid = 0
+        self.standing = Standing()
+        self.leader_monitor = Monitor()
+
+    # ---------------------------------------------------------------- life
+
+    async def start(self, wait_s: float = 1.0) -> None:
+        """Start connecting. Returns when connected or after `wait_s`."""
+        self._tasks = [self._loop.create_task(work) for work in (self._keep_connected(), self._keep_looking())]
+        with suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._wait_connected(), wait_s)
+
+    async def close(self) -> None:
+        """Close the connection. Pending requests fail with an error that tells whether they may have been applied."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._protocol is not None:
+            self._protocol.close()
+        self.lost(self._protocol, "this worker is stopping")
+        self._deadlines.close()
+
+    @property
+    def connected(self) -> bool:
+        return self._protocol is not None
+
+    def _check_connected(self) -> None:
+        if self._protocol is None:
+            raise self.unavailable()
+
+    def unavailable(self) -> Unavailable:
+        """Make the error for requests that cannot be sent now."""
+        return Unavailable(f"not connected to the node ({self._why_not}); retry", code="node_away")
+
+    async def _wait_connected(self) -> None:
+        while self._protocol is None:
+            self._changed.clear()
+            await self._changed.wait()
+
+    async def _keep_connected(self) -> None:
+        delay = RECONNECT_FIRST_S
+        while True:
+            try:
+                path = self._socket_path()
+                _transport, protocol = await self._loop.create_unix_connection(lambda: _NodeProtocol(self), str(path))
+                await protocol.greet(self._hello)
+                delay = RECONNECT_FIRST_S
+                await protocol.ended
+            except (OSError, RequestError) as error:
+                self._why_not = str(error)
+            await asyncio.sleep(delay)
+            delay = min(2 * delay, RECONNECT_MOST_S)
+
+    async def _keep_looking(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_S)
+            self._standstill.look()
+
+    def welcomed(self, protocol: _NodeProtocol, welcome: Welcome) -> None:
+        self._protocol = protocol
+        self.node_pid = welcome.pid
+        with suppress(OSError):  # the node is in another container, or of an older release: reads must ask it
+            self.seen.begin(welcome.place, welcome.token, protocol.descriptor)
+        self._changed.set()
+        if self.news.watched:
+            self.send(Subscribe(True))
+        self.feed.connected()
+
+    def lost(self, protocol: _NodeProtocol | None, reason: str, unsent: Collection[int] = ()) -> None:
+        """Fail everything that waits on the lost connection. `unsent` has the ids of calls that were never written to
+        it."""
+        if protocol is not self._protocol:
+            return
+        self._protocol = None
+        self._why_not = reason
+        self.seen.end()
+        self.leader_monitor.update(LeaderState.PRESENT)  # requests now fail with `node_away`
+        gathered, self._gathered = self._gathered, []
+        for _command, _timeout_ms, future in gathered:
+            _fail(future, self.unavailable())
+        commands, self._commands = self._commands, {}
+        for future in commands.values():
+            _fail(future, _disconnected())
+        requests, self._requests = self._requests, {}
+        for request_id, (request, changes) in requests.items():
+            _fail(request, _disconnected() if changes and request_id not in unsent else self.unavailable())
+        streams, self._streams = self._streams, {}
+        for stream in streams.values():
+            stream.put(self.unavailable())
+        self.news.fail(self.unavailable())
+        self.feed.fail(self.unavailable(), also_patient=False)
+
+    # ---------------------------------------------------------------- out
+
+    def send(self, message: WorkerMessage) -> None:
+        """Send a message. Without a connection it is dropped."""
+        if self._protocol is not None:
+            self._protocol.send(message)
+
+    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        """Implement `Store.propose`. Commands of the same event loop iteration are sent together."""
+        if self._protocol is None:
+            raise self.unavailable()
+        if len(self._commands) + len(self._gathered) >= self._pending_max:
+            raise Overloaded(f"this worker already has {self._pending_max} commands waiting; retry later")
+        if timeout_s is None:
+            timeout_s = self._timeout_s
+        future: asyncio.Future[Outcome] = self._loop.create_future()
+        if not self._gathered:
+            self._loop.call_soon(self.flush)
+        self._gathered.append((command, max(1, int(timeout_s * 1_000)), future))
+        self._deadlines.watch((self._loop.time() + timeout_s + GRACE_S, future, self._too_late))
+        if len(self._gathered) >= COMMANDS_TARGET:
+            self.flush()
+        return await future
+
+    def barrier(self, level: Level, timeout_s: float) -> asyncio.Future[int]:
+        """Return the index that a read must see."""
+        future: asyncio.Future[int]
+        request_id, future = self._request(timeout_s, changes=False)
+        if self._protocol is not None:
+            # Sent at once: the readers are already gathered, and each further loop iteration would delay them.
+            self._protocol.flush(BarrierRequest(request_id, max(1, int(timeout_s * 1_000)), level == "lease"))
+        return future
+
+    async def call(
+        self, method: str, arguments: Any, decoder: msgspec.msgpack.Decoder[ResultT], timeout_s: float
+    ) -> ResultT:
+        """Call a method of the node. If the caller is cancelled, the node stops the work too, unless it changes
+        something."""
+        future: asyncio.Future[msgspec.Raw]
+        changes = method in CHANGES
+        request_id, future = self._request(timeout_s, changes=changes)
+        self.send(Call(request_id, max(1, int(timeout_s * 1_000)), method, pack(arguments)))
+        try:
+            return decoder.decode(await future)
+        except asyncio.CancelledError:
+            if not changes and self._requests.pop(request_id, None) is not None:
+                self.send(Cancel(request_id))
+            raise
+
+    async def backup(self, timeout_s: float = 30.0) -> IncomingStream:
+        """Begin a stream of the node's data. Its label and length are known when this returns."""
+        future: asyncio.Future[msgspec.Raw]
+        request_id, future = self._request(timeout_s, changes=False)
+        stream = self._streams[request_id] = IncomingStream(request_id, self.send, self._forget_stream)
+        self.send(Call(request_id, max(1, int(timeout_s * 1_000)), "backup", pack(())))
+        try:
+            index, term, stream.length_bytes = _BEGUN.decode(await future)
+        except BaseException:
+            await stream.close()
+            raise
+        stream.label = Position(index, term)
+        return stream
+
+    def _forget_stream(self, stream_id: int) -> None:
+        self._streams.pop(stream_id, None)
+
+    def flush(self) -> None:
+        """Send the gathered commands. If the socket is full, this happens once it is writable again."""
+        protocol = self._protocol
+        if protocol is None or not self._gathered or not protocol.writable:
+            return
+        gathered, self._gathered = self._gathered, []
+        now = self._standstill.look()
+        if now < self._standstill.distrusted_until:
+            for _command, _timeout_ms, future in gathered:
+                _fail(future, self._standstill.refusal())
+            return
+        messages: list[WorkerMessage] = []
+        batch: list[bytes] = []
+        size = 0
+        timeout_ms = 0
+        first_id = self._next_id
+        for command, wanted_ms, future in gathered:
+            if future.done():  # timed out or cancelled before it was sent
+                continue
+            if batch and (wanted_ms != timeout_ms or size + len(command) > FRAME_BYTES_TARGET):
+                messages.append(Propose(first_id, timeout_ms, batch, now))
+                batch, size, first_id = [], 0, self._next_id
+            timeout_ms = wanted_ms
+            batch.append(command)
+            size += len(command)
+            self._commands[self._next_id] = future
+            self._next_id += 1
+        if batch:
+            messages.append(Propose(first_id, timeout_ms, batch, now))
+        protocol.flush(*messages)
+
+    def _request(self, timeout_s: float, *, changes: bool) -> tuple[int, asyncio.Future[Any]]:
+        if self._protocol is None:
+            raise self.unavailable()
+        if len(self._requests) >= self._pending_max:
+            raise Overloaded(f"this worker already has {self._pending_max} requests waiting; retry later")
+        future: asyncio.Future[Any] = self._loop.create_future()
+        request_id = self._next_id
+        self._next_id += 1
+        self._requests[request_id] = future, changes
+        deadline = self._loop.time() + timeout_s + GRACE_S
+        self._deadlines.watch((deadline, future, _no_answer if changes else _no_reading))
+        return request_id, future
+
+    def _too_late(self, future: asyncio.Future[Outcome]) -> RequestError:
+        if any(waiting is future for _command, _timeout_ms, waiting in self._gathered):
+            return Unavailable("the node was too busy to take the command in time; retry")
+        return _no_answer(future)
+
+    def _watched(self, watched: bool) -> None:
+        self.send(Subscribe(watched))
+
+    def _watch(self, begin: Sequence[Range], end: Sequence[Range], is_early: bool, wants_progress: bool) -> None:
+        self.send(Watch([*begin], [*end], is_early, wants_progress))
+
+    # ---------------------------------------------------------------- in
+
+    def received(self, frame: NodeFrame) -> None:
+        self.standing = frame.standing or self.standing
+        if frame.leader_state is not self.leader_monitor.state:
+            self.leader_monitor.update(frame.leader_state)
+        if frame.generation != self._generation:
+            self._generation = frame.generation
+            self.on_other_store()
+        for message in frame.messages:
+            if isinstance(message, Outcomes):
+                for request_id, outcome in enumerate(message.outcomes, message.first_id):
+                    future = self._commands.pop(request_id, None)
+                    if future is not None and not future.done():
+                        future.set_result(outcome)
+            elif isinstance(message, (Reached, Result)):
+                request = self._requests.pop(message.id, None)
+                if request is not None and not request[0].done():
+                    request[0].set_result(message.index if isinstance(message, Reached) else message.value)
+            else:
+                self._other(message)
+
+    def _other(self, message: NodeMessage) -> None:
+        if isinstance(message, Applied):
+            self.feed.applied(message.wanted, message.after, message.page)
+        elif isinstance(message, Changed):
+            self.feed.changed(message.revision, message.stretches)
+        elif isinstance(message, Failed):
+            self._refused(message)
+        elif isinstance(message, News):
+            self.news.announce(message.revision)
+        elif isinstance(message, Watching):
+            self.feed.watching(message.revision, message.applied)
+        elif isinstance(message, Chunk) and message.id in self._streams:
+            self._streams[message.id].put(message)
+
+    def _refused(self, message: Failed) -> None:
+        for request_id in range(message.first_id, message.first_id + message.count):
+            command = self._commands.pop(request_id, None)
+            request = self._requests.pop(request_id, None)
+            if command is not None:
+                _fail(command, to_error(message))
+            elif request is not None:
+                _fail(request[0], to_error(message))
+            elif request_id in self._streams:
+                self._streams[request_id].put(to_error(message))
+
+
+class _NodeProtocol(FrameProtocol[NodeFrame, WorkerMessage]):
+    """A single connection; the client outlives it."""
+
+    def __init__(self, client: NodeClient) -> None:
+        super().__init__(_decoder)
+        self._client = client
+        self._welcome: asyncio.Future[None] = self._loop.create_future()
+        self.ended: asyncio.Future[None] = self._loop.create_future()
+
+    async def greet(self, hello: Hello) -> None:
+        """Send the hello and wait for the welcome. Raises Unavailable with the node's reason."""
+        self.send(hello)
+        try:
+            await self._welcome
+        except BaseException:
+            self.abort()
+            raise
+
+    def frame_received(self, frame: NodeFrame) -> None:
+        if not self._welcome.done():
+            first = frame.messages[0] if frame.messages else None
+            if isinstance(first, Welcome):
+                self._client.welcomed(self, first)
+                self._welcome.set_result(None)
+                self.frame_received = self._client.received  # type: ignore[method-assign]  # for all later frames
+            else:
+                reason = first.reason if isinstance(first, Refusal) else "the node did not answer the hello"
+                self._welcome.set_exception(Unavailable(reason))
+                return
+        self._client.received(frame)
+
+    def disconnected(self, reason: str) -> None:
+        if not self._welcome.done():
+            self._welcome.set_exception(Unavailable(f"the node closed the connection: {reason}"))
+        if not self.ended.done():
+            self.ended.set_result(None)
+        self._client.lost(self, reason, {message.id for message in self._outbox if isinstance(message, Call)})
+
+    def writable_changed(self) -> None:
+        if self.writable:
+            self._client.flush()
+
+
+_decoder: Final[msgspec.msgpack.Decoder[NodeFrame]] = msgspec.msgpack.Decoder(NodeFrame)
+_BEGUN: Final[msgspec.msgpack.Decoder[tuple[int, int, int]]] = msgspec.msgpack.Decoder(tuple[int, int, int])
+
+
+def _fail(future: asyncio.Future[Any], error: RequestError) -> None:
+    if not future.done():
+        future.set_exception(error)
+        future.exception()  # marks the exception as retrieved, in case the waiter is gone
+
+
+def _disconnected() -> OutcomeUnknown:
+    return OutcomeUnknown(
+        "the connection to the node was lost after the command was sent; "
+        "check whether it was applied, or retry with an idempotency key"
+    )
+
+
+def _no_answer(_future: asyncio.Future[Any]) -> OutcomeUnknown:
+    return OutcomeUnknown(
+        "the node did not answer in time; check whether the request was applied, or retry with an idempotency key"
+    )
+
+
+def _no_reading(_future: asyncio.Future[Any]) -> Unavailable:
+    return Unavailable("the node did not answer in time; retry")

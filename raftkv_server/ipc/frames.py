@@ -1,0 +1,186 @@
+"""Length-prefixed msgpack frames over a stream socket. Each side sends one frame per event loop iteration.
+
+This uses `asyncio.Protocol`, not streams: a stream reader costs a task switch and a copy per message, while a
+protocol passes whole frames to a method. Both ends of the node socket are subclasses:
+
+    class Connection(FrameProtocol):
+        def frame_received(self, frame): ...
+
+    connection.send(message)            # any number of times per loop iteration, written once
+    connection.flush(message)           # writes at once, including queued messages
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final, Generic, TypeVar, cast
+
+import msgspec
+
+from raftkv_core.errors import RaftkvError
+from raftkv_server.ipc.messages import FRAME_BYTES_MAX, FRAME_BYTES_TARGET, Outcomes
+
+__all__ = ["FrameError", "FrameProtocol"]
+
+_HEAD: Final = 4
+
+FrameT = TypeVar("FrameT")
+MessageT = TypeVar("MessageT")
+
+
+class FrameError(RaftkvError):
+    """The peer sent an invalid frame; the connection ends."""
+
+
+class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
+    """One end of a connection. Subclasses implement the methods that raise NotImplementedError."""
+
+    def __init__(self, decoder: msgspec.msgpack.Decoder[FrameT], *, frame_bytes_max: int = FRAME_BYTES_MAX) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._decoder = decoder
+        self._encoder = msgspec.msgpack.Encoder()
+        self._frame_bytes_max = frame_bytes_max
+        self._buffer = bytearray()
+        self._outbox: list[MessageT] = []
+        self._transport: asyncio.Transport | None = None
+        self.writable = True
+        """Whether more can be sent. False while the socket is full, because the peer reads too slowly."""
+
+    # implemented by subclasses
+
+    def frame_received(self, frame: FrameT) -> None:
+        raise NotImplementedError
+
+    frame_of: Callable[[list[MessageT]], Any] | None = None
+    """Builds the frame for a list of messages, if it is more than that list."""
+
+    def frame_dropped(self) -> None:
+        """Called when the last result of `frame_of` is not sent, because its messages go into smaller frames."""
+
+    def connected(self) -> None:
+        """Called when the connection is established."""
+
+    def disconnected(self, reason: str) -> None:
+        """Called when the connection is gone, once for each `connected`."""
+
+    def writable_changed(self) -> None:
+        """Called when `writable` has changed."""
+
+    # used by subclasses
+
+    def send(self, message: MessageT) -> None:
+        """Queue a message for the end of this event loop iteration. After the connection has ended, it is dropped."""
+        if self._transport is None:
+            return
+        if not self._outbox:
+            self._loop.call_soon(self.flush)
+        self._outbox.append(message)
+
+    def flush(self, *last: MessageT) -> None:
+        """Send the queued messages now, followed by `last`."""
+        messages, self._outbox = [*self._outbox, *last], []
+        if not messages or self._transport is None:
+            return
+        frame = bytearray(_HEAD)
+        self._encoder.encode_into(self.frame_of(messages) if self.frame_of else messages, frame, _HEAD)
+        if len(frame) > FRAME_BYTES_TARGET and (parts := _halves(messages)) is not None:
+            self.frame_dropped()
+            for part in parts:
+                self.flush(*part)
+            return
+        frame[:_HEAD] = (len(frame) - _HEAD).to_bytes(_HEAD, "big")
+        self._transport.write(frame)
+
+    def close(self) -> None:
+        """Send the queued messages, then close."""
+        self.flush()
+        if self._transport is not None:
+            self._transport.close()
+
+    def abort(self) -> None:
+        """Close at once, without sending the queued messages."""
+        if self._transport is not None:
+            self._transport.abort()
+
+    @property
+    def descriptor(self) -> int:
+        """The descriptor of the connection's socket, while it is open."""
+        assert self._transport is not None
+        return int(self._transport.get_extra_info("socket").fileno())
+
+    def pause_reading(self, paused: bool) -> None:
+        """Stop (or resume) reading, so that the peer notices that this side is behind."""
+        if self._transport is None or self._transport.is_closing():
+            return
+        if paused:
+            self._transport.pause_reading()
+        else:
+            self._transport.resume_reading()
+
+    # asyncio.Protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
+        self.connected()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._transport = None
+        self._buffer = bytearray()
+        self.disconnected(str(error) if error else "closed by the other side")
+        self._outbox.clear()
+
+    def pause_writing(self) -> None:
+        self.writable = False
+        self.writable_changed()
+
+    def resume_writing(self) -> None:
+        self.writable = True
+        self.writable_changed()
+
+    def data_received(self, data: bytes) -> None:
+        buffer: bytes | bytearray = data
+        if self._buffer:
+            self._buffer += data
+            buffer = self._buffer
+        at = 0
+        end = len(buffer)
+        view = memoryview(buffer)
+        try:
+            while end - at >= _HEAD:
+                length = int.from_bytes(view[at : at + _HEAD], "big")
+                if length > self._frame_bytes_max:
+                    raise FrameError(f"a frame of {length} bytes; at most {self._frame_bytes_max} are allowed")
+                if end - at - _HEAD < length:
+                    break
+                at += _HEAD
+                self.frame_received(self._decoder.decode(view[at : at + length]))
+                at += length
+                if self._transport is None or self._transport.is_closing():
+                    return
+        except (FrameError, msgspec.MsgspecError, RecursionError) as error:
+            self.refuse(f"not a frame of this protocol: {error}")
+            return
+        if buffer is data or at:
+            # A new buffer: decoded values may refer to the old one (`msgspec.Raw`), which therefore cannot be
+            # shortened.
+            self._buffer = bytearray(view[at:])
+
+    def refuse(self, reason: str) -> None:  # noqa: ARG002 - kept for subclasses that log it
+        """End the connection, because the peer broke the protocol."""
+        self.abort()
+
+
+def _halves(messages: list[Any]) -> tuple[list[Any], list[Any]] | None:
+    """Split the messages into two lists with the same meaning; None if they cannot be split further."""
+    if len(messages) > 1:
+        middle = len(messages) // 2
+        return messages[:middle], messages[middle:]
+    message = messages[0]
+    if isinstance(message, Outcomes) and len(message.outcomes) > 1:
+        middle = len(message.outcomes) // 2
+        return (
+            [Outcomes(message.first_id, message.outcomes[:middle])],
+            [Outcomes(message.first_id + middle, message.outcomes[middle:])],
+        )
+    return None

@@ -1,0 +1,272 @@
+"""The messages between a worker and its node on the node socket.
+
+A frame carries all messages that one side sends in one iteration of its event loop. A frame to the node is a list of
+messages. A frame to a worker begins with the position of the node's store, so that each answer tells the worker when
+it must open a new generation:
+
+    worker → node   [message, …]
+    node → worker   [index, term, generation, [message, …], standing if it has changed, leader state]
+
+The first frame of a connection is a single `Hello`, whose shape never changes. Everything else may change with
+`PROTOCOL`. The worker chooses the ids; a batch of commands takes consecutive ones.
+
+All fields that the node reads have closed types, so a worker's bytes can decode only to these shapes: there are no
+extension types and no unlimited nesting.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+from raftkv_core import errors
+from raftkv_core.errors import Compacted, RequestError, Unavailable
+from raftkv_core.values import ChangesPage, LeaderState, Outcome, Standing
+from raftkv_server.reads.stretches import Stretch
+
+__all__ = [
+    "CALLS_PROTOCOL",
+    "FRAME_BYTES_MAX",
+    "FRAME_BYTES_TARGET",
+    "PROTOCOL",
+    "Applied",
+    "BarrierRequest",
+    "Call",
+    "Cancel",
+    "Changed",
+    "Chunk",
+    "Credit",
+    "Failed",
+    "Hello",
+    "News",
+    "NodeFrame",
+    "NodeMessage",
+    "Outcomes",
+    "Propose",
+    "Reached",
+    "Refusal",
+    "Result",
+    "Subscribe",
+    "Watch",
+    "Watching",
+    "Welcome",
+    "WorkerMessage",
+    "from_error",
+    "to_error",
+]
+
+PROTOCOL: Final = 3
+CALLS_PROTOCOL: Final = 1
+"""The first release's protocol. It is enough for clients without watches, so that a newly installed command line can
+still use a node that was not restarted yet, for example to back it up."""
+
+
+FRAME_BYTES_TARGET: Final = 4 << 20
+"""Messages that need more than this are split into several frames."""
+
+FRAME_BYTES_MAX: Final = 64 << 20
+"""A longer frame ends the connection. The longest possible frame holds one outcome or one page of rows."""
+
+
+class Hello(Struct, array_like=True, tag=0, frozen=True):
+    """The first message of a worker. The node refuses it if the protocol or the node id does not match."""
+
+    protocol: int
+    node_id: str
+    pid: int
+    version: str
+
+
+class Propose(Struct, array_like=True, tag=1, frozen=True):
+    """Commands of one loop iteration with the same timeout. The n-th has the id `first_id + n`."""
+
+    first_id: int
+    timeout_ms: int
+    commands: list[bytes]
+    sent_s: float = 0.0
+    """Start of the timeout, by `standstill.boottime`, however late the node reads the message. With 0 it starts
+    then."""
+
+
+class BarrierRequest(Struct, array_like=True, tag=2, frozen=True):
+    """Asks when a read may begin; answered by `Reached`. With `lease`, a leader's lease is enough."""
+
+    id: int
+    timeout_ms: int
+    lease: bool
+
+
+class Subscribe(Struct, array_like=True, tag=3, frozen=True):
+    """Starts or stops `News` about new revisions. The current one is sent first."""
+
+    on: bool
+
+
+class Call(Struct, array_like=True, tag=4, frozen=True):
+    """Calls one of the less frequent methods. Its own type decodes `arguments`."""
+
+    id: int
+    timeout_ms: int
+    method: str
+    arguments: msgspec.Raw
+
+
+class Credit(Struct, array_like=True, tag=5, frozen=True):
+    """Allows the node to send this many more bytes of stream `id`."""
+
+    id: int
+    bytes: int
+
+
+class Cancel(Struct, array_like=True, tag=6, frozen=True):
+    """Cancels a call or a stream whose caller is gone."""
+
+    id: int
+
+
+class Watch(Struct, array_like=True, tag=7, frozen=True):
+    """Key ranges to watch from now on, which `Watching` confirms, and ranges to stop watching."""
+
+    begin: list[tuple[bytes, bytes | None]]
+    end: list[tuple[bytes, bytes | None]]
+    is_early: bool = False
+    """Also send `Applied` for the new ranges."""
+    wants_progress: bool = False
+    """Commit the newest revision soon, and send `Changed` for it."""
+
+
+WorkerMessage = Hello | Propose | BarrierRequest | Subscribe | Call | Credit | Cancel | Watch
+
+
+class Welcome(Struct, array_like=True, tag=0, frozen=True):
+    """Accepts a `Hello`."""
+
+    node_id: str
+    pid: int
+    version: str
+    place: str = ""
+    """Path and token of the memory in which the node publishes its acknowledged index: see `acknowledged`."""
+    token: bytes = b""
+
+
+class Refusal(Struct, array_like=True, tag=1, frozen=True):
+    """Rejects a `Hello`; the node then closes the connection."""
+
+    reason: str
+
+
+class Outcomes(Struct, array_like=True, tag=2, frozen=True):
+    """The outcomes of consecutive commands, beginning with `first_id`."""
+
+    first_id: int
+    outcomes: list[Outcome]
+
+
+class Failed(Struct, array_like=True, tag=3, frozen=True):
+    """The same error for `count` consecutive requests, commands or others, beginning with `first_id`."""
+
+    first_id: int
+    count: int
+    kind: str
+    code: str
+    retryable: bool
+    message: str
+    compacted: int = 0
+
+
+class Reached(Struct, array_like=True, tag=4, frozen=True):
+    """Answers a `BarrierRequest`: a read has the requested consistency if it sees `index` in the generation of this
+    frame."""
+
+    id: int
+    index: int
+
+
+class Result(Struct, array_like=True, tag=5, frozen=True):
+    """A call's return value, decoded by the method's own type."""
+
+    id: int
+    value: msgspec.Raw
+
+
+class News(Struct, array_like=True, tag=6, frozen=True):
+    """Announces the revision that storage now shows."""
+
+    revision: int
+
+
+class Chunk(Struct, array_like=True, tag=7, frozen=True):
+    """A piece of stream `id`. The last one has `more` set to false and may be empty."""
+
+    id: int
+    data: bytes
+    more: bool
+
+
+class Watching(Struct, array_like=True, tag=8, frozen=True):
+    """Confirms a `Watch`: changes to its ranges above `revision` will be reported."""
+
+    revision: int
+    applied: int
+    """The newest revision, which storage may not show yet."""
+
+
+class Changed(Struct, array_like=True, tag=9, frozen=True):
+    """Announces that storage shows `revision`. The stretches contain all watched changes since the last such
+    message."""
+
+    revision: int
+    stretches: list[Stretch]
+
+
+class Applied(Struct, array_like=True, tag=10, frozen=True):
+    """All changes of a watched range above the revision `after`, before storage shows them."""
+
+    wanted: tuple[bytes, bytes | None]
+    after: int
+    page: ChangesPage
+
+
+NodeMessage = Welcome | Refusal | Outcomes | Failed | Reached | Result | News | Chunk | Watching | Changed | Applied
+
+
+class NodeFrame(Struct, array_like=True, frozen=True):
+    """One frame from the node: the position that storage shows, then the messages."""
+
+    index: int
+    term: int
+    generation: int
+    messages: list[NodeMessage]
+    standing: Standing | None = None
+    """None if it is the same as in the connection's previous frames."""
+    leader_state: LeaderState = LeaderState.PRESENT
+
+
+_KINDS: Final[dict[str, type[RequestError]]] = {
+    name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, RequestError)
+}
+
+
+def from_error(first_id: int, count: int, error: RequestError) -> Failed:
+    """Turn an error into a message that keeps its class, code and text. A plugin's own class is sent as its base
+    class in `raftkv_core.errors`."""
+    kind = next(each.__name__ for each in type(error).__mro__ if _KINDS.get(each.__name__) is each)
+    compacted = error.compacted if isinstance(error, Compacted) else 0
+    return Failed(first_id, count, kind, error.code, error.retryable, str(error), compacted)
+
+
+def to_error(failed: Failed) -> RequestError:
+    """Turn a message into a new exception. Each waiter gets its own, because an exception raised in several tasks
+    collects all their tracebacks."""
+    kind = _KINDS.get(failed.kind, Unavailable)
+    error = kind(failed.message, code=failed.code, retryable=failed.retryable)
+    if isinstance(error, Compacted):
+        error.compacted = failed.compacted
+    return error
+
+
+def pack(value: Any) -> msgspec.Raw:
+    """Encode a value for `Call.arguments` or `Result.value`."""
+    return msgspec.Raw(msgspec.msgpack.encode(value))

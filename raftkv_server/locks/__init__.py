@@ -1,0 +1,19 @@
+"""Locks, elections and semaphores on top of any `Store`, for transports that offer them.
+
+    locks = Claims(store, b"locks")
+    claim = await locks.claim("nightly", ttl_ms=10_000, wait_s=60.0, who=Who("host-7", "10.0.0.5"))
+    claim.token, claim.lease        # the fencing token for the protected resource; the lease to keep alive
+
+A claim is a key below the prefix of its name. It has its own lease, and the key ends with the lease's id. The oldest
+claims hold the name: one for a lock, every shared claim before the first exclusive one, or as many as a semaphore has
+places. Clients of etcd use the same layout, so they and RaftKV's clients exclude each other.
+
+    claims.py   claim, hold, release, look
+    layout.py   names, keys and values
+    waiting.py  waiting until older claims are gone
+"""
+
+from raftkv_server.locks.claims import Claims, Held
+from raftkv_server.locks.layout import Claim, Who, holding
+
+__all__ = ["Claim", "Claims", "Held", "Who", "holding"]

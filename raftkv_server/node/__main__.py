@@ -1,0 +1,77 @@
+"""The node process: `python -m raftkv_server.node RUN/resolved.json`.
+
+The supervisor starts it, and it exits when the supervisor dies; it can also be started by hand. SIGTERM and SIGINT
+shut it down cleanly, with exit status 0. If it cannot start, it exits with the error's exit code
+(`raftkv_core.errors`); if a fault stops it later, with that of the fault.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+from pathlib import Path
+
+import msgspec
+import uvloop
+
+from raftkv_core.config import Config
+from raftkv_core.config.checks import load_selected
+from raftkv_core.errors import ConfigError, RaftkvError, debugging
+from raftkv_core.registry import Registry
+from raftkv_server._util.gc_tuning import limit_pauses
+from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.process.children import follow_supervisor, notify_ready
+from raftkv_server.process.datadir import DataDirectory
+from raftkv_server.process.observability import configure_logging, get_logger, keep_logging
+
+
+def main(resolved: Path) -> int:
+    follow_supervisor()
+    try:
+        config = Config.from_json(resolved.read_bytes())
+    except (OSError, msgspec.DecodeError) as error:
+        print(f"raftkv: {resolved}: {error}; start the node with `raftkv serve CONFIG`", file=sys.stderr)  # noqa: T201
+        return ConfigError.exit_code
+    keep_logging()
+    configure_logging(config.logging, node=config.node.id)
+    logger = get_logger("raftkv.node")
+    try:
+        registry = Registry.discover(config.disabled)
+        load_selected(config, registry)  # a plugin that fails to load must not be recorded in the directory
+        with DataDirectory.open(config) as data:
+            uvloop.run(_serve(NodeRuntime(config, registry, data)))
+    except RaftkvError as error:
+        if error.__cause__ is not None:
+            tell = logger.error if debugging() else logger.debug
+            tell("what the next line comes from", exc_info=error.__cause__)
+        logger.error(str(error))
+        return error.exit_code
+    except Exception:
+        logger.exception("a fault in the program")
+        return RaftkvError.exit_code
+    return 0
+
+
+async def _serve(runtime: NodeRuntime) -> None:
+    """Run the node until a signal stops it or it fails."""
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stop.set)
+    starting = loop.create_task(runtime.start())
+    stopping = loop.create_task(stop.wait())
+    await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
+    if not starting.done():  # a long replay can be interrupted at any point
+        starting.cancel()
+        await asyncio.wait((starting,))
+        return
+    stopping.cancel()
+    starting.result()
+    notify_ready()
+    limit_pauses()  # before the transports start listening
+    await runtime.serve_until_stopped(stop)
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path(sys.argv[1])))

@@ -1,0 +1,609 @@
+"""Builds and connects the parts of a node; `runtime` starts and stops them.
+
+The constructor builds everything from storage upwards, without starting the engine or the socket. `close_storage`
+closes storage and log again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Executor
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from raftkv_core._util.files import free_bytes
+from raftkv_core.config import Config
+from raftkv_core.config.checks import capabilities, config_warnings, insecure_listeners
+from raftkv_core.config.cluster_secret import read_secret
+from raftkv_core.errors import DataDirectoryError, IdentityMismatch, InvalidRequest
+from raftkv_core.interfaces.consensus import (
+    Clock,
+    Consensus,
+    ConsensusContext,
+    Identity,
+    Level,
+    Member,
+    Network,
+    Position,
+    Role,
+    Snapshot,
+    SurvivingLog,
+)
+from raftkv_core.interfaces.storage import ReadTransaction, Storage
+from raftkv_core.registry import Registry
+from raftkv_core.values import LeaderState, Standing
+from raftkv_server._util.pause_detector import Standstill
+from raftkv_server.fsm.leases import LEASE_RULES_FORM
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.ipc.calls import Calls
+from raftkv_server.node.audit import AuditLog
+from raftkv_server.node.environment import SystemClock, SystemNetwork, one_thread
+from raftkv_server.node.faults import Blame, Fatal
+from raftkv_server.node.machine import NodeMachine
+from raftkv_server.node.reads.barrier import ReadBarrier
+from raftkv_server.node.reads.catching_up import CatchingUp
+from raftkv_server.node.reads.watched import Watched
+from raftkv_server.node.server import NodeServer, Services
+from raftkv_server.node.status import NodeStatus
+from raftkv_server.node.storage.checks import (
+    check_core_log,
+    check_engine,
+    check_limits,
+    check_log,
+    check_log_is_there,
+    log_of_the_core,
+)
+from raftkv_server.node.storage.committer import Committer
+from raftkv_server.node.storage.digest_check import DigestCheck
+from raftkv_server.node.storage.snapshot_file import StreamFile, make_storage
+from raftkv_server.node.storage.snapshot_sender import OutgoingStream
+from raftkv_server.node.storage.space import Reserves, SpaceWatch, buffered, low_bytes_of, queued
+from raftkv_server.node.store import LocalStore
+from raftkv_server.node.users import NamesWatch
+from raftkv_server.node.writes.admission import Admission
+from raftkv_server.node.writes.advertising import Advertiser
+from raftkv_server.node.writes.formats import can_raise_format, check_format
+from raftkv_server.node.writes.leader_tasks import Expirer, Genesis, Ticker
+from raftkv_server.node.writes.proposer import Proposer
+from raftkv_server.node.writes.revokes import Revokes
+from raftkv_server.node.writes.sealing import Sealing
+from raftkv_server.process.datadir import DataDirectory
+from raftkv_server.reads.leader import LeaderTimer
+from raftkv_server.reads.revision_notifier import RevisionNews
+from raftkv_server.wal import Disk, DurableLog, RealDisk, SyncExecutor, ThreadExecutor
+
+__all__ = ["Assembly", "Surroundings"]
+
+TRIM_EVERY_ENTRIES: Final = 1_000
+LOG_RESERVE_BYTES: Final = 16 << 20
+
+SpoolStream = Callable[[Callable[[], ReadTransaction], Path, float, int], Awaitable[Snapshot]]
+"""Like `OutgoingStream.begin`: read transaction to pin, spool directory, longest pin in seconds, bytes to leave
+free."""
+
+EngineFactory = Callable[[ConsensusContext, Any], Consensus]
+
+
+@dataclass(frozen=True)
+class Surroundings:
+    """The environment of a node: by default, this machine. A simulation passes its own."""
+
+    config: Config
+    registry: Registry
+    data: DataDirectory
+    logger: Any
+    clock: Clock = field(default_factory=SystemClock)
+    network: Network = field(default_factory=SystemNetwork)
+    random: random.Random = field(default_factory=random.SystemRandom)
+    """Given to the engine, for election timeouts and the like."""
+    log_disk: Disk = field(default_factory=RealDisk)
+    random_bytes: Callable[[int], bytes] = os.urandom
+    """Source of random ids."""
+    thread: Callable[[str], Executor] = one_thread
+    """Makes a named executor with one thread, for blocking work."""
+    log_executor: Callable[[], SyncExecutor] = field(
+        default_factory=lambda: lambda: ThreadExecutor(asyncio.get_running_loop())
+    )
+    log_reserve_bytes: int = LOG_RESERVE_BYTES
+    begin_stream: SpoolStream = OutgoingStream.begin
+    free_bytes: Callable[[Path], int] = free_bytes
+
+
+class Assembly:
+    """All parts of one node, by name."""
+
+    def __init__(
+        self,
+        around: Surroundings,
+        *,
+        fatal: Fatal,
+        spawn: Callable[[Coroutine[Any, Any, None], str], Any],
+        make_engine: EngineFactory | None = None,
+        begins_log: bool = False,
+    ) -> None:
+        """Open storage, machine and log. `make_engine` replaces the configured engine. Pass `begins_log` when another
+        engine takes over the store: the core's log then begins at the store's position, in its history.
+
+        Raises ConfigError, DataDirectoryError or StorageError, after closing everything it opened.
+        """
+        self.around = around
+        self._fatal = fatal
+        self._spawn = spawn
+        self._begins_log = begins_log
+        self._log: DurableLog | None = None
+        self._has_replayed = False
+        self._trimmed_index = 0
+        self._trimmed_at_bytes = 0
+        """`committer.logged_bytes` at the last trim."""
+        self._leader_timer = LeaderTimer(self._publish_leader_state)
+        self.maintenance_due = False
+        """A reader process ended, and may have left stale readers in storage."""
+        self.storage: Storage
+        config, registry, logger = around.config, around.registry, around.logger
+        self.storage_blame = Blame.of(registry.storage(config.storage.name), registry, logger)
+        self.consensus_blame = Blame.of(registry.consensus(config.consensus.name), registry, logger)
+        with self.storage_blame.refusing("open"):
+            keeper = self._open_storage()
+        try:
+            self._build(keeper, make_engine)
+        except BaseException:
+            self._close_opened()
+            raise
+
+    # ---------------------------------------------------------------- from the bottom up
+
+    def _open_storage(self) -> StreamFile | None:
+        config, registry, data = self.around.config, self.around.registry, self.around.data
+        storage, keeper = make_storage(config, registry, data, self.around.logger)
+        try:
+            check_limits(config.storage.name, storage)
+            if storage.space().free_bytes < config.limits.space_low_bytes:
+                storage.release_reserve()  # the replay may need the reserved space
+            if keeper is not None:
+                keeper.load()
+        except BaseException:
+            storage.close()
+            raise
+        self.storage = storage
+        self.storage_durable = keeper is None
+        return keeper
+
+    def _close_opened(self) -> None:
+        if self._log is not None:
+            self._log.close()
+        self.storage.close()
+
+    def _build(self, keeper: StreamFile | None, make_engine: EngineFactory | None) -> None:
+        config, data, logger = self.around.config, self.around.data, self.around.logger
+        with self.storage_blame.refusing("read"):
+            self.machine = machine = StateMachine(self.storage, storage_durable=self.storage_durable, settled=False)
+        if keeper is not None:
+            machine.mark_durable(machine.visible)
+        self._check_identity()
+        self.audit = AuditLog(config.security, machine, config.node.id, logger)
+        low_bytes = low_bytes_of(self.storage, config.limits)
+        self.committer = Committer(
+            machine,
+            self.storage,
+            commit_delay_s=config.limits.commit_delay_ms / 1_000,
+            buffer_bytes=buffered(config.limits, low_bytes),
+            fatal=self._fail,
+            blame=self.storage_blame,
+            thread=self.around.thread,
+            keeper=keeper,
+        )
+        self.news = RevisionNews(machine.revision, on_watched=self.committer.watch)
+        self.watched = Watched(machine.revision, lambda: machine.revision, self.committer.show_soon)
+        self.committer.on_visible = self._on_visible
+        self.committer.on_durable = self._on_durable
+        self.proposer = Proposer(
+            config.node.id,
+            int.from_bytes(self.around.random_bytes(8), "big"),
+            now=self.around.clock.boottime,
+            on_bug=self._fail,
+            queue_commands=config.limits.queue_commands,
+            queue_bytes=queued(config.limits, low_bytes, len(self.configured_members())),
+        )
+        self.node_machine = NodeMachine(
+            machine,
+            self.storage,
+            self.committer,
+            self.proposer,
+            self.watched,
+            begin_stream=self._begin_stream,
+            thread=self.around.thread,
+            on_history=self._on_history,
+            on_role=self._on_role,
+            fatal=self._fatal,
+            blame=self.storage_blame,
+        )
+        self._reserves = Reserves(self.storage, keeper, self.around.free_bytes)
+        self.engine = self.proposer.engine = self._make_engine(make_engine)
+        self.space = SpaceWatch(
+            machine,
+            self.storage,
+            self.proposer.propose,
+            node_id=config.node.id,
+            members=self._member_ids,
+            away=self._away_ids,
+            directories=[data.log] if keeper is None else [data.log, data.streams],
+            low_bytes=config.limits.space_low_bytes,
+            store_low_bytes=low_bytes,
+            logger=logger,
+            free=self._reserves.free_bytes,
+            committer=self.committer,
+        )
+        self.space.measure()
+        self.ticker = Ticker(machine, self.around.clock, self.proposer.propose)
+        self.expirer = Expirer(machine, self.proposer.propose, self._can_raise_format)
+        self.genesis = Genesis(
+            machine,
+            self.proposer.begin_history,
+            partial(self.around.random_bytes, 16),
+            cluster_id=bytes.fromhex(data.identity.cluster_id),
+            settings=config.cluster.settings,
+            logger=logger,
+        )
+        self.node_machine.on_applied.append(self.genesis.poll)
+        self.node_machine.on_applied.append(self.expirer.poll)
+        self.node_machine.on_applied.append(self.space.look)
+        self.digest_check = DigestCheck(
+            machine,
+            self.proposer.propose,
+            node_id=config.node.id,
+            members=self._member_ids,
+            faulty=data.faulty,
+            mark_faulty=data.mark_faulty,
+            on_faulty=self.engine.refuse_to_lead,
+            logger=logger,
+        )
+        self.node_machine.on_applied.append(self.digest_check.poll)
+        self.barrier = ReadBarrier(self._read_index, self.committer.visible)
+        self.revokes = Revokes(
+            machine,
+            self.proposer,
+            ReadBarrier(self._read_index, self._applied),
+            can_raise_format=self._can_raise_format,
+            now=self.around.clock.boottime,
+        )
+        self.admission = Admission(
+            self.proposer,
+            machine,
+            self.space,
+            self.digest_check,
+            self.revokes,
+            value_bytes=config.limits.value_bytes,
+            check_format=partial(check_format, machine, self._member_ids),
+        )
+        self.advertiser = Advertiser(
+            machine,
+            self.proposer.propose,
+            node_id=config.node.id,
+            transports=[transport.name for transport in config.transports],
+            members=self._member_ids,
+            check_format=partial(check_format, machine, self._member_ids),
+        )
+        self.started = False
+        self.stopping = False
+        """The engine is stopping; do not call it any more."""
+        offered = capabilities(config, self.around.registry)
+        self._replicated = "replicated" in offered
+        self._lease_reads = "lease_reads" in offered
+        can_tell = {"replicated", "linearizable_reads"} <= offered
+        self.catching_up = CatchingUp(machine, self.engine, self.around.clock, alone=not can_tell)
+        self._replays = make_engine is None
+        self.names = NamesWatch(
+            machine,
+            self.proposer.propose,
+            node_id=config.node.id,
+            members=self._member_ids,
+            now=self.around.clock.boottime,
+            confirmed_at=self._names_confirmed_at,
+            cut_off_s=config.security.cut_off_s,
+        )
+        self.node_machine.on_applied.append(self.names.poll)
+        self.status = NodeStatus(
+            config=config,
+            machine=machine,
+            engine=self.engine,
+            space=self.space,
+            digest_check=self.digest_check,
+            capabilities=sorted(offered),
+            insecure_listeners=insecure_listeners(config, self.around.registry),
+            warnings=[*config_warnings(config, self.around.registry)],
+            figures={
+                "proposer": self.proposer.figures,
+                "storage": lambda: {**self.storage.figures(), **self.committer.figures()},
+                "state": machine.figures,
+                "reads": self.barrier.figures,
+                "digests": self.digest_check.figures,
+                "audit": self.audit.figures,
+            },
+            replaying=lambda: not self.started,
+            catching_up=self.catching_up,
+        )
+        self.sealing = Sealing(machine, self.proposer.propose, partial(self.around.random_bytes, 16))
+        self.standstill = Standstill(self.around.clock.boottime)
+        self.store = LocalStore(
+            storage=self.storage,
+            barrier=self.barrier,
+            news=self.news,
+            watched=self.watched,
+            admission=self.admission,
+            engine=self.engine,
+            status=self.status,
+            standing=lambda: self.server.standing,
+            advertiser=self.advertiser,
+            backup=self._begin_backup,
+            names=self.names,
+            audit=self.audit,
+            standstill=self.standstill,
+            timeout_s=config.limits.request_timeout_s,
+        )
+        self.server = NodeServer(
+            Services(
+                node_id=config.node.id,
+                admission=self.admission,
+                proposer=self.proposer,
+                barrier=self.barrier,
+                news=self.news,
+                watched=self.watched,
+                calls=Calls(self.store, self.sealing),
+                begin_stream=self._begin_backup,
+                worker_gone=self._on_worker_gone,
+                logger=logger,
+            )
+        )
+        self.node_machine.on_acknowledged = self.server.acknowledged
+        self.server.show(*machine.visible, self.storage.generation)
+        self._stand()
+
+    def _make_engine(self, make_engine: EngineFactory | None) -> Consensus:
+        config, registry = self.around.config, self.around.registry
+        plugin = registry.consensus(config.consensus.name)
+        settings = registry.settings(plugin, config.consensus.settings)
+        factory: EngineFactory = make_engine or registry.load(plugin)
+        with self.consensus_blame.refusing("__init__", sure=True):
+            engine = factory(self._context(), settings)
+        check_engine(config.consensus.name, engine)
+        return engine
+
+    def _context(self) -> ConsensusContext:
+        around, config = self.around, self.around.config
+        return ConsensusContext(
+            directory=around.data.consensus,
+            identity=Identity(
+                node_id=config.node.id,
+                cluster_name=config.cluster.name,
+                cluster_id=around.data.identity.cluster_id,
+                history_id=self.machine.history_id.hex(),
+                directory_id=around.data.identity.directory_id,
+            ),
+            bind=config.node.raft_bind,
+            advertise=config.node.raft_advertise or config.node.raft_bind,
+            members=self.configured_members(),
+            open_log=self._open_log,
+            clock=around.clock,
+            random=around.random,
+            network=around.network,
+            spawn=self._spawn,
+            logger=around.logger.bind(engine=config.consensus.name),
+            propose=lambda command, timeout_s: self.store.propose(command, timeout_s=timeout_s),
+            secret=read_secret(config.cluster.secret_file),
+            insecure=config.node.raft_insecure,
+        )
+
+    def configured_members(self) -> list[Member]:
+        """Return the members that the configuration names, including this node."""
+        node = self.around.config.node
+        members = {node.id: node.raft_advertise or node.raft_bind, **self.around.config.cluster.members}
+        return [Member(node_id, address) for node_id, address in members.items()]
+
+    def _open_log(self) -> DurableLog:
+        assert self._log is None, "an engine may open the log only once"
+        config, data = self.around.config, self.around.data
+        if not self._begins_log:
+            check_log_is_there(self.around.log_disk, data.log, self.machine.visible)
+        self._log = self._reserves.log = log = DurableLog(
+            data.log,
+            executor=self.around.log_executor(),
+            disk=self.around.log_disk,
+            on_failed=self._fail,
+            sync=config.log.sync,
+            segment_bytes=config.log.segment_bytes,
+            reserve_bytes=self.around.log_reserve_bytes,
+            stall_s=config.log.stall_s,
+            random_bytes=self.around.random_bytes,
+        )
+        for cut in log.cuts:
+            self.around.logger.info("the log was cut after a crash", what=cut)
+        if self.around.free_bytes(data.log) < config.limits.space_low_bytes:
+            log.release_reserve()
+        store, history_id = self.machine.visible, self.machine.history_id
+        goes_on = not self._begins_log and check_core_log(log, data.log, store, history_id)
+        self.machine.settle()
+        if not goes_on:
+            log.reset(store, history_id)  # becomes durable before any later append, which is enough
+        return log
+
+    def _check_identity(self) -> None:
+        known, stored = self.around.data.identity.cluster_id, self.machine.cluster_id.hex()
+        if stored and known and stored != known:
+            raise IdentityMismatch(
+                f"the store in {self.around.data.storage} is of cluster {stored}, the data directory of {known}; "
+                "put back the storage folder that belongs here, or replace this node"
+            )
+
+    def _begin_stream(self, read: Callable[[], ReadTransaction]) -> Awaitable[Snapshot]:
+        around, limits = self.around, self.around.config.limits
+        return around.begin_stream(read, around.data.streams, limits.pin_max_s, limits.space_low_bytes)
+
+    @property
+    def log(self) -> DurableLog:
+        assert self._log is not None, "the engine did not open it"
+        return self._log
+
+    # ---------------------------------------------------------------- callbacks between the parts
+
+    def _read_index(self, level: Level, timeout_s: float) -> Awaitable[int]:
+        self.digest_check.refuse()
+        if level == "lease" and not self._lease_reads:
+            raise InvalidRequest(
+                f"consensus {self.around.config.consensus.name!r} has no lease reads; use level=linearizable",
+                code="bad_parameter",
+            )
+        return self.engine.read_index(level, timeout_s)
+
+    def _applied(self, index: int) -> Awaitable[None]:
+        """Wait until `index` is applied. That takes a storage commit only if it is not applied yet."""
+        return self.committer.visible(0 if self.machine.applied.index >= index else index)
+
+    async def _begin_backup(self) -> Snapshot:
+        self.digest_check.refuse()
+        self.audit.write({"event": "backup"})
+        return await self.node_machine.snapshot()
+
+    def _names_confirmed_at(self) -> float | None:
+        """A node that has not applied its own log, or whose data is faulty, cannot vouch for its names."""
+        if self.started and self._replays and self.machine.applied >= self.node_machine.applied:
+            self._has_replayed = True  # later backlogs hold only entries that `complete_at` allows for
+        return self.catching_up.complete_at if self._has_replayed and not self.digest_check.faulty else None
+
+    def _fail(self, reason: str) -> None:
+        self.node_machine.fatal(reason)
+
+    def _stand(self) -> None:
+        machine = self.machine
+        term = max(self.node_machine.role[1], machine.applied.term)
+        self.server.stand(Standing(term, machine.history_id, machine.visible_compacted))
+
+    def _on_visible(self) -> None:
+        self._stand()
+        is_other_store = self.server.show(*self.machine.visible, self.storage.generation)
+        self.news.announce(self.machine.visible_revision)
+        self.watched.shown(
+            self.machine.visible_revision, self.machine.visible_compacted, is_other_store=is_other_store
+        )
+
+    def _on_durable(self, durable: Position) -> None:
+        """Trim the log, except for a tail from which slow followers are served, if there can be any.
+
+        Trimming may be expensive for the engine, so this waits for `TRIM_EVERY_ENTRIES` entries or a full segment.
+        """
+        index = self._droppable(durable.index)
+        logged = self.committer.logged_bytes
+        due = (
+            index - self._trimmed_index >= TRIM_EVERY_ENTRIES
+            or logged - self._trimmed_at_bytes >= self.around.config.log.segment_bytes
+        )
+        if due and index > self._trimmed_index and self.started and not self.stopping:
+            self._trimmed_index, self._trimmed_at_bytes = index, logged
+            self.engine.trim(index)
+
+    def _droppable(self, durable_index: int) -> int:
+        """Return the index up to which the log may be trimmed: everything durable in storage, except the tail for
+        slow followers, which is limited in entries and in bytes."""
+        if not self._replicated:
+            return durable_index
+        keep = self.around.config.log
+        beyond_bytes = 0 if self._log is None else self._log.index_behind(keep.keep_bytes)
+        return min(durable_index, max(durable_index - keep.keep_entries, beyond_bytes))
+
+    def _on_history(self, cluster_id: bytes, history_id: bytes) -> None:
+        """Record a history that begins or is joined in the data directory and the log, before storage commits it."""
+        self.around.data.adopt_cluster_id(cluster_id.hex())
+        if self._log is not None:
+            known = self._log.history_id
+            if known and known != history_id:
+                raise IdentityMismatch(
+                    f"the log is of history {known.hex()}, the data of {history_id.hex()}; replace this node"
+                )
+            self._log.set_history(history_id)
+        self.engine.set_history(history_id)
+        self._stand()
+        self.around.logger.info("the store's history", cluster_id=cluster_id.hex(), history_id=history_id.hex())
+
+    def _on_role(self, role: Role, term: int, leader: str | None) -> None:
+        leads = term if role == "leader" else None
+        self._stand()
+        self._leader_timer.on_role(role, leader)
+        self.ticker.led(leads)
+        self.space.led(leads is not None)
+        self.expirer.led(leads is not None)
+        self.genesis.led(leads)
+        self.around.logger.info("role", role=role, term=term, leader=leader)
+
+    def _publish_leader_state(self, state: LeaderState) -> None:
+        self.store.leader_monitor().update(state)
+        self.server.publish_leader_state(state)
+
+    def _on_worker_gone(self) -> None:
+        self.maintenance_due = True
+
+    # ---------------------------------------------------------------- maintenance
+
+    async def maintain(self) -> None:
+        """Clean up after reader processes that died."""
+        self.maintenance_due = False
+        await self.committer.run_in_writer(self.storage.maintain)
+
+    @property
+    def full(self) -> bool:
+        """Whether storage or the log failed because the disk is full."""
+        return self.committer.full or (self._log is not None and self._log.full)
+
+    def note_space(self) -> None:
+        """Measure free space and adjust the reserves."""
+        self.space.poll()
+        self._reserves.follow(low=self.space.low)
+
+    async def surviving_log(self) -> SurvivingLog | None:
+        """Return the log that the node will replay, before the engine starts; None if the engine does not show it.
+
+        Raises DataDirectoryError if the log does not continue the store. The core's own log was checked when it was
+        opened.
+        """
+        log = await self.engine.surviving_log()
+        if log is not None:
+            name = f"the log of consensus {self.around.config.consensus.name!r}"
+            check_log(log, name, self.machine.applied, self.machine.history_id)
+            self.machine.settle()
+            return log
+        return None if self._log is None else log_of_the_core(self._log)
+
+    async def bootstrap_if_told(self) -> None:
+        """Bootstrap a cluster if the configuration asks for it, the store has no history, and the engine agrees."""
+        if not self.around.config.node.bootstrap or not self.is_new:
+            return
+        members = self.configured_members()
+        if await self.engine.ask_before_bootstrap(members):
+            if not self.machine.revision and self.around.data.unrestored_file.exists():
+                raise DataDirectoryError(
+                    f"a restore into {self.around.data.path} was begun and not finished: run `raftkv restore` again, "
+                    "or begin with an empty directory"
+                )
+            await self.engine.bootstrap(members, Position(0, 0))
+
+    def _member_ids(self) -> list[str]:
+        return [member.node_id for member in self.engine.members()]
+
+    def _can_raise_format(self) -> bool:
+        return can_raise_format(self.machine, self._member_ids, LEASE_RULES_FORM)
+
+    def _away_ids(self) -> list[str]:
+        return [member.node_id for member in self.engine.member_statuses() if member.reachable is False]
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the store is empty: no history, and nothing applied."""
+        return not self.machine.history_id and not self.machine.applied.index
+
+    def close_storage(self) -> None:
+        """Close storage and the log. Call it after the engine has stopped and no commit is running."""
+        self.machine.close()
+        self._close_opened()

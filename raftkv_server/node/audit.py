@@ -1,0 +1,171 @@
+"""Writes the audit log: one JSON object per line, in a file of this node.
+
+Changes of rights, settings and chosen keys are logged when they are applied. So the log records effects, not
+requests, and every member logs the changes of the whole cluster. Workers report the rest: refusals and member
+changes.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timezone
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from raftkv_core.commands.entries import DecodedEntry
+from raftkv_core.commands.operations import Op
+from raftkv_core.commands.principal import name_of, split_author
+from raftkv_core.commands.rules import TOKEN_ID_BYTES, Rules, check_rules
+from raftkv_core.config import SecuritySettings
+from raftkv_core.errors import ConfigError, InvalidRequest
+from raftkv_core.values import Outcome
+from raftkv_server.fsm.keys.wide import Steps
+from raftkv_server.fsm.state import StateMachine
+
+__all__ = ["AuditLog"]
+
+TAIL_BYTES: Final = 1 << 20
+"""How much of the file's end is searched for the last entry that was logged."""
+PART_EVENTS: Final = 1_100
+"""Changes logged between two pauses, which takes about ten milliseconds. An ordinary transaction has fewer."""
+
+_FIELDS: Final[dict[int, tuple[str, ...]]] = {
+    Op.NAME_ADD: ("target", "read", "write", "admin", "metrics", "subject", "token_id"),
+    Op.NAME_REMOVE: ("target", "read", "write", "admin", "metrics", "subject", "token_id"),
+    Op.SETTINGS: ("settings",),
+    Op.COMPACT: ("up_to",),
+    Op.SEAL: (),
+}
+"""The operations that are logged, and the names of their arguments."""
+
+Event = Mapping[str, Any]
+
+
+class _Logged(NamedTuple):
+    """The last entry that was logged, which a replay must not repeat."""
+
+    history: str = ""
+    index: int = 0  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    last_event: Event | None = None
+    """Its last line in the file, if an earlier process wrote it."""
+
+
+class AuditLog:
+    """Does nothing without `audit_file`."""
+
+    def __init__(self, settings: SecuritySettings, machine: StateMachine, node_id: str, logger: Any) -> None:
+        """Raises ConfigError for an unusable file or prefix."""
+        self._path = settings.audit_file
+        self._machine = machine
+        self._node_id = node_id
+        self._logger = logger
+        self._is_failing = False
+        self.lines_lost = 0
+        rules = [prefix.removesuffix("*") + "*" for prefix in settings.audit_prefixes]
+        try:
+            check_rules(rules)
+            self._logged = _last_entry(self._path) if self._path else _Logged()
+        except InvalidRequest as error:
+            raise ConfigError(f"security.audit_prefixes: {error}") from error
+        except OSError as error:
+            raise ConfigError(f"security.audit_file: {error}; choose a file that this user may write") from error
+        self._keys = Rules(rules)
+        if self._path:
+            machine.on_executed = self.executed
+
+    def figures(self) -> dict[str, int]:
+        return {"lines_lost": self.lines_lost}
+
+    def write(self, *events: Event) -> None:
+        """Append events. The file is opened each time, so that it can be rotated. If it cannot be written, the node
+        logs that and goes on."""
+        if not self._path or not events:
+            return
+        now = datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        lines = "".join(json.dumps({"time": now, "node": self._node_id, **event}) + "\n" for event in events)
+        try:
+            with open(self._path, "ab", opener=_private) as file:
+                file.write(lines.encode())
+        except OSError as error:
+            self.lines_lost += len(events)
+            if not self._is_failing:
+                self._logger.error("the audit log cannot be written; its lines are lost", error=str(error))
+            self._is_failing = True
+        else:
+            self._is_failing = False
+
+    def executed(self, index: int, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Steps[None]:
+        """Implement `StateMachine.on_executed`. It writes a large entry in parts, and pauses between them."""
+        history = entry.history_id.hex()
+        logged, self._logged = self._logged, _Logged(history, index)
+        events = self._events(entry, outcomes, revision)
+        if history == logged.history and index <= logged.index:
+            if index < logged.index or logged.last_event is None:
+                self._logged = logged
+                return
+            events = _after(logged.last_event, events)  # a crash may have come between two parts
+        source = {"via": entry.proposal.node_id, "history": history, "index": index}
+        while True:
+            part = [*islice(events, PART_EVENTS)]
+            self.write(*({**event, **source} for event in part if event))
+            if len(part) < PART_EVENTS:
+                return
+            yield
+
+    def _events(self, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Iterator[Event]:
+        """Describe an entry. A change that is not logged gives an empty event, so that the caller can pause."""
+        for data, outcome in zip(entry.commands, outcomes, strict=True):
+            if outcome.status or outcome.replayed:
+                continue
+            author, command = split_author(data)
+            op, name = command[1], name_of(author)
+            if outcome.revision > revision and self._keys.bounds:
+                revision = outcome.revision
+                for key, is_put in self._machine.changes_at(revision):
+                    event = "expire" if op == Op.EXPIRE else "put" if is_put else "delete"
+                    is_logged = key in self._keys
+                    yield {"event": event, "name": name, **_key(key), "revision": revision} if is_logged else {}
+            if op in _FIELDS:
+                facts = dict(zip(_FIELDS[op], msgpack.unpackb(command)[2:], strict=False))
+                if "token_id" in facts:
+                    facts["token_id"] = facts["token_id"][:TOKEN_ID_BYTES].hex()
+                yield {"event": Op(op).name.lower(), "name": name, **facts}
+
+
+def _after(line: Event, events: Iterator[Event]) -> Iterator[Event]:
+    """Blank the events up to the one that was logged as `line`."""
+    for event in events:
+        yield {}
+        if event and event.items() <= line.items():
+            break
+    yield from events
+
+
+def _key(key: bytes) -> Event:
+    try:
+        return {"key": key.decode()}
+    except UnicodeDecodeError:
+        return {"key_hex": key.hex()}
+
+
+def _private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
+
+
+def _last_entry(path: str) -> _Logged:
+    """Create the file if it is missing. Returns the last entry in it."""
+    with open(path, "a+b", opener=_private) as file:
+        file.seek(max(0, file.tell() - TAIL_BYTES))
+        tail = file.read(TAIL_BYTES)
+        if tail and not tail.endswith(b"\n"):  # a crash tore the last line
+            file.write(b"\n")
+    for line in reversed(tail.splitlines()):
+        with suppress(ValueError, KeyError, TypeError):
+            event = json.loads(line)
+            return _Logged(str(event["history"]), int(event["index"]), event)
+    return _Logged()

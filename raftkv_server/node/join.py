@@ -1,0 +1,147 @@
+"""Joins a new node to a cluster: asks a member's management address (`JOIN_ADDR`) to add it.
+
+    GET /join?peerID=node4&peerAddress=10.0.0.4:8088&clusterID=
+
+Any member can be asked. It answers when this node has all data and is a voting member. Until then the request is
+repeated every two seconds, because the members may still be starting, or an operator may yet fix the reason for a
+refusal. It is also repeated after a restart: the data directory is marked `joining` until the answer has come.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+from urllib.parse import urlencode
+
+from raftkv_core.addresses import Address
+from raftkv_core.config import Config
+from raftkv_core.errors import ConfigError
+from raftkv_server.process.datadir import DataDirectory
+from raftkv_server.process.join_credentials import join_tls, join_token
+
+__all__ = ["Joiner"]
+
+AGAIN_S: Final = 2.0
+CONNECT_S: Final = 5.0
+ANSWER_S: Final = 660.0
+"""Longer than a member takes to bring a new node up to date."""
+ANSWER_BYTES_MAX: Final = 64 << 10
+CLUSTER_ID: Final = "raftkv-cluster-id"
+DONE: Final = 200
+NOT_FOUND: Final = 404
+
+
+class _Answer(NamedTuple):
+    status: int
+    headers: dict[str, str]
+    """By name, in lower case."""
+    text: str
+
+
+class Joiner:
+    """Asks to join until a member accepts. For nodes that were never members."""
+
+    def __init__(
+        self, config: Config, data: DataDirectory, logger: Any, *, is_member: Callable[[], bool] = lambda: False
+    ) -> None:
+        """`is_member` tells whether the node has become a member by other means. Raises ConfigError for unusable
+        credential files."""
+        node = config.node
+        self._address = Address.parse(node.join_addr)
+        self._shown = node.join_addr
+        self._data = data
+        self._logger = logger
+        self._is_member = is_member
+        self._parameters = {"peerID": node.id, "peerAddress": node.raft_advertise or node.raft_bind}
+        self._node = node
+        self._tls = join_tls(node)
+        join_token(node)
+        self.refusal = ""
+        """Why the node has not joined yet, as far as a member said."""
+
+    async def run(self) -> None:
+        """Ask until the node is a member. Raises IdentityMismatch if the cluster is not the one this node belongs
+        to."""
+        self._logger.info("asking a member to be let in", at=self._shown, **self._parameters)
+        asking = asyncio.ensure_future(self._ask_until_in())
+        try:
+            while not (asking.done() or self._is_member()):  # the member that added this node may be dead
+                await asyncio.wait((asking,), timeout=AGAIN_S)
+            if asking.done():
+                asking.result()
+        finally:
+            asking.cancel()
+        self._logger.info("this node is a member now")
+        self.refusal = ""
+        self._data.end_joining()
+
+    async def _ask_until_in(self) -> None:
+        while why_not := await self._ask():
+            refusal = f"{self._shown} has not let this node join: {why_not}"
+            if refusal != self.refusal:
+                self._logger.warning("not let in yet, asking again", at=self._shown, reason=why_not)
+                self.refusal = refusal
+            await asyncio.sleep(AGAIN_S)
+
+    async def _ask(self) -> str:
+        """Send one request. Returns why the node was not added, or "" if it was."""
+        try:
+            answer = await asyncio.wait_for(self._request(), ANSWER_S)
+        except (OSError, EOFError, asyncio.TimeoutError, ValueError, ConfigError) as error:
+            return self._explained(error)
+        if answer.status == NOT_FOUND:
+            return "this is not a management address; use a member's [transport.http] management_bind"
+        if answer.status != DONE:
+            return _refusal(answer)
+        if cluster_id := answer.headers.get(CLUSTER_ID, ""):
+            self._data.adopt_cluster_id(cluster_id)
+        return ""
+
+    def _explained(self, error: Exception) -> str:
+        """Describe a connection error, with the option that may fix it."""
+        text = str(error) or f"no answer ({type(error).__name__})"
+        if isinstance(error, ssl.SSLCertVerificationError):
+            return f"{text}; set node.join_ca_file to the CA of its certificate"
+        if isinstance(error, ssl.SSLError):
+            return f"{text}; if it does not speak TLS, leave node.join_ca_file and join_cert_file empty"
+        is_cut = isinstance(error, (EOFError, ConnectionError)) and not isinstance(error, ConnectionRefusedError)
+        if self._tls is None and is_cut:
+            return f"{text}; if it speaks TLS, set node.join_ca_file to the CA of its certificate"
+        return text
+
+    async def _request(self) -> _Answer:
+        host, port = self._address
+        query = urlencode({**self._parameters, "clusterID": self._data.identity.cluster_id})
+        lines = [f"GET /join?{query} HTTP/1.1", f"Host: {self._shown}", "Connection: close"]
+        if token := join_token(self._node):  # read each time, because the token file may have been replaced
+            lines.append(f"Authorization: Bearer {token}")
+        reader, writer = await asyncio.wait_for(asyncio.open_connection(host, port, ssl=self._tls), CONNECT_S)
+        try:
+            if writer.is_closing():  # writing would make uvloop raise an error that looks like a bug
+                raise ConnectionResetError("it closed the connection at once")
+            writer.write("\r\n".join([*lines, "", ""]).encode())
+            head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
+            headers = {name.lower(): text.strip() for name, _, text in (line.partition(":") for line in head[1:])}
+            length = min(int(headers.get("content-length", "0")), ANSWER_BYTES_MAX)
+            body = await reader.readexactly(length)
+            return _Answer(int(head[0].split(" ")[1]), headers, body.decode(errors="replace"))
+        except IndexError as error:
+            raise ValueError("the server at this address does not speak HTTP") from error
+        except asyncio.LimitOverrunError as error:
+            raise ValueError("the server at this address is not a RaftKV member") from error
+        finally:
+            writer.close()
+
+
+def _refusal(answer: _Answer) -> str:
+    """Describe a member's refusal, which is plain text or problem+json."""
+    try:
+        text = str(json.loads(answer.text)["detail"])
+    except (ValueError, KeyError, TypeError):
+        text = answer.text.strip() or f"HTTP status {answer.status}"
+    return (
+        f"{text}; set node.join_token_file to a file with an admin's token" if answer.status in (401, 403) else text
+    )

@@ -1,0 +1,1 @@
+"""The node's part of reads and watches: barriers, and the ranges that workers watch."""

@@ -1,0 +1,49 @@
+"""Builds the pages that watchers get straight from apply, a storage commit earlier than they can read them.
+
+This is only a shortcut: `Watched` reports every change again once storage shows it. Each early page names the last
+change of its range before it, so a watch takes the page only if it lacks nothing, and any page may be left out. Large
+or numerous changes are left out, because workers read those more cheaply than the node can send them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from raftkv_core.values import Change, ChangesPage
+from raftkv_server.reads.feed import bytes_of
+from raftkv_server.reads.ranges import Range
+
+__all__ = ["ReadChange", "early_pages"]
+
+CHANGES_MAX: Final = 16
+"""Nothing is sent for entries that were applied together and made more watched changes."""
+BYTES_MAX: Final = 128 << 10
+"""Limit on the size of one watcher's pages for such entries."""
+
+ReadChange = Callable[[int, int], Change]
+"""Returns a change that was just applied, given its revision and its number within the revision."""
+
+
+def early_pages(
+    changes: Sequence[tuple[int, bytes]], places: Mapping[Range, Sequence[int]], read: ReadChange
+) -> dict[Range, ChangesPage]:
+    """Return a page for each range, or none at all if they would be too large.
+
+    `changes` are whole revisions, as revision and key in order. `places` has the positions of each range's
+    changes."""
+    known: dict[int, Change] = {}
+    size = 0
+    for some in places.values():
+        for place in some:
+            if place not in known:
+                if len(known) == CHANGES_MAX:
+                    return {}
+                revision, first = changes[place][0], place
+                while first and changes[first - 1][0] == revision:
+                    first -= 1
+                known[place] = read(revision, place - first)
+            size += bytes_of(known[place])
+            if size > BYTES_MAX:
+                return {}
+    return {wanted: ChangesPage([known[place] for place in some], changes[-1][0]) for wanted, some in places.items()}

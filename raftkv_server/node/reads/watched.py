@@ -1,0 +1,245 @@
+"""Tracks the key ranges watched on this node, so that each change notifies only its watchers.
+
+A change to an unwatched key notifies nobody, and storage commits it at its own pace. A change to a watched key is
+committed soon, and once storage shows it, its watchers learn which of their ranges changed at which revisions. A
+change that all its watchers got early (`watch_fast_path.py`) needs no such commit, unless one of them asks for it.
+
+A fault in here is logged and never ends the node. Watchers then read from storage what they may have missed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from operator import itemgetter
+from typing import Final, Protocol
+
+from raftkv_core.values import ChangesPage
+from raftkv_server.node.reads.watch_fast_path import ReadChange, early_pages
+from raftkv_server.reads.ranges import Range, Ranges
+from raftkv_server.reads.stretches import Stretch, Stretches, stretches_of
+
+__all__ = ["Watched", "Watcher"]
+
+QUIET_S: Final = 1.0
+"""Least interval between notifications of progress to watchers whose keys did not change."""
+LOOKUPS_MAX: Final = 1_000
+"""With more changes at once, sorting them and searching for each range is cheaper than looking each one up."""
+MATCHES_MAX: Final = 10_000
+"""The same holds when overlapping ranges match more often than this, in addition to once each."""
+EXACT_CHANGES_MAX: Final = 64
+"""A range that the search finds with more changes counts as changed from the first revision to the last."""
+REMOVALS_PER_STEP: Final = 500
+
+_logger = logging.getLogger("raftkv.node")
+
+
+class Watcher(Protocol):
+    """A process with watches: the node itself, or a worker behind its connection."""
+
+    def watching(self, revision: int, applied: int) -> None:
+        """Confirm a call of `Watched.subscribe`: from now on `changed` reports all changes above `revision`, which
+        storage shows. `applied` is the newest revision."""
+
+    def changed(self, revision: int, stretches: Sequence[Stretch]) -> None:
+        """Report that storage shows `revision`. The stretches contain all watched changes since the last call."""
+
+    def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
+        """Take all changes of a range above the revision `after`. Storage may not show them yet."""
+
+
+class _Subscriber:
+    """What the node knows about one watcher."""
+
+    def __init__(self, told: int) -> None:
+        self.ranges: dict[Range, bool] = {}
+        """Its ranges, and whether it wants early pages for them."""
+        self.due = Stretches()
+        """The changes not reported yet."""
+        self.told = told
+        """The revision of the last report."""
+        self.awaited = 0
+        """It wants every commit reported until storage shows this revision."""
+
+
+class _WatchedRange:
+    __slots__ = ("last", "watchers")
+
+    def __init__(self, last: int) -> None:
+        self.last = last
+        """The range has not changed above this revision."""
+        self.watchers: dict[Watcher, _Subscriber] = {}
+
+
+class Watched:
+    """Key ranges by watcher, and the changes not reported to them yet."""
+
+    def __init__(self, revision: int, applied: Callable[[], int], show_soon: Callable[[], None]) -> None:
+        """`revision` is the one that storage shows, and `applied()` returns the newest one. `show_soon` makes storage
+        commit soon."""
+        self._shown = revision
+        self._applied = applied
+        self._show_soon = show_soon
+        self.ranges: dict[Range, _WatchedRange] = {}
+        self._index = Ranges()
+        self._subscribers: dict[Watcher, _Subscriber] = {}
+        self._telling: asyncio.TimerHandle | None = None
+
+    # ---------------------------------------------------------------- watchers
+
+    def subscribe(
+        self, watcher: Watcher, begin: Sequence[Range], end: Sequence[Range], is_early: bool, wants_progress: bool
+    ) -> None:
+        """Remove the ranges `end` from those of `watcher`, add the ranges `begin`, and confirm it. With `is_early`,
+        it also gets early pages for the new ranges. With `wants_progress`, the newest revision is reported to it
+        soon."""
+        subscriber = self._subscribers.setdefault(watcher, _Subscriber(self._shown))
+        if subscriber.due and subscriber.told < self._shown:  # the confirmation must not overtake a failed report
+            self._tell(watcher, subscriber)
+        for wanted in end:
+            if subscriber.ranges.pop(wanted, None) is not None:
+                subscriber.due.discard(wanted)
+                self._remove(watcher, wanted)
+        applied = self._applied()
+        for wanted in begin:
+            if wanted not in self.ranges:
+                self.ranges[wanted] = _WatchedRange(applied)
+                self._index.add(wanted)
+            watched = self.ranges[wanted]
+            watched.watchers[watcher] = subscriber
+            subscriber.ranges[wanted] = is_early
+            subscriber.due.add(Stretch(wanted, self._shown, watched.last))  # these changes were not noted for it
+        if wants_progress:
+            subscriber.awaited = applied
+        if applied > self._shown and (begin or wants_progress):
+            self._show_soon()
+        watcher.watching(self._shown, applied)
+
+    def leave(self, watcher: Watcher) -> None:
+        """Remove all ranges of a watcher that is gone."""
+        if (subscriber := self._subscribers.pop(watcher, None)) is not None:
+            self._remove_in_steps(watcher, subscriber)
+
+    def _remove_in_steps(self, watcher: Watcher, subscriber: _Subscriber) -> None:
+        for _ in range(min(REMOVALS_PER_STEP, len(subscriber.ranges))):
+            self._remove(watcher, subscriber.ranges.popitem()[0])
+        if subscriber.ranges:
+            asyncio.get_running_loop().call_soon(self._remove_in_steps, watcher, subscriber)
+
+    def _remove(self, watcher: Watcher, wanted: Range) -> None:
+        watchers = self.ranges[wanted].watchers
+        del watchers[watcher]
+        if not watchers:
+            del self.ranges[wanted]
+            self._index.remove(wanted)
+
+    # ---------------------------------------------------------------- after apply
+
+    def changed(
+        self, after: int, changed_since: Callable[[int], Sequence[tuple[int, bytes]]], read: ReadChange
+    ) -> None:
+        """Note the changes above `after`, which were just applied. There must be at least one. `changed_since(after)`
+        returns them, as revision and key in order."""
+        try:
+            changes = changed_since(after)
+            places = self._look_up(changes)
+            if places is None:
+                self._note(self._search(changes), {})
+            elif places:
+                early = {wanted: some for wanted, some in places.items() if self._wants_early(wanted)}
+                stretches = {
+                    wanted: stretches_of(wanted, [changes[place][0] for place in some])
+                    for wanted, some in places.items()
+                }
+                self._note(stretches, early_pages(changes, early, read))
+        except Exception:
+            _logger.exception("changes were not passed to watches, which read them from storage instead")
+            self._note_unknown(after, self._applied())
+
+    def _look_up(self, changes: Sequence[tuple[int, bytes]]) -> dict[Range, list[int]] | None:
+        """Return the positions of the changes of each range that has some; None if that would take long."""
+        if len(changes) > LOOKUPS_MAX:
+            return None
+        places: dict[Range, list[int]] = {}
+        matches = 0
+        for place, (_revision, key) in enumerate(changes):
+            for wanted in self._index.of(key):
+                places.setdefault(wanted, []).append(place)
+                matches += 1
+            if matches > MATCHES_MAX + len(places):
+                return None
+        return places
+
+    def _search(self, changes: Sequence[tuple[int, bytes]]) -> dict[Range, list[Stretch]]:
+        """Return the stretches of each range that has changes."""
+        by_key = sorted(changes, key=itemgetter(1))
+        revisions, keys = [*map(itemgetter(0), by_key)], [*map(itemgetter(1), by_key)]
+        found = {}
+        for wanted in self.ranges:
+            start, end = wanted
+            low = bisect_left(keys, start)
+            high = len(keys) if end is None else bisect_left(keys, end, low)
+            if high - low > EXACT_CHANGES_MAX:
+                found[wanted] = [Stretch(wanted, changes[0][0] - 1, changes[-1][0])]
+            elif low < high:
+                found[wanted] = stretches_of(wanted, sorted(revisions[low:high]))
+        return found
+
+    def _wants_early(self, wanted: Range) -> bool:
+        return any(subscriber.ranges[wanted] for subscriber in self.ranges[wanted].watchers.values())
+
+    def _note(self, stretches: dict[Range, list[Stretch]], pages: dict[Range, ChangesPage]) -> None:
+        """Keep the stretches for the next report, and send the early pages."""
+        needs_commit = False
+        for wanted, some in stretches.items():
+            watched, page = self.ranges[wanted], pages.get(wanted)
+            after, watched.last = watched.last, max(watched.last, some[-1].last)
+            for watcher, subscriber in watched.watchers.items():
+                for stretch in some:
+                    subscriber.due.add(stretch)
+                if page is not None and subscriber.ranges[wanted]:
+                    watcher.applied(wanted, after, page)
+                else:
+                    needs_commit = True
+        if needs_commit:
+            self._show_soon()
+
+    def _note_unknown(self, after: int, last: int) -> None:
+        """Note revisions in which any key may have changed."""
+        self._note({wanted: [Stretch(wanted, after, last)] for wanted in self.ranges}, {})
+
+    # ---------------------------------------------------------------- after a commit
+
+    def shown(self, revision: int, compacted: int = 0, *, is_other_store: bool = False) -> None:
+        """Notify the watchers that storage shows `revision`. In another store, any key may have changed."""
+        before, self._shown = self._shown, revision
+        if is_other_store:
+            self._note_unknown(before, revision)
+        for watcher, subscriber in list(self._subscribers.items()):
+            if subscriber.due or subscriber.told < max(subscriber.awaited, compacted):
+                self._tell(watcher, subscriber)
+        if revision != before:
+            self._tell_all_later()
+
+    def _tell(self, watcher: Watcher, subscriber: _Subscriber) -> None:
+        stretches = subscriber.due.take(self._shown)
+        try:
+            watcher.changed(self._shown, stretches)
+        except Exception:
+            _logger.exception("changes were not reported to watches; trying again")
+            for stretch in stretches:
+                subscriber.due.add(stretch)
+            self._tell_all_later()
+        else:
+            subscriber.told = self._shown
+
+    def _tell_all_later(self) -> None:
+        if self._subscribers and self._telling is None:
+            self._telling = asyncio.get_running_loop().call_later(QUIET_S, self._tell_all)
+
+    def _tell_all(self) -> None:
+        self._telling = None
+        for watcher, subscriber in list(self._subscribers.items()):
+            self._tell(watcher, subscriber)

@@ -1,0 +1,388 @@
+"""Starts and stops the parts of a node in order, and handles their failures.
+
+    with DataDirectory.open(config) as data:
+        runtime = NodeRuntime(config, registry, data)
+        await runtime.start()                   # ready, or waiting for other members
+        notify_ready()
+        await runtime.serve_until_stopped(stop) # until the event is set; raises NodeFailed after a fault
+
+The start order is: storage, state machine and log; the node socket; consensus, which replays the log; transports that
+run in this process. A stop reverses it: it waits for commands in flight, hands over leadership and makes storage
+durable, so that the next start has nothing to replay.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Coroutine
+from contextlib import suppress
+from math import inf
+from pathlib import Path
+from typing import Any, Final
+
+from raftkv_core.config import Config
+from raftkv_core.errors import (
+    ConfigError,
+    DataDirectoryError,
+    DirectoryFull,
+    IdentityMismatch,
+    LogDamaged,
+    MachineFault,
+    RaftkvError,
+    StreamNeeded,
+)
+from raftkv_core.interfaces.transport import InProcessTransport, Store
+from raftkv_core.registry import Registry
+from raftkv_server.node.assembly import Assembly, EngineFactory, Surroundings
+from raftkv_server.node.faults import Blame
+from raftkv_server.node.join import Joiner
+from raftkv_server.node.storage.read_only import FullEngine
+from raftkv_server.process.datadir import DataDirectory
+from raftkv_server.process.observability import get_logger
+
+__all__ = ["NodeFailed", "NodeRuntime"]
+
+STEP_S: Final = 3.0
+"""Timeout for each step of a stop. The supervisor waits longer than all steps together."""
+
+CANCEL_AGAIN_S: Final = 0.5
+
+POLL_S: Final = 0.1
+"""Interval at which the ticker checks its clock."""
+
+HOUSEKEEPING_S: Final = 1.0
+MAINTAIN_S: Final = 60.0
+
+PATIENCE_S: Final = 3.0
+"""A node without a leader for this long is considered to be waiting for other members."""
+
+SWITCH_INTERVAL_S: Final = 0.0005
+"""Thread switch interval, shorter than the default of 5 ms. Otherwise a storage commit or a stream would delay the
+event loop, and the event loop would delay the log's thread."""
+
+
+RESTORE_HERE: Final = (
+    "Members of a new cluster must start with the same data: run `raftkv restore` here too, with the backup that the "
+    "others were restored from, and start this node again"
+)
+
+FINAL: Final = (ConfigError, IdentityMismatch, LogDamaged, MachineFault)
+"""Errors that a restart cannot fix."""
+
+
+class NodeFailed(RaftkvError):
+    """The node cannot go on; the message says why. A restart replays the log, unless `exit_code` belongs to an error
+    that a restart cannot fix."""
+
+    def __init__(self, message: str, cause: BaseException | None = None) -> None:
+        super().__init__(message)
+        if isinstance(cause, FINAL):
+            self.exit_code = cause.exit_code
+
+
+class NodeRuntime:
+    """Runs one node; see the module docstring. The caller closes `data`, after `stop` or NodeFailed."""
+
+    def __init__(self, config: Config, registry: Registry, data: DataDirectory, *, logger: Any = None) -> None:
+        self._around = Surroundings(config, registry, data, logger or get_logger("raftkv.node"))
+        self._logger = self._around.logger
+        self._parts: Assembly | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._transports: list[InProcessTransport] = []
+        self._failed = asyncio.Event()
+        self._failure: str | None = None
+        self._cause: BaseException | None = None
+        """The exception behind the failure, if known."""
+        self._read_only = False
+
+    # ---------------------------------------------------------------- public state
+
+    @property
+    def parts(self) -> Assembly:
+        """The node's parts, for tests and benchmarks."""
+        assert self._parts is not None, "the node was not started"
+        return self._parts
+
+    @property
+    def store(self) -> Store:
+        """The store, for transports in this process."""
+        return self.parts.store
+
+    @property
+    def ready(self) -> bool:
+        """Whether the node serves reads and writes of every level."""
+        return self._parts is not None and not self._parts.status.reasons()
+
+    # ---------------------------------------------------------------- start
+
+    async def start(self) -> None:
+        """Start the node. Returns when it is ready or is waiting for other members; the node socket answers much
+        earlier.
+
+        Raises ConfigError, PluginError, DataDirectoryError, StorageError or NodeFailed, with nothing left open.
+        """
+        sys.setswitchinterval(SWITCH_INTERVAL_S)
+        try:
+            await self._start_or_read_only()
+            self._check_failure()
+            self._spawn(self._poll(), "poll")
+            self._spawn(self._keep_house(), "housekeeping")
+            self._spawn(self.parts.catching_up.run(), "catching up")
+            await self._start_transports()
+            await self._settle()
+            self._check_failure()
+        except BaseException:
+            await self._abandon()
+            raise
+
+    async def _start_or_read_only(self) -> None:
+        try:
+            await self._start(None)
+        except DirectoryFull as error:  # the log cannot even be opened
+            await self._start_read_only(str(error))
+            if not self.parts.machine.history_id:  # there is no data to serve
+                raise
+        except DataDirectoryError as error:
+            if self._parts is None or not self._parts.full:
+                raise
+            await self._start_read_only(str(error))
+        else:
+            if self._failure is not None and self.parts.full:
+                await self._start_read_only(self._failure)
+
+    async def _start(self, make_engine: EngineFactory | None) -> None:
+        socket = self._around.data.prepare_socket()
+        parts = self._parts = Assembly(self._around, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine)
+        await self._listen(parts, socket)
+        with parts.consensus_blame.refusing("start"):
+            await parts.bootstrap_if_told()
+            if make_engine is None and await parts.surviving_log() is None:
+                self._logger.warning("the consensus engine does not show its log: if it is lost, nobody will notice")
+            await parts.engine.start(parts.node_machine)
+            parts.digest_check.begin()
+        await self._see_replay_committed(parts)
+        if make_engine is None:
+            self._join_if_told(parts)
+        parts.space.measure()
+        parts.started = True
+        self._logger.info("started", index=parts.machine.applied.index, revision=parts.machine.revision)
+
+    def _join_if_told(self, parts: Assembly) -> None:
+        """Ask to join, if the configuration says so. A node that has its data but no vote yet asks again, because a
+        new leader does not know about it."""
+        config, data = self._around.config, self._around.data
+        named_by: float = inf
+
+        def is_member() -> bool:
+            """Return whether this node is a member for good. An entry that adds it can still be lost with its leader
+            until it is applied."""
+            nonlocal named_by
+            is_named = config.node.id in [member.node_id for member in parts.engine.members()]
+            named_by = min(named_by, parts.engine.status().last_index) if is_named else inf
+            return parts.machine.applied.index >= named_by
+
+        if is_member():
+            data.end_joining()
+        elif config.node.join_addr and (data.joining_file.exists() or (parts.is_new and not parts.engine.members())):
+            joiner = Joiner(config, data, self._logger, is_member=is_member)
+            data.begin_joining()
+            parts.status.why_not_joined = lambda: joiner.refusal
+            self._spawn(joiner.run(), "joining")
+
+    async def _listen(self, parts: Assembly, socket: Path) -> None:
+        await parts.server.start(socket, self._around.data.prepare_socket)
+
+    async def _see_replay_committed(self, parts: Assembly) -> None:
+        """Wait until storage has committed the replayed entries, so that a full disk is noticed before clients are
+        served."""
+        committed = asyncio.ensure_future(parts.committer.visible(parts.machine.applied.index))
+        failed = asyncio.ensure_future(self._failed.wait())
+        await asyncio.wait((committed, failed), return_when=asyncio.FIRST_COMPLETED)
+        failed.cancel()
+        committed.cancel()
+        await asyncio.gather(committed, return_exceptions=True)
+
+    async def _start_read_only(self, reason: str) -> None:
+        """Serve stale reads after a start failed for lack of space, instead of failing again and again."""
+        self._logger.error("no space is left to replay the log: serving stale reads only", reason=reason)
+        await self._abandon()
+        self._failure = self._cause = None
+        self._failed.clear()
+        self._read_only = True
+        await self._start(FullEngine)
+
+    async def _start_transports(self) -> None:
+        registry = self._around.registry
+        for selected in self._around.config.transports:
+            plugin = registry.transport(selected.name)
+            if plugin.load:
+                factory = registry.load(plugin)
+                settings = registry.settings(plugin, selected.settings)
+                blame = Blame.of(plugin, registry, self._logger)
+                with blame.refusing("__init__", sure=True):
+                    transport: InProcessTransport = factory(self.store, settings)
+                with blame.refusing("start"):
+                    await transport.start()
+                self._transports.append(transport)
+
+    async def _settle(self) -> None:
+        """Wait until the node is ready, has failed, or has had no leader for so long that it must be waiting for
+        other members."""
+        patience = self._around.clock.monotonic() + PATIENCE_S
+        while not (self.ready or self._read_only or self._failure is not None):
+            if self._around.clock.monotonic() >= patience:
+                self._logger.info("waiting", reasons=self.parts.status.reasons())
+                return
+            await self._around.clock.sleep(0.005)
+
+    # ---------------------------------------------------------------- run
+
+    async def serve_until_stopped(self, stop: asyncio.Event) -> None:
+        """Serve until `stop` is set, then shut down in order. Raises NodeFailed after a fault, with nothing left
+        open."""
+        waits = [asyncio.ensure_future(event.wait()) for event in (stop, self._failed)]
+        try:
+            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for wait in waits:
+                wait.cancel()
+        if self._failure is None:
+            await self.stop()
+        else:
+            await self._abandon()
+        self._check_failure()
+
+    async def stop(self) -> None:
+        """Finish requests in flight, make everything durable, and close."""
+        parts = self.parts
+        self._logger.info("stopping")
+        await self._stop_transports(STEP_S)
+        await parts.server.stop_accepting()
+        await parts.proposer.drain(STEP_S)
+        await self._stop_engine(transfer=True)
+        await self._end_requests()
+        await self._close(durable=not self._read_only)
+        self._check_failure()
+        self._logger.info("stopped")
+
+    async def _abandon(self) -> None:
+        """Close everything after a fault: acknowledge nothing more, and leave storage as it is.
+
+        Clients are answered first, because the part that failed may be slow to stop.
+        """
+        await self._stop_transports(0.0)
+        if self._parts is not None:
+            await self._end_requests()
+            await self._stop_engine(transfer=False)
+            await self._close(durable=False)
+
+    async def _stop_transports(self, deadline_s: float) -> None:
+        """Stop all transports. Errors are only logged, because everything else must still be stopped."""
+        for transport in self._transports:
+            stopping = asyncio.ensure_future(transport.stop(deadline_s))
+            await asyncio.wait({stopping}, timeout=deadline_s + STEP_S)
+            if not stopping.done() or stopping.cancelled() or stopping.exception() is not None:
+                why = "it was cancelled" if stopping.cancelled() else "it took too long"
+                if stopping.done() and not stopping.cancelled():
+                    why = repr(stopping.exception())
+                stopping.cancel()
+                name = type(transport).__qualname__
+                self._logger.warning("a transport did not stop in order", transport=name, error=why)
+        self._transports.clear()
+
+    async def _stop_engine(self, *, transfer: bool) -> None:
+        self.parts.stopping = True
+        try:
+            await self.parts.engine.stop(transfer=transfer, deadline_s=STEP_S)
+        except Exception as error:  # noqa: BLE001 - everything else must still be closed
+            self._logger.warning("the consensus engine did not stop in order", error=repr(error))
+
+    async def _end_requests(self) -> None:
+        """Answer all waiting clients truthfully, and close the connections."""
+        parts = self.parts
+        await parts.proposer.stop()
+        await parts.revokes.close()
+        await parts.barrier.close()
+        await parts.store.close()
+        await parts.server.close()
+
+    async def _close(self, *, durable: bool) -> None:
+        parts = self.parts
+        await self._cancel_tasks()
+        await parts.node_machine.restored()
+        await parts.committer.close(durable=durable and self._failure is None)
+        parts.close_storage()
+        self._parts = None
+
+    async def _cancel_tasks(self) -> None:
+        """Cancel all tasks, repeatedly: before Python 3.12 `asyncio.wait_for` may lose a cancellation, so that its
+        task goes on."""
+        me = asyncio.current_task()
+        while tasks := [task for task in self._tasks if task is not me and not task.done()]:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks, timeout=CANCEL_AGAIN_S)
+
+    # ---------------------------------------------------------------- faults
+
+    def _fatal(self, reason: str, error: BaseException | None = None) -> None:
+        if self._failure is None:
+            if isinstance(error, StreamNeeded):
+                with suppress(OSError):  # on an error, an operator must move the directory away first
+                    self._around.data.mark_unrestored()
+                reason += f". {RESTORE_HERE}"
+            self._failure, self._cause = reason, error
+            self._logger.error("the node cannot go on", reason=reason)
+            self._failed.set()
+
+    def _whose(self, error: BaseException, name: str) -> str:
+        parts = self._parts
+        blames = () if parts is None else (parts.storage_blame, parts.consensus_blame)
+        return next((blame.line(error, name) for blame in blames if blame.touches(error)), repr(error))
+
+    def _check_failure(self) -> None:
+        if self._failure is not None:
+            raise NodeFailed(self._failure, self._cause) from self._cause
+
+    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        """Start a task. If it fails, the node fails."""
+        task = asyncio.get_running_loop().create_task(work, name=name)
+        self._tasks.add(task)
+
+        def ended(task: asyncio.Task[None]) -> None:
+            self._tasks.discard(task)
+            if not task.cancelled() and (error := task.exception()) is not None:
+                self._logger.error("a task failed", task=name, exc_info=error)
+                self._fatal(f"{name} failed: {self._whose(error, name)}", error)
+
+        task.add_done_callback(ended)
+        return task
+
+    # ---------------------------------------------------------------- periodic work
+
+    async def _poll(self) -> None:
+        while True:
+            self.parts.standstill.look()
+            self.parts.ticker.poll()
+            await self._around.clock.sleep(POLL_S)
+
+    async def _keep_house(self) -> None:
+        maintained = self._around.clock.monotonic()
+        while True:
+            parts = self.parts
+            parts.note_space()
+            parts.genesis.poll()
+            parts.advertiser.poll()
+            parts.names.poll()
+            if self._read_only and self._has_room(parts):
+                self._fatal("there is space again: starting anew to replay the log")
+            if parts.maintenance_due or self._around.clock.monotonic() - maintained >= MAINTAIN_S:
+                maintained = self._around.clock.monotonic()
+                await parts.maintain()
+            await self._around.clock.sleep(HOUSEKEEPING_S)
+
+    def _has_room(self, parts: Assembly) -> bool:
+        """Return whether a restart may succeed now. It may need a new log segment, whatever the space threshold
+        is."""
+        return not parts.space.low and parts.space.free_bytes >= self._around.config.log.segment_bytes

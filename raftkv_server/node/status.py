@@ -1,0 +1,145 @@
+"""Reports a node's status: the dictionary behind `/v1/status`, and whether the node is ready."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from raftkv_core import __version__
+from raftkv_core.config import Config
+from raftkv_core.interfaces.consensus import Consensus
+from raftkv_server.cli.build_info import installed_commit
+from raftkv_server.fsm.apply import SEALED
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.node.reads.catching_up import CatchingUp
+from raftkv_server.node.storage.digest_check import DigestCheck
+from raftkv_server.node.storage.space import SpaceWatch
+from raftkv_server.process.python_build import this_python
+
+__all__ = ["NodeStatus"]
+
+
+@dataclass
+class NodeStatus:
+    """Collects the status on each call."""
+
+    config: Config
+    machine: StateMachine
+    engine: Consensus
+    space: SpaceWatch
+    digest_check: DigestCheck
+    capabilities: Sequence[str]
+    insecure_listeners: Sequence[str]
+    warnings: Sequence[str]
+    """Risks of the configuration."""
+    figures: Mapping[str, Callable[[], Mapping[str, int | float]]]
+    """Figures by part of the node."""
+    replaying: Callable[[], bool]
+    """Whether the engine is still starting."""
+    catching_up: CatchingUp
+    why_not_joined: Callable[[], str] = lambda: ""
+    """Returns why a member refuses to let this node join, or ""."""
+
+    def __post_init__(self) -> None:
+        self._began = time.monotonic()
+        self._commit = installed_commit()
+        self._python = this_python()._asdict()
+
+    def reasons(self) -> list[str]:
+        """Return why the node cannot serve all requests now; empty if it is ready."""
+        status = self.engine.status()
+        reasons = []
+        if self.replaying():
+            applied, last = self.machine.applied.index, status.last_index
+            reasons.append(f"replaying the log: {applied} of {last}" if applied < last else "starting")
+        elif status.leader is None:
+            why = self._why_no_member() or status.reason
+            reasons.append(f"no leader is known (this node is {status.role}){': ' if why else ''}{why}")
+        elif behind := self.catching_up.reason():
+            reasons.append(behind)
+        if not self.machine.history_id:
+            reasons.append("the store has no history yet")
+        if why := self.why_not_joined():
+            reasons.append(why)
+        if self.digest_check.faulty:
+            reasons.append(self.digest_check.faulty)
+        return reasons
+
+    def _why_no_member(self) -> str:
+        """Return an explanation if this node is not a member any more, and thus hears of no leader; otherwise ""."""
+        members = [member.node_id for member in self.engine.members()]
+        if not members or self.config.node.id in members:
+            return ""
+        return (
+            f"it was removed; the members are {', '.join(members)}. Stop it for good, and have a new node join with "
+            "an empty data directory and another node id"
+        )
+
+    def _sealed(self) -> dict[str, Any] | None:
+        machine = self.machine
+        if not machine.is_sealed:
+            return None
+        index, term = machine.state.sealed
+        return {"index": index, "term": term, "next_history_id": machine.next_history_id.hex()}
+
+    def _alarms(self) -> list[str]:
+        alarms = self.digest_check.alarms()
+        if self.machine.is_sealed:
+            alarms.append(SEALED)
+        elif why := self.space.growth_refused():
+            alarms.append(f"only deletes and locks are accepted: {why}")
+        return alarms
+
+    def __call__(self) -> dict[str, Any]:
+        machine, status, config = self.machine, self.engine.status(), self.config
+        reasons = self.reasons()
+        return {
+            "node_id": config.node.id,
+            "cluster_id": machine.cluster_id.hex(),
+            "cluster_name": config.cluster.name,
+            "history_id": machine.history_id.hex(),
+            "role": status.role,
+            "leader": status.leader,
+            "term": status.term,
+            "commit_index": status.commit_index,
+            "applied_index": machine.applied.index,
+            "visible_index": machine.visible.index,
+            "durable_index": machine.durable.index,
+            "lag": self.catching_up.lag,
+            "behind_s": self.catching_up.behind_s,
+            "revision": machine.revision,
+            "compacted_revision": machine.compacted,
+            "digest": f"{machine.digest:016x}",
+            "storage": config.storage.name,
+            "consensus": config.consensus.name,
+            "transports": [transport.name for transport in config.transports],
+            "capabilities": sorted(self.capabilities),
+            "version": __version__,
+            "commit": self._commit,
+            "python": self._python,
+            "pid": os.getpid(),
+            "ready": not reasons,
+            "reasons": reasons,
+            "sealed": self._sealed(),
+            "alarms": self._alarms(),
+            "warnings": list(self.warnings),
+            "members": msgspec.to_builtins(self.engine.member_statuses()),
+            "space": {
+                "used_bytes": self.space.used_bytes,
+                "free_bytes": self.space.free_bytes,
+                "low": self.space.low,
+            },
+            "limits": msgspec.to_builtins(config.limits),
+            "settings": dict(sorted(machine.settings.items())),
+            "insecure_listeners": list(self.insecure_listeners),
+            "uptime_s": round(time.monotonic() - self._began, 3),
+            "figures": {
+                "consensus": status.figures,
+                **{part: dict(figures()) for part, figures in self.figures.items()},
+            },
+        }

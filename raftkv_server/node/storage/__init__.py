@@ -1,0 +1,1 @@
+"""The node's storage: commits, free space, snapshots, backups and integrity checks."""

@@ -1,0 +1,206 @@
+"""Backup and restore: copies a running node's data to a file, and a file into an empty data directory.
+
+A backup file holds a stream (`raftkv_server.fsm.snapshots.snapshot`) with a label
+(`raftkv_server.fsm.snapshots.labels`). Restoring it begins a new history (`raftkv_server.fsm.snapshots.epochs`), so
+nodes of the old history cannot join in, and no revision is used twice.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from raftkv_core._util.files import sync
+from raftkv_core.config import Config
+from raftkv_core.errors import DataDirectoryError, RequestError, StreamInvalid, Unavailable
+from raftkv_core.registry import Registry
+from raftkv_server.fsm.snapshots.epochs import begin_new_history
+from raftkv_server.fsm.snapshots.labels import LABEL_BYTES_MAX, Label, Labelling, read_label
+from raftkv_server.fsm.snapshots.snapshot import StreamHeader, install, read_header
+from raftkv_server.fsm.storage.meta import Meta, read_meta
+from raftkv_server.ipc.calls import NoArguments
+from raftkv_server.ipc.client import NodeClient
+from raftkv_server.node.storage.revisions import check_revisions
+from raftkv_server.node.storage.snapshot_file import chunks_of, make_storage
+from raftkv_server.process.datadir import DataDirectory, Layout
+
+__all__ = ["Backup", "Progress", "backup", "check_backup", "read_backup", "restore"]
+
+Progress = Callable[[int, int], None]
+"""Called with the bytes done and the total."""
+
+CONNECT_WITHIN_S: Final = 5.0
+CONFIRM_WITHIN_S: Final = 10.0
+"""Longer than an election takes."""
+_NO_FOLDER_SYNC: Final = (errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP)
+"""Errors ignored when syncing the folder: not every file system supports it, and a user who may write into a folder
+need not be allowed to open it."""
+_STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decoder(dict[str, Any])
+
+
+class Backup(NamedTuple):
+    """The header and the label of a backup file."""
+
+    header: StreamHeader
+    label: Label | None
+    """None if an earlier release made the backup."""
+
+
+async def backup(config: Config, to: Path, progress: Progress, *, stale: bool = False) -> Backup:
+    """Write the running node's data to `to`, completely and synced, or not at all.
+
+    The backup contains every write acknowledged before the call. If the node cannot confirm that with a majority, it
+    fails, or with `stale` backs up the data it has. The node keeps serving meanwhile. Raises Unavailable if no node
+    is running, if it goes away during the backup, and, without `stale`, if it may lack acknowledged writes.
+    """
+    client = NodeClient(Layout(config.node.data_dir).node_socket, config.node.id, pending_max=1)
+    await client.start(CONNECT_WITHIN_S)
+    partial = to.with_name(to.name + ".partial")
+    try:
+        if not client.connected:
+            raise client.unavailable()
+        labelling = Labelling(await _confirm(client, config.node.id, stale=stale))
+        stream = await client.backup()
+        try:
+            done = 0
+            descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+            with os.fdopen(descriptor, "wb") as file:
+                async for chunk in stream.chunks():
+                    file.write(labelling.feed(chunk))
+                    done += len(chunk)
+                    progress(done, stream.length_bytes)
+                if done != stream.length_bytes:
+                    raise Unavailable(f"the node ended the backup after {done} of {stream.length_bytes} bytes; retry")
+                file.write(labelling.finish())
+                file.flush()
+                os.fsync(descriptor)
+        finally:
+            await stream.close()
+        partial.replace(to)
+        try:
+            sync(to.parent)
+        except OSError as error:
+            if error.errno not in _NO_FOLDER_SYNC:
+                raise
+    finally:
+        await client.close()
+        partial.unlink(missing_ok=True)
+    return read_backup(to)
+
+
+async def _confirm(client: NodeClient, node_id: str, *, stale: bool) -> Label:
+    """Wait until the node shows every write acknowledged by now. With `stale`, a node that cannot confirm this
+    returns since when it may lack writes."""
+    now_s = int(time.time())
+    try:
+        await client.barrier("linearizable", CONFIRM_WITHIN_S)
+    except RequestError as error:
+        if not stale:
+            raise Unavailable(
+                f"{node_id} may lack acknowledged writes, so no backup was made ({error}). Back up a member that "
+                "reaches a majority, or pass --stale to back up what this one has"
+            ) from error
+    else:
+        return Label(now_s, now_s)
+    status = await client.call("status", NoArguments(), _STATUS, CONFIRM_WITHIN_S)
+    now_s, behind_s = int(time.time()), status.get("behind_s")
+    return Label(now_s, None if behind_s is None else int(now_s - behind_s))
+
+
+def check_backup(source: Path, min_revision: int | None = None, *, short: bool = False) -> None:
+    """Raise the errors that `restore` would raise before it reads the data: StreamInvalid, OSError or ConfigError."""
+    header, label = read_backup(source)
+    check_revisions(header.revision, 0 if label is None else label.made_s, min_revision=min_revision, short=short)
+
+
+def read_backup(source: Path) -> Backup:
+    """Return the header and label of a backup. Raises OSError, or StreamInvalid if the file is no complete backup."""
+    with source.open("rb") as file:
+        begin = file.read(LABEL_BYTES_MAX)
+        header = read_header(begin)
+        size = file.seek(0, os.SEEK_END)
+    if size != header.length_bytes:
+        raise StreamInvalid(f"{source} has {size} bytes but should have {header.length_bytes}: copy it again")
+    if not header.history_id:
+        raise StreamInvalid(f"the store in {source} has no history: there is nothing to restore")
+    return Backup(header, read_label(begin))
+
+
+def restore(
+    config: Config,
+    registry: Registry,
+    source: Path,
+    progress: Progress,
+    *,
+    min_revision: int | None = None,
+    short: bool = False,
+) -> Meta:
+    """Fill the data directory of `config` from a backup and return its metadata. The next start of the node serves
+    it.
+
+    New revisions begin above `min_revision` and above those of the backup. Without `min_revision` they follow the
+    clock; a clock that is behind the backup's is refused with ConfigError. `short` keeps them below 10^14.
+
+    A directory that holds data is refused. A member that was started before it was restored holds none: it keeps its
+    log and its identity, by which the other members know it. After any error (StreamInvalid, StorageError, OSError)
+    the directory is as it was before.
+    """
+    layout = Layout(config.node.data_dir)
+    was_empty = not layout.holds_data()
+    if not was_empty and not layout.unrestored_file.exists():
+        raise _holds_data(layout)
+    check_backup(source, min_revision, short=short)
+    with DataDirectory.open(config, restoring=was_empty) as data:  # if killed from here on, it begins no cluster
+        try:
+            return _fill(data, config, registry, source, progress, min_revision=min_revision or 0, short=short)
+        except BaseException:
+            if was_empty:
+                data.forget()
+            raise
+
+
+def _fill(
+    data: DataDirectory,
+    config: Config,
+    registry: Registry,
+    source: Path,
+    progress: Progress,
+    *,
+    min_revision: int,
+    short: bool,
+) -> Meta:
+    storage, keeper = make_storage(config, registry, data)
+    try:
+        if keeper is not None:
+            keeper.load()
+        with storage.read() as txn:
+            if read_meta(txn).state.revision:
+                raise _holds_data(data)
+        target = storage.begin_restore()
+        try:
+            meta = install(chunks_of(source), target, progress, with_changes=False)
+            with target.write() as txn:
+                begin_new_history(txn, min_revision, short=short)
+                txn.commit()
+        except BaseException:
+            target.discard()
+            raise
+        target.activate()
+        if keeper is not None:
+            keeper.write()
+    finally:
+        storage.close()
+    data.unrestored_file.unlink(missing_ok=True)
+    return meta
+
+
+def _holds_data(layout: Layout) -> DataDirectoryError:
+    return DataDirectoryError(
+        f"{layout.path} holds data; restore into an empty directory (move this one away, or set node.data_dir)"
+    )

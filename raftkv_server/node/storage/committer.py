@@ -1,0 +1,429 @@
+"""Runs storage commits after entries are applied.
+
+A commit covers everything applied so far. It begins on the event loop, writes in the writer thread and ends on the
+loop. It starts at once when a caller waits for it or the buffer is half full, and otherwise `commit_delay_s` after
+the first pending change. Changes applied during a commit go into the next one. A change to a watched key is committed
+soon, but only after a short pause: back-to-back commits would halve the speed of a single client.
+
+Waiting for commits:
+
+    await committer.visible(index)          # storage shows it: reads
+    await committer.make_durable(index)     # it survives power loss: trimming, snapshots
+    await committer.wait_for_room()         # the buffer has room again: apply
+
+A failed commit is fatal: its writes were already acknowledged, so the node stops and replays its log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from concurrent.futures import Executor
+from contextlib import suppress
+from typing import Any, Final
+
+from raftkv_core.errors import StorageError, StorageFull
+from raftkv_core.interfaces.consensus import Position
+from raftkv_core.interfaces.storage import Storage
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.fsm.storage.buffer import Layer
+from raftkv_server.node.faults import Blame
+from raftkv_server.node.storage.snapshot_file import StreamFile
+
+__all__ = ["Committer"]
+
+SYNC_EVERY_LOG_BYTES: Final = 64 << 20
+"""For a storage whose commits are durable only after `sync`: log growth in bytes between two syncs."""
+
+WATCHED_PAUSE_S: Final = 0.02
+"""Pause between two commits that only watchers wait for."""
+
+KEEP_AGAIN_S: Final = 1.0
+"""Delay before writing the stream file again after the disk was full, unless a caller waits for it."""
+
+
+class Committer:
+    """Owns the storage's writer thread."""
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        storage: Storage,
+        *,
+        commit_delay_s: float,
+        buffer_bytes: int,
+        fatal: Callable[[str], None],
+        blame: Blame,
+        thread: Callable[[str], Executor],
+        keeper: StreamFile | None = None,
+    ) -> None:
+        """`thread(name)` makes an executor with one thread. Pass `keeper` for a storage that is not `durable`."""
+        self._loop = asyncio.get_running_loop()
+        self._machine = machine
+        self._storage = storage
+        self._delay_s = commit_delay_s
+        self._buffer_bytes = buffer_bytes
+        self._fatal = fatal
+        self._blame = blame
+        self._keeper = keeper
+        self._writer = thread("raftkv-storage")
+        self._busy: asyncio.Future[None] | None = None
+        """Done when the writer thread becomes idle; None while it is idle."""
+        self._paused = False
+        self._exclusive = asyncio.Lock()
+        self._halted = ""
+        """Why commits have ended; "" while they go on."""
+        self.full = False
+        """A commit failed because the disk was full."""
+        self._start_scheduled = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._visible_waiters: list[tuple[int, asyncio.Future[None]]] = []
+        self._durable_waiters: list[tuple[int, asyncio.Future[None]]] = []
+        self._room_waiters: list[asyncio.Future[None]] = []
+        self.room = buffer_bytes
+        """Bytes that the buffer can still take; never negative."""
+        self._log_bytes = 0
+        self.logged_bytes = 0
+        """Log bytes of all entries applied so far, including the replay."""
+        self.look_at_bytes = 0
+        """Value of `logged_bytes` at which free space must be measured again. `SpaceWatch` sets it."""
+        self._keeping: asyncio.Task[None] | None = None
+        self._keep_not_before = 0.0
+        self._watched = False
+        self._is_due_soon = False
+        """A watched key has changed since the last commit began."""
+        self._not_before = 0.0
+        """Loop time before which no commit starts that only watchers wait for."""
+        self.on_visible: Callable[[], None] = lambda: None
+        """Called after `visible` has moved."""
+        self.on_durable: Callable[[Position], None] = lambda _durable: None
+        """Called after `durable` has moved."""
+        self._commits = 0
+        self._syncs = 0
+        self._commit_s_total = 0.0
+        self._commit_s_max = 0.0
+
+    def figures(self) -> dict[str, int | float]:
+        """Return counters since the start."""
+        return {
+            "commits": self._commits,
+            "syncs": self._syncs,
+            "commit_s_total": round(self._commit_s_total, 6),
+            "commit_s_max": round(self._commit_s_max, 6),
+            "buffer_bytes": self._machine.pending_bytes,
+        }
+
+    # ---------------------------------------------------------------- waiting for commits
+
+    async def wait_for_room(self) -> None:
+        """Return when `room` is above 0."""
+        while not self.room:
+            waiter = self._waiter()
+            self._room_waiters.append(waiter)
+            self._start_soon()
+            await waiter
+
+    def visible(self, index: int) -> Awaitable[None]:
+        """Return an awaitable that ends when new read transactions see `index`. Raises StorageError if that can never
+        happen, as do `make_durable` and `wait_for_room`."""
+        if self._machine.visible.index >= index:
+            waiter: asyncio.Future[None] = self._loop.create_future()
+            waiter.set_result(None)
+        else:
+            waiter = self._waiter()
+            self._visible_waiters.append((index, waiter))
+            self._start_soon()
+        return waiter
+
+    async def make_durable(self, index: int) -> None:
+        """Wait until `machine.durable.index` reaches `index`, which may not be applied yet."""
+        if self._machine.durable.index >= index:
+            return
+        waiter = self._waiter()
+        self._durable_waiters.append((index, waiter))
+        self._start_soon()
+        await waiter
+
+    def _waiter(self) -> asyncio.Future[None]:
+        """Make a future that the next matching commit ends. It fails at once if commits have ended."""
+        waiter: asyncio.Future[None] = self._loop.create_future()
+        if self._halted:
+            _refuse([waiter], StorageError(self._halted))
+        return waiter
+
+    def watch(self, watched: bool) -> None:
+        """Say whether a subscriber wants to see every revision soon after it is applied."""
+        self._watched = watched
+        if watched:
+            self._start_soon()
+
+    def show_soon(self) -> None:
+        """Commit the applied changes soon, because one of them is to a watched key."""
+        if self._is_due_soon:
+            return
+        self._is_due_soon = True
+        if self._timer is not None:
+            self._timer.cancel()
+            self._start_later()
+
+    # ---------------------------------------------------------------- scheduling
+
+    def applied(self, log_bytes: int) -> None:
+        """Note that entries were applied which take `log_bytes` in the log."""
+        self._log_bytes += log_bytes
+        self.logged_bytes += log_bytes
+        self.room = max(0, self._buffer_bytes - self._machine.pending_bytes)
+        if self._urgent():
+            self._start_soon()
+        elif self._timer is None and self._busy is None:
+            self._start_later()
+
+    def _urgent(self) -> bool:
+        return bool(
+            self._visible_waiters or self._durable_waiters or self._room_waiters or self.room * 2 < self._buffer_bytes
+        )
+
+    def _start_later(self) -> None:
+        delay_s = self._delay_s
+        if self._watched or self._is_due_soon:
+            delay_s = min(delay_s, max(0.0, self._not_before - self._loop.time()))
+        self._timer = self._loop.call_later(delay_s, self._start)
+
+    def _start_soon(self) -> None:
+        """Start at the end of this loop iteration, so that everything applied in it shares the commit."""
+        if not self._start_scheduled and self._busy is None:
+            self._start_scheduled = True
+            self._loop.call_soon(self._start)
+
+    def _start(self) -> None:
+        self._start_scheduled = False
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._busy is not None or self._paused or self._halted:
+            return
+        machine = self._machine
+        self._is_due_soon = False
+        sync = self._sync_wanted()
+        layer = machine.begin_commit()
+        if layer is not None:
+            self._run(layer, sync)
+        elif sync and machine.durable < machine.visible:
+            self._run(None, sync)
+        else:
+            self._keep_if_due()
+
+    def _sync_wanted(self) -> bool:
+        if self._keeper is not None:
+            return False
+        if self._storage.commits_at_risk is None and self._log_bytes >= SYNC_EVERY_LOG_BYTES:
+            return True
+        applied = self._machine.applied.index
+        return any(index <= applied for index, _waiter in self._durable_waiters)
+
+    # ---------------------------------------------------------------- one commit
+
+    def _run(self, layer: Layer | None, sync: bool) -> None:
+        self._busy = self._loop.create_future()
+        began = time.monotonic()
+        covers = self._machine.visible if layer is None else None
+        if layer is None:
+            work = self._loop.run_in_executor(self._writer, self._storage.sync)
+        else:
+            work = self._loop.run_in_executor(self._writer, self._write, layer, sync)
+
+        def done(finished: asyncio.Future[None]) -> None:
+            if (error := finished.exception()) is not None:
+                self.full = isinstance(error, StorageFull)
+                self._fail(self._blame.reason(error, "sync" if layer is None else "commit"))
+                return
+            self._count(time.monotonic() - began, sync)
+            before = self._machine.durable
+            try:
+                if layer is not None:
+                    self._machine.end_commit(layer, synced=sync)
+                elif covers is not None:
+                    self._machine.mark_durable(covers)
+                self._ended(before, sync)
+            except Exception as fault:  # noqa: BLE001 - nobody else would report it
+                self._fail(self._blame.reason(fault, "read"))
+
+        work.add_done_callback(done)
+
+    def _write(self, layer: Layer, sync: bool) -> None:
+        """Write the commit. On a full disk, release the reserve and retry: the writes are already acknowledged."""
+        try:
+            self._machine.write_commit(layer, sync=sync)
+        except StorageFull:
+            self._storage.release_reserve()
+            self._machine.write_commit(layer, sync=sync)
+
+    def _count(self, seconds: float, sync: bool) -> None:
+        self._commits += 1
+        self._syncs += sync
+        self._commit_s_total += seconds
+        self._commit_s_max = max(self._commit_s_max, seconds)
+
+    def _ended(self, durable_before: Position, synced: bool) -> None:
+        self._idle()
+        self._not_before = self._loop.time() + WATCHED_PAUSE_S
+        if synced and self._keeper is None:
+            self._log_bytes = 0
+        self._release(self._visible_waiters, self._machine.visible.index)
+        self.room = max(0, self._buffer_bytes - self._machine.pending_bytes)
+        if self.room:
+            waiters, self._room_waiters = self._room_waiters, []
+            for waiter in waiters:
+                _finish(waiter)
+        self.on_visible()
+        self._durable_moved(durable_before)
+        self._keep_if_due()
+        self._next()
+
+    def _next(self) -> None:
+        """Schedule the next commit, now or later, if one is needed."""
+        if self._paused or self._halted:
+            return
+        machine = self._machine
+        if self._urgent() and (machine.commit_pending or self._sync_wanted()):
+            self._start_soon()
+        elif self._timer is None and (machine.commit_pending or machine.trim_pending):
+            self._start_later()
+
+    def _durable_moved(self, before: Position) -> None:
+        durable = self._machine.durable
+        self._release(self._durable_waiters, durable.index)
+        if durable != before:
+            self.on_durable(durable)
+
+    def _release(self, waiters: list[tuple[int, asyncio.Future[None]]], index: int) -> None:
+        if not waiters:
+            return
+        rest = []
+        for wanted, waiter in waiters:
+            if wanted <= index:
+                _finish(waiter)
+            elif not waiter.done():
+                rest.append((wanted, waiter))
+        waiters[:] = rest
+
+    def _idle(self) -> None:
+        busy, self._busy = self._busy, None
+        if busy is not None:
+            _finish(busy)
+
+    def halt(self, reason: str) -> None:
+        """Stop committing: the last entry was applied incompletely, or the log does not know the store's history."""
+        self._halted = reason
+        self._end_waits(StorageError(reason))
+
+    def _fail(self, reason: str) -> None:
+        self._idle()
+        self.halt(f"a storage commit failed: {reason}")
+        self._fatal(f"a storage commit failed: {reason}")
+
+    def _end_waits(self, error: StorageError) -> None:
+        waiters = [waiter for _index, waiter in (*self._visible_waiters, *self._durable_waiters)]
+        _refuse((*waiters, *self._room_waiters), error)
+
+    # ---------------------------------------------------------------- storages that are not durable
+
+    def _keep_if_due(self) -> None:
+        if self._keeper is None or self._keeping is not None or self._paused or self._halted:
+            return
+        visible = self._machine.visible.index
+        wanted = any(index <= visible for index, _waiter in self._durable_waiters)
+        if not wanted and self._loop.time() < self._keep_not_before:
+            return
+        if (wanted or self._keeper.due(self._log_bytes)) and self._machine.durable < self._machine.visible:
+            self._keeping = self._loop.create_task(self._keep(self._keeper))
+
+    async def _keep(self, keeper: StreamFile) -> None:
+        bytes_before = self._log_bytes
+        durable_before = self._machine.durable
+        try:
+            position = await keeper.keep()
+        except StorageFull as error:  # nothing is lost: the log keeps all entries that are not in the file
+            self._keep_not_before = self._loop.time() + KEEP_AGAIN_S
+            waiters, self._durable_waiters = self._durable_waiters, []
+            _refuse([waiter for _index, waiter in waiters], error)
+            return
+        except Exception as error:  # noqa: BLE001 - whatever it is, durability is gone
+            self._fail(f"the stream file could not be written: {self._blame.reason(error, 'read')}")
+            return
+        finally:
+            self._keeping = None
+        self._log_bytes -= bytes_before
+        self._machine.mark_durable(position)
+        self._durable_moved(durable_before)
+        self._keep_if_due()
+
+    # ---------------------------------------------------------------- the writer thread, for others
+
+    async def run_in_writer(self, work: Callable[[], Any]) -> Any:
+        """Run `work` in the writer thread, between two commits."""
+        await self._hold()
+        try:
+            return await self._loop.run_in_executor(self._writer, work)
+        finally:
+            self.resume()
+
+    async def pause(self) -> None:
+        """Wait until no commit and no stream file is being written, and start none until `resume`. Only one caller
+        can pause at a time; others wait. A cancelled call has no effect."""
+        await self._hold()
+        try:
+            if self._keeping is not None:
+                await asyncio.wait([self._keeping])
+        except asyncio.CancelledError:
+            self.resume()
+            raise
+
+    async def _hold(self) -> None:
+        """Pause commits only; a stream file may still be written, which takes long."""
+        await self._exclusive.acquire()
+        self._paused = True
+        try:
+            while self._busy is not None:
+                await asyncio.shield(self._busy)
+        except asyncio.CancelledError:
+            self.resume()
+            raise
+
+    def resume(self, *, reloaded: bool = False) -> None:
+        """Allow commits again. Set `reloaded` if storage now holds another store."""
+        self._exclusive.release()
+        self._paused = False
+        if reloaded:
+            self._ended(Position(0, 0), synced=False)
+        else:
+            self._keep_if_due()  # for callers that arrived during the pause
+            self._next()
+
+    async def close(self, *, durable: bool) -> None:
+        """End the writer thread. With `durable`, first make everything applied survive power loss."""
+        if durable and not self._halted:
+            with suppress(StorageError):  # `fatal` has already reported the fault
+                await self.make_durable(self._machine.applied.index)
+        self._paused = True
+        if self._timer is not None:
+            self._timer.cancel()
+        while self._busy is not None:
+            await asyncio.shield(self._busy)
+        if self._keeping is not None:
+            await asyncio.wait([self._keeping])
+        self.halt(self._halted or "the node is stopping")
+        await self._loop.run_in_executor(None, self._writer.shutdown)
+
+
+def _refuse(waiters: Iterable[asyncio.Future[None]], error: StorageError) -> None:
+    for waiter in waiters:
+        if not waiter.done():
+            waiter.set_exception(error)
+            waiter.exception()  # marks the exception as retrieved, in case the waiter is gone
+
+
+def _finish(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)

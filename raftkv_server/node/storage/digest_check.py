@@ -1,0 +1,169 @@
+"""Compares the members' data continuously: each member reports through the log its digests at a given index.
+
+The state machine computes digests after every 1,024th index. A member proposes its newest ones as a `check` command.
+When a check is applied, every member compares the digests it has for that index. All members applied the same
+entries, so a difference means damaged data or a bug:
+
+- A node that differs from a majority of the members marks itself faulty. The mark is permanent: it is kept in the
+  data directory. A faulty node is not ready, refuses writes and all reads except stale ones, and never leads. Its
+  data is left unchanged for inspection. It still votes and keeps its log, which is sound.
+- All other members raise an alarm until all members agree again. Without a majority, every member does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from raftkv_core import commands
+from raftkv_core.commands import Outcome
+from raftkv_core.errors import Unavailable
+from raftkv_server.fsm.apply import Check
+from raftkv_server.fsm.state import StateMachine
+
+__all__ = ["DigestCheck"]
+
+TIMEOUT_S: Final = 10.0
+INDEXES_KEPT: Final = 64
+"""Number of indexes for which the members' digests are kept, newest last."""
+
+Digests = tuple[int, int]
+
+
+class _Difference(NamedTuple):
+    """Members hold different data. `differing` names those outside the majority; without a majority, all that
+    reported."""
+
+    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    majority: bool
+    differing: list[str]
+
+
+class DigestCheck:
+    """Call `poll` after entries that changed more than keys."""
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        propose: Callable[[bytes, float], asyncio.Future[Outcome]],
+        *,
+        node_id: str,
+        members: Callable[[], Sequence[str]],
+        faulty: str,
+        mark_faulty: Callable[[str], None],
+        on_faulty: Callable[[str], None],
+        logger: Any,
+    ) -> None:
+        """`faulty` is the reason that an earlier run stored with `mark_faulty`, which may raise OSError; "" if there
+        is none. `on_faulty` receives the reason once the engine runs."""
+        self._machine = machine
+        self._propose = propose
+        self._node_id = node_id
+        self._members = members
+        self._mark_faulty = mark_faulty
+        self._on_faulty = on_faulty
+        self._logger = logger
+        self._said_index = 0
+        self._saying = False
+        self._heard: OrderedDict[int, dict[str, Digests]] = OrderedDict()
+        self.faulty = faulty
+        """Why this node is faulty; "" if it is not."""
+        self.agreed_index = 0
+        """Newest index at which all members reported the same digests."""
+        self._found = _Difference(0, False, [])
+
+    def begin(self) -> None:
+        """Report a fault found in an earlier run to the engine, which has just started."""
+        if self.faulty:
+            self._logger.error("this node is faulty", reason=self.faulty)
+            self._on_faulty(self.faulty)
+
+    def refuse(self) -> None:
+        """Raise Unavailable if this node is faulty, because its answers may be wrong."""
+        if self.faulty:
+            raise self.refusal()
+
+    def refusal(self) -> Unavailable:
+        """Make the error that a faulty node answers with."""
+        return Unavailable(f"{self.faulty}; ask another node", code="faulty")
+
+    def alarms(self) -> list[str]:
+        """Describe the members that differ, for the status."""
+        if not self._differing:
+            return []
+        return [f"the data of {' and '.join(self._differing)} differs at index {self._found.index}"]
+
+    @property
+    def _differing(self) -> list[str]:
+        """Members that differ, until all have agreed again."""
+        return self._found.differing if self._found.index > self.agreed_index else []
+
+    def figures(self) -> dict[str, int]:
+        return {
+            "agreed_index": self.agreed_index,
+            "differing": len(self._differing),
+            "faulty": int(bool(self.faulty)),
+        }
+
+    def poll(self) -> None:
+        """Compare newly applied checks, and propose this node's newest digests."""
+        for check in self._machine.take_checks():
+            self._hear(check)
+        index = self._machine.digest_index
+        if index > self._said_index and not self._saying:
+            self._said_index = index
+            if len(self._members()) > 1 and self._machine.takes_commands:
+                self._say(index, self._machine.digests()[index])
+
+    def _say(self, index: int, digests: Digests) -> None:
+        self._saying = True
+
+        def ended(outcome: asyncio.Future[Outcome]) -> None:
+            self._saying = False
+            if not outcome.cancelled():
+                outcome.exception()  # not applied, or unknown: a later check replaces it
+                self.poll()  # newer digests may be ready by now
+
+        self._propose(commands.check(self._node_id, index, digests), TIMEOUT_S).add_done_callback(ended)
+
+    def _hear(self, check: Check) -> None:
+        heard = self._heard.setdefault(check.index, {})
+        heard[check.node_id] = check.digests
+        while len(self._heard) > INDEXES_KEPT:
+            self._heard.popitem(last=False)
+        members = self._members()
+        self._compare(check.index, {member: heard[member] for member in members if member in heard}, len(members))
+
+    def _compare(self, index: int, said: Mapping[str, Digests], members: int) -> None:
+        counted = Counter(said.values())
+        if len(counted) <= 1:
+            if len(said) == members and index > max(self.agreed_index, self._found.index):
+                self.agreed_index = index
+            return
+        [(commonest, count)] = counted.most_common(1)
+        majority = count > members // 2
+        differing = sorted(member for member, digests in said.items() if not majority or digests != commonest)
+        found = _Difference(index, majority, differing)
+        if index <= self.agreed_index or index < self._found.index or found == self._found:
+            return
+        self._found = found
+        self._logger.error(
+            "members hold different data after the same entries",
+            index=index,
+            differing=differing,
+            digests={member: [f"{digest:016x}" for digest in digests] for member, digests in sorted(said.items())},
+        )
+        if majority and self._node_id in differing and not self.faulty:
+            self._become_faulty(index)
+
+    def _become_faulty(self, index: int) -> None:
+        self.faulty = (
+            f"the data of this node ({self._node_id}) differs from that of a majority of the members at index {index}"
+        )
+        try:
+            self._mark_faulty(self.faulty)
+        except OSError as error:
+            self._logger.error("that this node is faulty could not be written down", error=str(error))
+        self._on_faulty(self.faulty)

@@ -1,0 +1,55 @@
+"""Checks that a new history on existing data can take its first revision from this machine's clock (see
+`fsm.snapshots.epochs`)."""
+
+from __future__ import annotations
+
+import time
+from datetime import datetime, timezone
+from typing import Final
+
+from raftkv_core.errors import ConfigError
+from raftkv_server.fsm.snapshots.epochs import (
+    REVISIONS_A_SECOND,
+    REVISIONS_SKIPPED,
+    SHORT_BASE_MAX,
+    SHORT_REVISIONS_A_SECOND,
+)
+
+__all__ = ["check_revisions", "moment"]
+
+CLOCKS_APART_S: Final = 10
+"""Tolerated difference between clocks. Healthy ones differ by less, and a backup may be restored elsewhere right
+away."""
+
+DATE_MOST_S: Final = 1 << 37
+"""Later dates come only from damaged files, and reading the file reports the damage."""
+
+
+def check_revisions(revision: int, made_s: int = 0, *, min_revision: int | None, short: bool) -> None:
+    """Raise ConfigError if a new history could reuse revisions of another history with this data, or if its
+    revisions cannot be `short`.
+
+    The first revision follows the clock. So without `min_revision`, the clock must be ahead of the data's `revision`,
+    and of the time the data was copied (`made_s`).
+    """
+    reached = max(revision, min_revision or 0)
+    if short and reached + REVISIONS_SKIPPED > SHORT_BASE_MAX:
+        raise ConfigError(
+            f"revisions must continue above {reached}, so they cannot stay below 10^14. Leave out --short-revisions; "
+            "to get short revisions, then copy the keys into a new cluster with `raftkv export` and `raftkv import`"
+        )
+    if min_revision is not None:
+        return
+    now_s = time.time()
+    least_s = max(made_s, revision // (SHORT_REVISIONS_A_SECOND if short else REVISIONS_A_SECOND))
+    if now_s < least_s - CLOCKS_APART_S < DATE_MOST_S:
+        raise ConfigError(
+            f"this machine's clock says {moment(now_s)}, but the data is from {moment(least_s)}: revisions, and thus "
+            "fencing tokens, could be used twice. Correct the clock, or pass `raftkv restore` or `raftkv "
+            "recover` the highest revision that any cluster with this data has reached, as --min-revision"
+        )
+
+
+def moment(seconds: float) -> str:
+    """Format seconds since 1970 as a UTC date and time."""
+    return datetime.fromtimestamp(seconds, timezone.utc).strftime("%Y-%m-%d %H:%M:%S UTC")

@@ -1,0 +1,135 @@
+"""Opens the configured storage, and makes one that is not `durable` survive power loss.
+
+A storage that is not durable is written completely, as a stream, to a synced file: after a certain growth of the log,
+and at a clean stop. The file's position counts as *durable*, so the log keeps everything above it. A start loads the
+file and replays the log. A large state is written only after the log has grown by its size, so this costs at most
+about as much as the log itself. While space is low, the file is written as soon as that frees space.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from raftkv_core._util.files import sync
+from raftkv_core.config import Config
+from raftkv_core.errors import StorageDamaged, StorageFull, StreamInvalid
+from raftkv_core.interfaces.consensus import Position
+from raftkv_core.interfaces.storage import Storage
+from raftkv_core.registry import Registry
+from raftkv_server.fsm.snapshots.snapshot import StreamSource, install
+from raftkv_server.node.faults import Blame
+from raftkv_server.process.datadir import DataDirectory
+from raftkv_server.wal.segments import is_full
+
+__all__ = ["StreamFile", "chunks_of", "make_storage"]
+
+EVERY_LOG_BYTES: Final = 64 << 20
+GIVES_BACK_BYTES: Final = 16 << 20
+"""Space that writing the file must free while space is low: the log and the old file, less the new file."""
+_NAME: Final = "state.stream"
+_READ_BYTES: Final = 1 << 20
+
+
+def make_storage(
+    config: Config, registry: Registry, data: DataDirectory, logger: Any = None
+) -> tuple[Storage, StreamFile | None]:
+    """Open the configured storage. A storage that is not `durable` comes with a stream file, which is not loaded yet.
+
+    Raises StorageError, PluginError or OSError.
+    """
+    plugin = registry.storage(config.storage.name)
+    settings = registry.settings(plugin, config.storage.settings)
+    durable = "durable" in plugin.capabilities(settings)
+    make = registry.load(plugin)
+    with Blame.of(plugin, registry, logger).refusing("__init__", sure=True):
+        storage: Storage = make(data.storage, settings)
+    return storage, None if durable else StreamFile(data.streams, storage)
+
+
+class StreamFile:
+    """The node's stream file, which each write replaces as a whole."""
+
+    pressed = False
+    """Space is low: write the file as soon as that frees enough."""
+
+    def __init__(self, directory: Path, storage: Storage) -> None:
+        self._path = directory / _NAME
+        self._storage = storage
+        self._length_bytes = 0
+
+    def load(self) -> Position:
+        """Fill the empty storage from the file, if there is one. Blocks. Raises StorageError."""
+        self._temporary.unlink(missing_ok=True)
+        if not self._path.exists():
+            return Position(0, 0)
+        restore = self._storage.begin_restore()
+        try:
+            meta = install(chunks_of(self._path), restore)
+        except StreamInvalid as error:
+            restore.discard()
+            raise StorageDamaged(
+                f"{self._path}: {error}; replace this node, or restore its data directory from a backup"
+            ) from error
+        restore.activate()
+        self._length_bytes = self._path.stat().st_size
+        return meta.state.position
+
+    def due(self, log_bytes: int) -> bool:
+        """Return whether to write the file now that the log has grown by `log_bytes` since the last time."""
+        if self.pressed:
+            return log_bytes + self._length_bytes - self.needed_bytes() >= GIVES_BACK_BYTES
+        return log_bytes >= max(EVERY_LOG_BYTES, self._length_bytes)
+
+    def needed_bytes(self) -> int:
+        """Return the size of the next file. This much must be free, because the old file is removed only
+        afterwards."""
+        with self._storage.read() as txn:
+            return StreamSource(txn).length_bytes
+
+    async def keep(self) -> Position:
+        """Call `write` in a thread."""
+        return await asyncio.get_running_loop().run_in_executor(None, self.write)
+
+    def write(self) -> Position:
+        """Write the state that storage shows now, durably. Returns its position. Blocks, so do not call it on the
+        event loop.
+
+        Raises StorageFull, leaving the old file intact, or OSError.
+        """
+        with self._storage.read() as txn:
+            source = StreamSource(txn)
+            try:
+                self._write_temporary(source)
+            except OSError as error:
+                self._temporary.unlink(missing_ok=True)
+                if is_full(error):
+                    raise StorageFull(f"not enough space to write {self._path}; free some space") from error
+                raise
+        self._temporary.replace(self._path)
+        sync(self._path.parent)
+        self._length_bytes = source.length_bytes
+        return source.label
+
+    def _write_temporary(self, source: StreamSource) -> None:
+        descriptor = os.open(self._temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        with os.fdopen(descriptor, "wb", buffering=0) as file:
+            # reserves all of the space, or fails before any write
+            os.posix_fallocate(descriptor, 0, source.length_bytes)
+            for chunk in source.chunks():
+                file.write(chunk)
+            os.fsync(descriptor)
+
+    @property
+    def _temporary(self) -> Path:
+        return self._path.with_name(_NAME + ".new")
+
+
+def chunks_of(stream: Path) -> Iterator[bytes]:
+    """Yield the content of a file."""
+    with stream.open("rb") as file:
+        while chunk := file.read(_READ_BYTES):
+            yield chunk

@@ -1,0 +1,308 @@
+"""Measures free space, and refuses growth before a storage commit can fail.
+
+A commit that fails after its commands were acknowledged stops the node, so space must be checked in advance. A member
+reports through the log when it crosses its threshold. While any member is low on space, every node refuses writes
+that grow the store. Deletes and `compact` are still accepted. The leader then compacts all history, because otherwise
+deletes would fill the remaining space with the deleted records, kept as history.
+
+A member that is away cannot withdraw its report of low space, so the leader does that after a while. The same report
+lists the formats that a member reads; the leader leaves those unchanged. A member that returns reports its current
+state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from raftkv_core import commands
+from raftkv_core.commands import Outcome
+from raftkv_core.config import LimitSettings
+from raftkv_core.interfaces.storage import Storage
+from raftkv_core.limits import COMMAND_BYTES_MAX, FORMATS_REPORTED
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.node.storage.committer import Committer
+from raftkv_server.node.storage.snapshot_file import StreamFile
+from raftkv_server.wal import DurableLog
+
+__all__ = ["Reserves", "SpaceWatch", "buffered", "low_bytes_of", "queued"]
+
+TIMEOUT_S: Final = 10.0
+AWAY_POLLS: Final = 60
+"""Successive polls in which a member that is low on space was unreachable, before growth no longer waits for it. A
+restart, which frees no space, takes less. It is not in seconds, because a leader that was suspended has not missed
+anyone."""
+CLAIMS_MORE: Final = 1_000
+"""Leases that may be added after growth is first refused. Beyond that, locks can only be released. With their rows
+they take a few MiB, which the reserves can hold."""
+_RECOVERED: Final = 1.125
+"""Factor on the threshold at which a member is no longer low on space. Without it, a member at the threshold would
+keep switching."""
+COMMITS_IN_ROOM: Final = 4
+"""Number of largest commits that must still fit when growth is refused. One runs while the next gathers, and a
+copy-on-write storage reuses the pages that a commit frees only two commits later."""
+LOOKS_ON_THE_WAY: Final = 8
+"""Least number of measurements of free space while as many bytes as the threshold are written."""
+BUFFER_BYTES_LEAST: Final = 64 << 10
+QUEUE_BYTES_LEAST: Final = COMMAND_BYTES_MAX + (64 << 10)
+"""Room for the largest command, and small ones besides."""
+LOW_BYTES_LEAST: Final = 8 << 20
+"""Least threshold for a store with its own size limit. Below it, two large commands and the pages that commits copy
+would not fit."""
+
+
+def low_bytes_of(storage: Storage, limits: LimitSettings) -> int:
+    """Return the free space below which a store refuses growth.
+
+    A store with its own size limit can use at least three quarters of it, or half if it is very small. Commands
+    admitted before the threshold fit into the rest.
+    """
+    limit_bytes = storage.space().limit_bytes
+    if not (limit_bytes and limits.space_low_bytes):
+        return limits.space_low_bytes
+    most = max(limit_bytes // 4, min(LOW_BYTES_LEAST, limit_bytes // 2))
+    return min(max(limits.space_low_bytes, LOW_BYTES_LEAST), most)
+
+
+def buffered(limits: LimitSettings, low_bytes: int) -> int:
+    """Return the largest size of a storage commit. Deletes are admitted however little space is left, and use more
+    until their commit has ended, so all commits in flight must fit into the space left when growth is refused."""
+    if not low_bytes:
+        return limits.buffer_bytes
+    return min(limits.buffer_bytes, max(BUFFER_BYTES_LEAST, low_bytes // COMMITS_IN_ROOM))
+
+
+def queued(limits: LimitSettings, low_bytes: int, members: int) -> int:
+    """Return how many bytes of commands may wait for their outcome. They were admitted before growth was refused and
+    must still be stored. Each member admits its own, and stores those of all members."""
+    if not low_bytes:
+        return limits.queue_bytes
+    return min(limits.queue_bytes, max(QUEUE_BYTES_LEAST, low_bytes // (COMMITS_IN_ROOM * members)))
+
+
+class Reserves:
+    """The disk space held back by storage and the log for a full disk, and the space that the next stream file will
+    need."""
+
+    def __init__(self, storage: Storage, keeper: StreamFile | None, free: Callable[[Path], int]) -> None:
+        """Pass `keeper` for a storage that is kept in a stream file."""
+        self._storage = storage
+        self._keeper = keeper
+        self._free = free
+        self.log: DurableLog | None = None
+        """Set once an engine has opened it."""
+
+    def free_bytes(self, directory: Path) -> int:
+        """Return the free space that growth may use outside of storage.
+
+        Space for refilling the reserves and for the next stream file is not available. If there is room for another
+        log segment, and storage reuses its own space, the log's disk sets no limit; otherwise space freed by deletes
+        in storage could never be used again.
+        """
+        free = self._free(directory)
+        if self.log is not None:
+            free -= self.log.reserve_missing_bytes
+            if self._keeper is None and free >= self.log.wanted_bytes:
+                return sys.maxsize
+        if self._keeper is not None:
+            free -= self._keeper.needed_bytes()
+        return max(0, free)
+
+    def follow(self, *, low: bool) -> None:
+        """Refill the reserves unless space is low. Existing reserves stay as they are."""
+        if self._keeper is not None:
+            self._keeper.pressed = low
+        if not low:
+            self._storage.restore_reserve()
+            if self.log is not None:
+                self.log.restore_reserve()
+
+
+class SpaceWatch:
+    """Call `poll` about once a second, and `look` after entries, as `NodeMachine.on_applied` describes."""
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        storage: Storage,
+        propose: Callable[[bytes, float], asyncio.Future[Outcome]],
+        *,
+        node_id: str,
+        members: Callable[[], Iterable[str]],
+        away: Callable[[], Iterable[str]],
+        directories: Sequence[Path],
+        low_bytes: int,
+        store_low_bytes: int,
+        logger: Any,
+        free: Callable[[Path], int],
+        committer: Committer,
+    ) -> None:
+        """`members` returns the current members; the store also has the last reports of former ones. `away` returns
+        the members that this node cannot reach. `directories` are the other places it writes to, such as its log.
+        `low_bytes` is the threshold there, and `store_low_bytes` that of storage. `committer` knows how much has been
+        logged."""
+        self._machine = machine
+        self._storage = storage
+        self._propose = propose
+        self._node_id = node_id
+        self._members = members
+        self._away = away
+        self._directories = directories
+        self._low_bytes = low_bytes
+        self._store_low_bytes = store_low_bytes
+        self._logger = logger
+        self._free = free
+        self._committer = committer
+        self._measured_at_bytes = 0
+        """`committer.logged_bytes` at the last measurement."""
+        self._look_every_bytes = store_low_bytes // LOOKS_ON_THE_WAY or sys.maxsize  # 0: it is never low
+        self._reporting = False
+        self._compacting = False
+        self._leads = False
+        self._missed: dict[str, int] = {}
+        """For each member that is low on space: successive polls, as the leader, in which it was unreachable."""
+        self.low = False
+        """This member is below its threshold."""
+        self.may_refuse = False
+        """A member has reported low space, or this one is low: ask `growth_refused` before admitting growth."""
+        self._is_low_reported = False
+        self._leases_most = 0
+        """Limit on leases while growth is refused."""
+        self._live_bytes_max = 0
+        self.used_bytes = 0
+        self.free_bytes = 0
+        self._lacking_bytes = 0
+        """How much must be freed until space is no longer low, in the place that lacks most."""
+
+    def led(self, leads: bool) -> None:
+        self._leads = leads
+        self._missed.clear()
+        self._committer.look_at_bytes = 0
+
+    def growth_refused(self) -> str | None:
+        """Return why writes that grow the store are refused, with a remedy; None if they are accepted."""
+        if self.low:
+            return (
+                f"node {self._node_id} has only {self.free_bytes} bytes of free space, "
+                f"{self._lacking_bytes} less than it needs (see limits.space_low_bytes); {self._remedy()}"
+            )
+        for node_id in self._low_members():
+            return f"node {node_id} is low on space; {self._remedy()}"
+        return None
+
+    def takes_claims(self) -> bool:
+        """Return whether leases and locks can still be acquired while growth is refused. They take space only while
+        they are held. One lease may have any number of claims, so their bytes have a limit too."""
+        state = self._machine.state
+        return state.leases < self._leases_most and state.live_bytes <= self._live_bytes_max
+
+    def _low_members(self) -> list[str]:
+        """Current members whose last report says that they are low on space."""
+        reports = self._machine.members.items()
+        return [node_id for node_id, report in reports if report.low_space and node_id in self._members()]
+
+    def _remedy(self) -> str:
+        return "delete some keys or give it more space" if self._machine.state.keys else "give it more space"
+
+    def measure(self) -> None:
+        """Measure free space, and note when it crosses the threshold."""
+        self._measured_at_bytes = self._committer.logged_bytes
+        space = self._storage.space()
+        self.used_bytes = space.used_bytes
+        places = [(space.free_bytes, self._store_low_bytes)]
+        places += [(self._free(directory), self._low_bytes) for directory in self._directories]
+        self.free_bytes = min(free for free, _low in places)
+        self._lacking_bytes = max(int(low * _RECOVERED) - free for free, low in places)
+        was = self.low
+        self.low = any(free < low * (_RECOVERED if was else 1) for free, low in places)
+        if self.low and not was:
+            self._logger.warning(
+                "space is low: nothing that grows the store is admitted until there is more",
+                free_bytes=self.free_bytes,
+                lacking_bytes=self._lacking_bytes,
+            )
+        elif was and not self.low:
+            self._logger.info("there is enough space again", free_bytes=self.free_bytes)
+        self._sum_up()
+
+    def _sum_up(self) -> None:
+        """Update `may_refuse`, which is read for each command, and when to `look` again: after the next entry, unless
+        all is well."""
+        machine = self._machine
+        if not self._is_low_reported:  # until then, a replay may bring what was added before space ran low
+            self._leases_most = machine.state.leases + CLAIMS_MORE
+            self._live_bytes_max = machine.state.live_bytes + max(self._store_low_bytes, LOW_BYTES_LEAST) // 2
+        self._is_low_reported = any(report.low_space for report in machine.members.values())
+        self.may_refuse = self.low or self._is_low_reported
+        is_well = machine.takes_commands and not self.may_refuse and not self._reporting
+        self._committer.look_at_bytes = self._measured_at_bytes + self._look_every_bytes if is_well else 0
+
+    def look(self) -> None:
+        """Measure and report after applied entries. Between two polls, a fast writer could use up all remaining
+        space, and deletes may need more than that. In a new history, requests wait for the first report."""
+        if self._committer.logged_bytes >= self._measured_at_bytes + self._look_every_bytes:
+            self.measure()
+        self.report()
+        self.compact()
+        self._sum_up()
+
+    def poll(self) -> None:
+        """Measure free space, and report changes through the log."""
+        self.measure()
+        self._report_away()
+        self.look()
+
+    def report(self) -> None:
+        """Propose a report unless the members table already has this node's current state. Called again until it
+        has."""
+        if not self._machine.takes_commands:
+            return
+        said = self._machine.members.get(self._node_id)
+        if self._reporting or (said is not None and said[:2] == (FORMATS_REPORTED, self.low)):
+            return
+        self._reporting = True
+
+        def ended(outcome: asyncio.Future[Outcome]) -> None:
+            self._reporting = False
+            _seen(outcome)
+
+        command = commands.report(self._node_id, FORMATS_REPORTED, low_space=self.low)
+        self._propose(command, TIMEOUT_S).add_done_callback(ended)
+
+    def _report_away(self) -> None:
+        """As the leader, withdraw the reports of members that went away while low on space. Otherwise they would
+        block growth until they return or are removed."""
+        if not self._leads or not self._machine.takes_commands:
+            return
+        low = self._low_members()
+        away = [node_id for node_id in self._away() if node_id in low] if low else []
+        self._missed = {node_id: self._missed.get(node_id, 0) + 1 for node_id in away}
+        for node_id, polls in self._missed.items():
+            if polls % AWAY_POLLS == 0:  # repeated in case it fails
+                self._logger.warning("a member that was low on space is away: growth goes on", member=node_id)
+                command = commands.report(node_id, self._machine.members[node_id].formats, low_space=False)
+                self._propose(command, TIMEOUT_S).add_done_callback(_seen)
+
+    def compact(self) -> None:
+        """As the leader, compact history while growth is refused, because deletes free space only then."""
+        machine = self._machine
+        if self._compacting or not self._leads or machine.compacted >= machine.revision:
+            return
+        if not machine.takes_commands or not self.growth_refused():
+            return
+        self._compacting = True
+
+        def ended(outcome: asyncio.Future[Outcome]) -> None:
+            self._compacting = False
+            if _seen(outcome):
+                self.compact()  # for keys deleted meanwhile
+
+        self._propose(commands.compact(machine.revision), TIMEOUT_S).add_done_callback(ended)
+
+
+def _seen(outcome: asyncio.Future[Outcome]) -> bool:
+    """Return whether the proposal succeeded. A failure needs no handling, because the next poll proposes it again."""
+    return not outcome.cancelled() and outcome.exception() is None

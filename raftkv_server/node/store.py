@@ -1,0 +1,151 @@
+"""The store as used in the node's own process: by transports that run there, and for workers that cannot read
+storage."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, Final
+
+from raftkv_core.commands import Outcome, check_key
+from raftkv_core.interfaces.consensus import Consensus, Level, Member, MemberStatus, Snapshot
+from raftkv_core.interfaces.storage import ReadTransaction, Storage
+from raftkv_core.interfaces.transport import ReadInfo, Standing
+from raftkv_server._util.pause_detector import Standstill
+from raftkv_server.fsm.storage import reads
+from raftkv_server.node.audit import AuditLog
+from raftkv_server.node.reads.barrier import ReadBarrier
+from raftkv_server.node.reads.watched import Watched
+from raftkv_server.node.users import NamesWatch
+from raftkv_server.node.writes.admission import Admission
+from raftkv_server.node.writes.advertising import Advertiser
+from raftkv_server.node.writes.batches import FutureSink
+from raftkv_server.reads.feed import Feed
+from raftkv_server.reads.leader import Monitor
+from raftkv_server.reads.reading import Reading
+from raftkv_server.reads.revision_notifier import RevisionNews
+from raftkv_server.reads.store import ReadingStore
+
+__all__ = ["LocalStore"]
+
+MEMBERS_S: Final = 1.0
+"""Timeout for asking the leader about the members' states."""
+
+ROWS_BYTES: Final = 1 << 20
+"""Size limit for records read for several readers at once."""
+
+
+class StorageSnapshots:
+    """Opens read transactions on the node's own storage, which always shows the newest store."""
+
+    def __init__(self, storage: Storage) -> None:
+        self._storage = storage
+
+    def read(self) -> ReadTransaction:
+        return self._storage.read()
+
+    @contextmanager
+    def hold(self) -> Iterator[Callable[[], ReadTransaction]]:
+        yield self._storage.read
+
+    def reopen(self) -> None:
+        """Do nothing: there is only one store."""
+
+
+class LocalStore(ReadingStore):
+    """Reads storage itself, passes commands to admission, and calls the engine for membership changes."""
+
+    def __init__(
+        self,
+        *,
+        storage: Storage,
+        barrier: ReadBarrier,
+        news: RevisionNews,
+        watched: Watched,
+        admission: Admission,
+        engine: Consensus,
+        status: Callable[[], dict[str, Any]],
+        standing: Callable[[], Standing],
+        advertiser: Advertiser,
+        backup: Callable[[], Awaitable[Snapshot]],
+        standstill: Standstill,
+        names: NamesWatch,
+        audit: AuditLog,
+        timeout_s: float,
+    ) -> None:
+        self._feed = Feed(lambda *subscription: watched.subscribe(self._feed, *subscription), news.hurry)
+        super().__init__(Reading(StorageSnapshots(storage), barrier.reach, news), self._feed, timeout_s=timeout_s)
+        self._loop = asyncio.get_running_loop()
+        self._admission = admission
+        self._engine = engine
+        self._status = status
+        self.standing = standing
+        self._advertiser = advertiser
+        self._backup = backup
+        self.names = names.names
+        self.names_unconfirmed = names.unconfirmed
+        self._audit = audit
+        self._standstill = standstill
+        self._leader_monitor = Monitor()
+        self._transports: dict[str, Mapping[str, float]] = {}
+        """The figures that each transport reported."""
+
+    async def get_rows(
+        self, keys: Sequence[bytes], *, level: Level, timeout_s: float
+    ) -> tuple[ReadInfo, list[bytes | None]]:
+        """Implement `calls.RowStore`."""
+        for key in keys:
+            check_key(key)
+        rows, info = await self._reading.run(
+            lambda txn: reads.newest_rows(txn, keys, ROWS_BYTES), level=level, min_revision=None, timeout_s=timeout_s
+        )
+        return info, rows
+
+    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        now = self._standstill.look()
+        if now < self._standstill.distrusted_until:
+            raise self._standstill.refusal()
+        sink = FutureSink(self._loop)
+        self._admission.propose(sink, 0, [command], now + self._patience(timeout_s))
+        return await sink.future
+
+    async def status(self) -> dict[str, Any]:
+        status = self._status()
+        return {**status, "figures": {**status["figures"], "transports": dict(self._transports)}}
+
+    def leader_monitor(self) -> Monitor:
+        return self._leader_monitor
+
+    async def advertise(self, transport: str, urls: Sequence[str]) -> None:
+        self._advertiser.advertise(transport, urls)
+
+    async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
+        return self._advertiser.client_urls(transport)
+
+    async def audit(self, event: Mapping[str, Any]) -> None:
+        self._audit.write(event)
+
+    async def backup(self) -> Snapshot:
+        return await self._backup()
+
+    async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
+        self._transports[transport] = figures
+
+    async def members(self) -> Sequence[MemberStatus]:
+        return await self._engine.ask_member_statuses(min(MEMBERS_S, self._timeout_s))
+
+    async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:
+        self._admission.refuse_if_sealed()  # the members must not change between the seal and the migration
+        await self._engine.add_member(member, self._patience(timeout_s))
+
+    async def remove_member(self, node_id: str, *, timeout_s: float | None = None) -> None:
+        self._admission.refuse_if_sealed()
+        await self._engine.remove_member(node_id, self._patience(timeout_s))
+
+    async def transfer_leadership(self, node_id: str | None, *, timeout_s: float | None = None) -> None:
+        await self._engine.transfer_leadership(node_id, self._patience(timeout_s))
+
+    async def close(self) -> None:
+        self._feed.close()
+        await self._reading.close()

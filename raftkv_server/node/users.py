@@ -1,0 +1,130 @@
+"""Tells workers the names of callers, and finds out when all members enforce a change of them.
+
+A worker asks for names again and again; each request confirms that it enforces the last answer. Once all its workers
+have, a member reports that through the log. Each answer says how long it may be trusted, so a worker that is cut off
+from the leader, or from its node, stops admitting names by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import Final
+
+from raftkv_core import commands
+from raftkv_core.interfaces.transport import NamesNews
+from raftkv_core.values import Outcome
+from raftkv_server.fsm.state import StateMachine
+
+__all__ = ["NamesWatch"]
+
+ASKED_S: Final = 1.0
+"""How long a worker's request waits for a change. Its answer also extends the worker's trust."""
+LOOK_S: Final = 0.05
+"""The same wait while the node cannot confirm its names, so that workers admit them soon after it can."""
+CONFIRM_S: Final = 0.005
+"""Interval at which a change looks for confirmations."""
+FORGET_S: Final = 30.0
+"""A worker that has not asked for this long is taken for dead."""
+RECONNECT_S: Final = 1.5
+"""Time that the workers of an earlier node process need to find this one."""
+TIMEOUT_S: Final = 5.0
+
+
+class NamesWatch:
+    """Call `poll` after entries that changed more than keys, and about once a second."""
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        propose: Callable[[bytes, float], asyncio.Future[Outcome]],
+        *,
+        node_id: str,
+        members: Callable[[], Sequence[str]],
+        now: Callable[[], float],
+        confirmed_at: Callable[[], float | None],
+        cut_off_s: float,
+    ) -> None:
+        """`now` is the boot time. `confirmed_at` returns the boot time before which all acknowledged writes are
+        applied here; None if there is none yet. A `cut_off_s` of 0 trusts them for ever."""
+        self._machine = machine
+        self._propose = propose
+        self._node_id = node_id
+        self._members = members
+        self._now = now
+        self._confirmed_at = confirmed_at
+        self._cut_off_s = cut_off_s
+        self._complete_at = now() + RECONNECT_S if machine.history_id else -inf
+        self._workers: dict[int, tuple[int, float]] = {}
+        """The number of the change that each worker enforces, and when it said so."""
+        self._number = machine.names.number
+        self._asking: set[asyncio.Future[None]] = set()
+        self._is_reporting = False
+
+    async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
+        """Implement `Store.names`."""
+        if follower:
+            self._workers[follower] = known, self._now()
+            self.poll()
+        if known == self._machine.names.number:
+            is_trusted = self._trusted_until() > self._now()
+            asking: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._asking.add(asking)
+            try:
+                await asyncio.wait([asking], timeout=ASKED_S if is_trusted or not known else LOOK_S)
+            except asyncio.CancelledError:  # the worker has ended
+                self._workers.pop(follower, None)
+                raise
+            finally:
+                self._asking.discard(asking)
+        names = self._machine.names
+        return NamesNews(names.number, b"" if known == names.number else names.row, self._trusted_until())
+
+    def answer_now(self) -> None:
+        """Answer the workers that wait for a change."""
+        while self._asking:
+            self._asking.pop().set_result(None)
+
+    def _trusted_until(self) -> float:
+        if not self._cut_off_s:
+            return inf
+        confirmed_at = self._confirmed_at()
+        return -inf if confirmed_at is None else confirmed_at + self._cut_off_s
+
+    async def unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
+        """Implement `Store.names_unconfirmed`."""
+        deadline = self._now() + timeout_s
+        while True:
+            seen = {**self._machine.names_seen, self._node_id: self._enforced()}
+            missing = sorted(member for member in {self._node_id, *self._members()} if seen.get(member, 0) < number)
+            if not missing or self._now() >= deadline:
+                return missing
+            await asyncio.sleep(CONFIRM_S)
+
+    def _enforced(self) -> int:
+        """Return the number of the newest change that all workers of this node enforce."""
+        now = self._now()
+        if now < self._complete_at:
+            return 0
+        self._workers = {worker: said for worker, said in self._workers.items() if now - said[1] < FORGET_S}
+        return min([self._machine.names.number, *(known for known, _at in self._workers.values())])
+
+    def poll(self) -> None:
+        machine = self._machine
+        number = machine.names.number
+        if not number:
+            return
+        if number != self._number:
+            self._number = number
+            self.answer_now()
+        if self._is_reporting or machine.names_seen.get(self._node_id, 0) >= number or not machine.takes_commands:
+            return
+        if (enforced := self._enforced()) > machine.names_seen.get(self._node_id, 0) and len(self._members()) > 1:
+            self._is_reporting = True
+            self._propose(commands.names_seen(self._node_id, enforced), TIMEOUT_S).add_done_callback(self._reported)
+
+    def _reported(self, outcome: asyncio.Future[Outcome]) -> None:
+        self._is_reporting = False
+        if not outcome.cancelled() and outcome.exception() is None:  # after a failure, the next poll reports again
+            self.poll()

@@ -1,0 +1,249 @@
+"""Checks every client command before it is queued.
+
+Transports build commands with `raftkv_core.commands`, which validates them. But a transport is a plugin, and
+a faulty one must not be able to damage the log, so the node validates again. A batch that holds only puts, the common
+case, costs a few C calls; any other batch is checked command by command.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import starmap
+from typing import Any, Final
+
+from raftkv_core import limits
+from raftkv_core.commands.decode import BadCommand, decode_in_turn
+from raftkv_core.commands.entries import command_weight, operation_of
+from raftkv_core.commands.operations import Op, count_parts, format_of, transactions
+from raftkv_core.commands.principal import split_author
+from raftkv_core.commands.sequence_numbers import INNER
+from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError
+from raftkv_server.fsm.apply import SEALED
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.locks.layout import is_claim
+from raftkv_server.node.storage.digest_check import DigestCheck
+from raftkv_server.node.storage.space import SpaceWatch
+from raftkv_server.node.writes.batches import Batch, Sink
+from raftkv_server.node.writes.costly import cost_of
+from raftkv_server.node.writes.proposer import Proposer
+from raftkv_server.node.writes.revokes import Revokes
+
+__all__ = ["Admission"]
+
+_CLIENTS: Final = frozenset(
+    (
+        Op.PUT,
+        Op.DELETE,
+        Op.TXN,
+        Op.COMPACT,
+        Op.SETTINGS,
+        Op.LEASE_GRANT,
+        Op.LEASE_KEEPALIVE,
+        Op.LEASE_REVOKE,
+        Op.ADD,
+        Op.PUT_LEASED,
+        Op.TXN_LEASED,
+        Op.TXN_WIDE,
+        Op.NAME_ADD,
+        Op.NAME_REMOVE,
+    )
+)
+"""Operations that clients may propose; only nodes propose the others."""
+
+TURN_PARTS: Final = 8_192
+"""Compares and operations that are checked before the event loop gets a turn, which takes about 15 milliseconds."""
+PART_BYTES: Final = 256
+"""This many bytes of a command count as one more part: attributes take long to check."""
+
+_PUTS: Final = frozenset((Op.PUT, Op.PUT_LEASED, Op.PUT_KEEPING, Op.ADD))
+_ADD: Final = int(Op.ADD)
+_IN_TURN: Final = int(Op.IN_TURN)
+_BY: Final = int(Op.BY)
+_FORM_OF_NAMES: Final = format_of(Op.BY)
+_INNER_OPERATION: Final = INNER + 1
+_FORM_OF_TURNS: Final = format_of(Op.IN_TURN)
+
+
+class Admission:
+    """Passes valid commands to the proposer and refuses the others at once."""
+
+    def __init__(
+        self,
+        proposer: Proposer,
+        machine: StateMachine,
+        space: SpaceWatch,
+        digest_check: DigestCheck,
+        revokes: Revokes,
+        *,
+        value_bytes: int,
+        check_format: Callable[[int], None],
+    ) -> None:
+        """`value_bytes` is this node's limit for values. `check_format` raises a RequestError while commands of a
+        format may not be proposed yet."""
+        self._proposer = proposer
+        self._machine = machine
+        self._space = space
+        self._digest_check = digest_check
+        self._value_bytes = value_bytes
+        self._check_format = check_format
+        self._revokes = revokes
+        self._checked_parts = 0
+        self._unchecked: deque[Callable[[], None]] = deque()
+
+    def propose(self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float) -> None:
+        """Queue the commands or fail them. `sink` gets one result for each, numbered from `token`."""
+        if self._digest_check.faulty:
+            sink.failed(Batch(sink, token, commands, deadline), self._digest_check.refusal())
+            return
+        try:
+            operations = [command[1] for command in commands]
+            if _BY in operations and self._machine.state.form >= _FORM_OF_NAMES:
+                operations = [*map(operation_of, commands)]
+            elif _IN_TURN in operations:
+                if self._machine.state.form < _FORM_OF_TURNS and not self._knows_turns():
+                    commands = [command[INNER:] if command[1] == _IN_TURN else command for command in commands]
+                operations = [command[_INNER_OPERATION if command[1] == _IN_TURN else 1] for command in commands]
+            puts = operations.count(Op.PUT) == len(commands) and max(map(len, commands)) <= self._value_bytes
+        except IndexError:
+            puts = False
+        if puts and not self._machine.is_sealed and not (self._space.may_refuse and self._space.growth_refused()):
+            self._proposer.add(Batch(sink, token, commands, deadline))
+        else:
+            self._one_by_one(sink, token, commands, deadline)
+
+    def refuse_if_sealed(self) -> None:
+        """Raise Refused if the store is sealed."""
+        if self._machine.is_sealed:
+            raise Refused(SEALED, code="sealed")
+
+    def _knows_turns(self) -> bool:
+        """Return whether every member knows IN_TURN. Without it, the inner commands are proposed as they are."""
+        try:
+            self._check_format(_FORM_OF_TURNS)
+        except RequestError:
+            return False
+        return True
+
+    def _one_by_one(self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float) -> None:
+        """Queue runs of valid commands as batches of their own, and refuse the commands between them."""
+        run: list[bytes] = []
+        weights: list[int] = []
+
+        def end_run(end: int) -> None:
+            if run:
+                self._proposer.add(Batch(sink, end - len(run), [*run], deadline, [*weights]))
+                run.clear()
+                weights.clear()
+
+        for number, command in enumerate(commands, token):
+            if self._checked_parts >= TURN_PARTS:
+                end_run(number)
+                self._put_off(partial(self._one_by_one, sink, number, commands[number - token :], deadline))
+                return
+            try:
+                author, decoded = self._check(command)
+            except RequestError as error:
+                end_run(number)
+                sink.failed(Batch(sink, number, [command], deadline), error)
+                continue
+            weight, cost = command_weight(decoded), cost_of(decoded, self._machine.state)
+            is_revoke = decoded[0] == Op.LEASE_REVOKE
+            if not cost and not is_revoke:
+                run.append(command)
+                weights.append(weight)
+                continue
+            end_run(number)
+            alone = Batch(sink, number, [command], deadline, [weight])
+            alone.cost = cost
+            if is_revoke:
+                self._revokes.add(alone, decoded[2], author)
+            else:
+                self._proposer.add(alone)
+        end_run(token + len(commands))
+
+    def _put_off(self, check: Callable[[], None]) -> None:
+        """Let the event loop run before more commands are checked. Batches that wait then take turns."""
+        if not self._unchecked:
+            asyncio.get_running_loop().call_soon(self._check_more)
+        self._unchecked.append(check)
+
+    def _check_more(self) -> None:
+        self._checked_parts = 0
+        while self._unchecked and self._checked_parts < TURN_PARTS:
+            self._unchecked[0]()
+            self._unchecked.popleft()  # only now, so that `_put_off` schedules no second call
+        if self._unchecked:
+            asyncio.get_running_loop().call_soon(self._check_more)
+
+    def _check(self, command: bytes) -> tuple[bytes, list[Any]]:
+        """Return the author and the decoded form of a command that may be proposed now; raise the client's error
+        otherwise."""
+        author, command = split_author(command)
+        if len(command) > limits.COMMAND_BYTES_MAX:
+            raise InvalidRequest(
+                f"the command has {len(command)} bytes; the largest allowed has {limits.COMMAND_BYTES_MAX}",
+                code="command_too_large",
+            )
+        self._checked_parts += len(command) // PART_BYTES
+        try:
+            decoded, command, turn, form = decode_in_turn(command)
+        except BadCommand as error:
+            raise InvalidRequest(f"malformed command: {error}", code="malformed") from error
+        self._checked_parts += count_parts(decoded)
+        op = decoded[0]
+        if command[1] != op:  # members check this byte to see whether they know the command
+            raise InvalidRequest("malformed command: its operation must be encoded as one byte", code="malformed")
+        if op not in _CLIENTS:
+            raise InvalidRequest(
+                "this command is reserved for nodes; use put, delete, txn, compact or settings",
+                code="internal_command",
+            )
+        self._check_format(max(_FORM_OF_NAMES, form) if author else form)
+        if decoded[1] is None:  # a command with an idempotency key may have been applied before the seal
+            self.refuse_if_sealed()
+        puts = _puts(decoded)
+        largest = max((len(value) for _key, value, _lease in puts), default=0)
+        if largest > self._value_bytes:
+            raise InvalidRequest(
+                f"the value has {largest} bytes; this node takes at most {self._value_bytes} (limits.value_bytes)",
+                code="value_too_large",
+            )
+        key = decoded[1]
+        if author and key is not None and (by := self._machine.names.authors.get(author)):
+            key = by.scope + key
+        if (
+            (puts or op == Op.LEASE_GRANT)
+            and (reason := self._space.growth_refused())
+            and (key is None or not self._machine.remembers(key, turn))
+            and not (all(starmap(is_claim, puts)) and self._space.takes_claims())
+            and (self._machine.state.revision or not _leaves_nothing(decoded))
+        ):
+            raise NoSpace(f"{reason}, then retry")
+        return author, decoded
+
+
+def _leaves_nothing(decoded: Any) -> bool:
+    """Return whether the command only puts an empty key and deletes it again. etcd's transport begins an empty store
+    so, before it serves locks or reads."""
+    match decoded:
+        case (Op.TXN, _, (), ((Op.PUT, key, b"", *_), (Op.DELETE, deleted, None, _)), ()):
+            return bool(key == deleted)
+    return False
+
+
+def _puts(decoded: Any) -> list[tuple[bytes, bytes, int]]:
+    """Return key, value and lease of each key that the command would set."""
+    if decoded[0] in (Op.TXN, Op.TXN_LEASED):
+        operations = (*decoded[3], *decoded[4])
+    elif decoded[0] == Op.TXN_WIDE:
+        operations = tuple(each for _compares, branches in transactions(*decoded[2:]) for each in branches)
+    else:
+        operations = ((decoded[0], *decoded[2:]),)
+    return [
+        (each[1], b"", 0) if each[0] == _ADD else (each[1], each[2] or b"", each[3] or 0)
+        for each in operations
+        if each[0] in _PUTS
+    ]

@@ -1,0 +1,172 @@
+"""Batches of commands waiting in a queue, and the log entries built from them.
+
+A batch holds the commands that one sink proposed together. An entry takes whole batches and splits the last one if
+only part of it fits. These classes only track which sink waits for which command; the proposer decides when to act.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from math import inf
+from typing import Protocol
+
+from raftkv_core import limits
+from raftkv_core.commands import Outcome
+from raftkv_core.commands.entries import COMMAND_OVERHEAD_BYTES, ENTRY_WEIGHT_MAX
+from raftkv_core.errors import RequestError
+from raftkv_core.interfaces.consensus import Position
+
+__all__ = ["Batch", "FutureSink", "Proposal", "Sink", "take_entry"]
+
+
+class Sink(Protocol):
+    """Receives the result of a batch. Each command is reported once; a split batch is reported in parts."""
+
+    def resolved(self, batch: Batch, outcomes: list[Outcome]) -> None:
+        """Deliver the outcomes of the batch's commands."""
+
+    def failed(self, batch: Batch, error: RequestError) -> None:
+        """Report that all commands of the batch ended with `error`."""
+
+
+class FutureSink:
+    """Sink for a caller that proposes one command and awaits its outcome."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.future: asyncio.Future[Outcome] = loop.create_future()
+
+    def resolved(self, batch: Batch, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+        if not self.future.done():
+            self.future.set_result(outcomes[0])
+
+    def failed(self, batch: Batch, error: RequestError) -> None:  # noqa: ARG002
+        if not self.future.done():
+            self.future.set_exception(error)
+
+
+class Batch:
+    """Commands that one sink proposes together. `weights` is None while every command weighs 1."""
+
+    __slots__ = ("bytes", "commands", "cost", "deadline", "ended", "sink", "token", "weights")
+
+    def __init__(
+        self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float, weights: Sequence[int] | None = None
+    ) -> None:
+        """`deadline` is in `Clock.boottime` seconds. `token` is the sink's number for the first command."""
+        self.sink = sink
+        self.token = token
+        self.commands = commands
+        self.deadline = deadline
+        self.weights = weights
+        self.bytes = sum(map(len, commands)) + COMMAND_OVERHEAD_BYTES * len(commands)
+        self.cost = 0
+        """Above 0 for a batch of one command that may take long: see `costly.py`."""
+        self.ended = False
+        """Whether the batch has failed and its sink was informed."""
+
+    def fitting(self, room_commands: int, room_bytes: int, room_weight: int) -> int:
+        """Return how many of the commands fit."""
+        for place, command in enumerate(self.commands[: max(0, room_commands)]):
+            room_bytes -= len(command) + COMMAND_OVERHEAD_BYTES
+            room_weight -= 1 if self.weights is None else self.weights[place]
+            if room_bytes < 0 or room_weight < 0:
+                return place
+        return max(0, min(len(self.commands), room_commands))
+
+    def cut(self, count: int) -> tuple[Batch, Batch]:
+        """Split into the first `count` commands and the rest."""
+        first = Batch(self.sink, self.token, self.commands[:count], self.deadline)
+        others = Batch(self.sink, self.token + count, self.commands[count:], self.deadline)
+        if self.weights is not None:
+            first.weights, others.weights = self.weights[:count], self.weights[count:]
+        return first, others
+
+    def fail(self, error: RequestError) -> int:
+        """Report the error to the sink, unless it already got one. Returns how many commands were affected."""
+        if self.ended:
+            return 0
+        self.ended = True
+        self.sink.failed(self, error)
+        return len(self.commands)
+
+
+class Proposal:
+    """The commands of one entry, and the batches they came from."""
+
+    __slots__ = (
+        "adrift",
+        "again",
+        "batches",
+        "began",
+        "bytes",
+        "commands",
+        "position",
+        "restored_index",
+        "sequence",
+    )
+
+    def __init__(self, batches: list[Batch], commands: Sequence[bytes], size: int) -> None:
+        self.batches = batches
+        self.commands = commands
+        self.bytes = size
+        self.sequence = 0
+        self.began = 0.0
+        """Loop time at which the engine got it."""
+        self.position: Position | None = None
+        """Position that `Consensus.submit` returned."""
+        self.restored_index = 0
+        """Index of the last installed stream when the engine got the proposal."""
+        self.adrift = False
+        """It does not count towards the proposer's window, because it may never be applied."""
+        self.again = True
+        """Its commands may be proposed again if they were not applied."""
+
+    def resolve(self, outcomes: list[Outcome]) -> None:
+        """Give every sink its outcomes; there is one for each command of the entry."""
+        start = 0
+        for batch in self.batches:
+            end = start + len(batch.commands)
+            if not batch.ended:
+                batch.sink.resolved(batch, outcomes[start:end])
+            start = end
+
+    def fail(self, error: RequestError, until: float = inf) -> int:
+        """Fail all batches whose deadline is not after `until`. Returns how many commands were affected."""
+        return sum([batch.fail(error) for batch in self.batches if batch.deadline <= until])
+
+    def take_back(self, until: float) -> list[Batch]:
+        """Remove and return the batches whose deadline is after `until`, to queue them again. Call it only for a
+        proposal that will never be applied."""
+        again = [batch for batch in self.batches if batch.deadline > until and not batch.ended]
+        self.batches = [batch for batch in self.batches if batch not in again]
+        return again
+
+
+def take_entry(queue: deque[Batch], header_bytes: int) -> Proposal:
+    """Take as much from the queue, which must not be empty, as fits into one entry."""
+    commands: list[bytes] = []
+    batches: list[Batch] = []
+    size = 0
+    room_commands = limits.ENTRY_COMMANDS_MAX
+    room_bytes = limits.ENTRY_BYTES_MAX - header_bytes
+    room_weight = ENTRY_WEIGHT_MAX
+    while queue:
+        batch = queue.popleft()
+        count = len(batch.commands)
+        weight = count if batch.weights is None else sum(batch.weights)
+        if count > room_commands or batch.bytes > room_bytes or weight > room_weight:
+            fitting = batch.fitting(room_commands, room_bytes, room_weight)
+            queue.extendleft(reversed(batch.cut(fitting)) if fitting else (batch,))
+            if fitting:
+                continue
+            assert batches, "every admitted command fits into an empty entry"
+            break
+        commands += batch.commands
+        batches.append(batch)
+        size += batch.bytes
+        room_commands -= count
+        room_bytes -= batch.bytes
+        room_weight -= weight
+    return Proposal(batches, commands, size)

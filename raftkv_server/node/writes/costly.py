@@ -1,0 +1,86 @@
+"""Holds back transactions that may take long to apply, so that other commands get their turn.
+
+Entries are applied one after another, and a transaction of two kilobytes may examine 400,000 records. Once thirty of
+them are in the log, every write on every member waits for them all. So each is weighed by what it may examine, and a
+node has only as many in flight as weigh one transaction of the largest kind. Other commands pass those that wait.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from raftkv_core.commands.operations import Op, transactions
+from raftkv_core.commands.principal import name_of, split_author
+from raftkv_core.limits import VALUE_BYTES_MAX, WIDE_EXAMINED_ROWS_MAX
+from raftkv_server.fsm.keys.wide import ROW_BYTES
+from raftkv_server.fsm.storage.meta import State
+from raftkv_server.node.writes.batches import Batch
+
+__all__ = ["CostlyQueue", "cost_of"]
+
+COST_MAX: Final = WIDE_EXAMINED_ROWS_MAX
+"""The cost of the largest transaction, and of all that a node has in flight. Costs are in rows."""
+COST_MIN: Final = COST_MAX // 40
+"""Cheaper commands are not held back. A range costs at least this, as the store may grow before it is examined."""
+_KEY_COST: Final = VALUE_BYTES_MAX // ROW_BYTES
+_RANGES: Final = frozenset((Op.DELETE, Op.GET, Op.RANGE, Op.DELETE_RANGE))
+
+
+def cost_of(command: Sequence[Any], state: State) -> int:
+    """Return how many rows a checked command may examine; 0 if they are too few to hold it back. It may
+    exceed `COST_MAX`, so that in a large store, one range and a hundred still get different lines."""
+    if command[0] != Op.TXN_WIDE:
+        return 0
+    range_cost = max(COST_MIN, state.keys + state.live_bytes // ROW_BYTES)
+    cost = 0
+    for compares, operations in transactions(*command[2:]):
+        cost += sum(range_cost if end and end[0] is not None else _KEY_COST for _, _, _, _, *end in compares)
+        for operation in operations:
+            if operation[0] == Op.RANGE and operation[3]:  # an old revision, behind any number of changes
+                return COST_MAX
+            cost += range_cost if operation[0] in _RANGES and operation[2] is not None else _KEY_COST
+    return cost if cost >= COST_MIN else 0
+
+
+class CostlyQueue:
+    """Batches of one costly command each. There is a line for each name and order of cost, and the lines take turns,
+    so a lock's transaction does not wait for all the large ones of another client."""
+
+    def __init__(self) -> None:
+        self.lines: dict[tuple[str, int], deque[Batch]] = {}
+        """The lines that are not empty, in the order of their turns."""
+
+    def __iter__(self) -> Iterator[Batch]:
+        return (batch for line in self.lines.values() for batch in line)
+
+    def add(self, batch: Batch) -> None:
+        name = name_of(split_author(batch.commands[0])[0])
+        self.lines.setdefault((name, batch.cost.bit_length()), deque()).append(batch)
+        batch.cost = min(batch.cost, COST_MAX)
+
+    def take(self, flying_cost: int) -> deque[Batch]:
+        """Remove and return the batches that may join those in flight. A line whose first batch does not fit keeps
+        its turn."""
+        taken: deque[Batch] = deque()
+        room = COST_MAX - flying_cost
+        while self.lines:
+            key, line = next(iter(self.lines.items()))
+            if line[0].cost > room:
+                break
+            while line and line[0].cost <= room:
+                room -= line[0].cost
+                taken.append(line.popleft())
+            del self.lines[key]
+            if line:
+                self.lines[key] = line
+        return taken
+
+    def take_expired(self, now: float) -> list[Batch]:
+        """Remove and return the batches whose deadline is not after `now`."""
+        expired = [batch for batch in self if batch.deadline <= now]
+        if expired:
+            lines = {key: deque(batch for batch in line if batch.deadline > now) for key, line in self.lines.items()}
+            self.lines = {key: line for key, line in lines.items() if line}
+        return expired

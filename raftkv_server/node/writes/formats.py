@@ -1,0 +1,56 @@
+"""Holds back commands of newer formats until every member can read them.
+
+A member of an older release would treat an unknown command as malformed, skip it, and hold different data from then
+on. So each member reports through the log which formats it reads (`node/storage/space.py`), and a command of a new
+format is proposed only once all members read it. The first one applied raises the store's own format; older releases
+can no longer open the store after that.
+
+Format 5 also corrects the results of some released operations. Their commands stay the same bytes, so they are never
+refused and retries are recognised. Instead, apply selects their rules by the store's format (`state.form`), which is
+the same on all members. A node raises it just before the first command whose result would differ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from raftkv_core.errors import Refused, RequestError, Unavailable
+from raftkv_server.fsm.state import StateMachine
+
+__all__ = ["can_raise_format", "check_format"]
+
+
+def check_format(machine: StateMachine, members: Callable[[], Sequence[str]], form: int) -> None:
+    """Raise Refused or Unavailable, naming the members concerned, unless all `members` read entries of this format.
+    Members that cannot be reached count too."""
+    if machine.state.form >= form:
+        return
+    known, reports = members(), machine.members
+    if not known:  # the engine has not started; commands queued now will go to all members later
+        raise Unavailable("the node does not know the cluster's members yet; retry", code="release_unknown")
+    silent = [member for member in known if member not in reports]
+    older = [member for member in known if member in reports and form not in reports[member].formats]
+    if older:
+        raise Refused(
+            f"{_named(older)} running an older release, which does not know this request: upgrade every node first",
+            code="upgrade_first",
+        )
+    if silent:
+        raise Unavailable(
+            f"{_named(silent)} not known to support this request yet; retry, and if that does not help, start "
+            "or remove the members that are down",
+            code="release_unknown",
+        )
+
+
+def can_raise_format(machine: StateMachine, members: Callable[[], Sequence[str]], form: int) -> bool:
+    """Return whether the store's format is below `form` although all members read it."""
+    try:
+        check_format(machine, members, form)
+    except RequestError:
+        return False
+    return machine.state.form < form
+
+
+def _named(members: list[str]) -> str:
+    return f"{' and '.join(members)} {'is' if len(members) == 1 else 'are'}"

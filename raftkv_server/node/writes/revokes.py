@@ -1,0 +1,89 @@
+"""Raises the store's format before the first revoke whose result depends on it (`formats.py`).
+
+Raising it ends the way back to an older release, so the node first looks at the lease. It must see every key that was
+attached before the request, also through other members, and therefore waits as for a linearizable read. Once the
+store has format 5, revokes no longer wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from raftkv_core import commands
+from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX
+from raftkv_core.errors import RequestError
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.node.reads.barrier import ReadBarrier
+from raftkv_server.node.writes.batches import Batch
+from raftkv_server.node.writes.proposer import AGAIN_S, Proposer
+
+__all__ = ["Revokes"]
+
+
+class Revokes:
+    def __init__(
+        self,
+        machine: StateMachine,
+        proposer: Proposer,
+        barrier: ReadBarrier,
+        *,
+        can_raise_format: Callable[[], bool],
+        now: Callable[[], float],
+    ) -> None:
+        """`barrier` waits for apply, not for storage, and is closed with this object. `now` is the clock of the
+        batches' deadlines."""
+        self._machine = machine
+        self._proposer = proposer
+        self._barrier = barrier
+        self._can_raise_format = can_raise_format
+        self._now = now
+        self._looking = asyncio.Lock()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def add(self, batch: Batch, lease: int, author: bytes) -> None:
+        """Pass a batch of one revoke to the proposer, at once or after looking at its lease."""
+        if not self._can_raise_format():
+            self._proposer.add(batch)
+            return
+        task = asyncio.get_running_loop().create_task(self._look(lease, author, batch.deadline))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _task: self._proposer.add(batch))  # it refuses a late batch, or at a stop
+
+    async def close(self) -> None:
+        """End all waits. Stop the proposer first, so that it refuses the revokes."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._barrier.close()
+
+    async def _look(self, lease: int, author: bytes, deadline: float) -> None:
+        """Raise the format if the revoke needs it."""
+        machine = self._machine
+
+        def needs_format() -> bool:
+            return self._can_raise_format() and machine.leases.needs_format_5(
+                lease, machine.names.authors.get(author)
+            )
+
+        if not await self._catch_up(deadline):
+            return
+        if machine.leases.weight(lease) < COMMAND_WEIGHT_MAX and not needs_format():
+            return
+        async with self._looking:
+            await asyncio.sleep(0)  # a look at a large lease takes milliseconds, and many revokes share a barrier
+            if needs_format():
+                with suppress(RequestError):  # if the cause lasts, the proposer reports it for the revoke
+                    await self._proposer.propose(commands.format_5(), deadline - self._now())
+
+    async def _catch_up(self, deadline: float) -> bool:
+        """Return whether all acknowledged writes were applied here before the deadline. Like the proposer, it tries
+        again after a failure, as during an election."""
+        while (timeout_s := deadline - self._now()) > 0:
+            with suppress(RequestError, asyncio.TimeoutError):
+                await asyncio.wait_for(self._barrier.reach("linearizable", timeout_s), timeout_s)
+                return True
+            await asyncio.sleep(min(AGAIN_S, deadline - self._now()))
+        return False

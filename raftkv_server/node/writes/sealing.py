@@ -1,0 +1,120 @@
+"""Seals a store, which ends its history so that `raftkv migrate` can continue it with another engine.
+
+    sealed = await seal(config)          # asks the running node of `config`; the cluster seals once
+
+A seal is a replicated command, so all members end at the same entry. Sealing again returns the same result, whichever
+member is asked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+from raftkv_core import commands
+from raftkv_core.commands import Outcome, Status
+from raftkv_core.config import Config
+from raftkv_core.errors import NotApplied
+from raftkv_core.interfaces.consensus import MemberStatus
+from raftkv_core.values import carried_out
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.ipc.calls import NoArguments
+from raftkv_server.ipc.client import NodeClient
+from raftkv_server.process.datadir import Layout
+
+__all__ = ["Sealed", "Sealing", "members_and_seal", "seal"]
+
+CONNECT_WITHIN_S: Final = 5.0
+ASK_S: Final = 10.0
+SEAL_S: Final = 30.0
+AGAIN_S: Final = 0.1
+"""Delay before retrying a seal that was not applied."""
+
+
+class Sealed(Struct, frozen=True):
+    """The position at which a history ended. Ids have 32 hex digits, the digest 16."""
+
+    index: int
+    term: int
+    history_id: str
+    next_history_id: str
+    revision: int
+    digest: str
+
+
+class Sealing:
+    """The node's side: proposes the seal, and reports where the history ended."""
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        propose: Callable[[bytes, float], Awaitable[Outcome]],
+        draw_id: Callable[[], bytes],
+    ) -> None:
+        self._machine = machine
+        self._propose = propose
+        self._draw_id = draw_id
+
+    async def now(self) -> Sealed | None:
+        """Return the seal, or None if the store is not sealed."""
+        machine = self._machine
+        if not machine.is_sealed:
+            return None
+        return Sealed(
+            *machine.state.sealed,
+            machine.history_id.hex(),
+            machine.next_history_id.hex(),
+            machine.revision,
+            f"{machine.digest:016x}",
+        )
+
+    async def seal(self, timeout_s: float) -> Sealed:
+        """Seal the store, retrying during an election. Raises NotApplied or OutcomeUnknown; the caller may then try
+        again."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        while not self._machine.is_sealed:
+            try:
+                outcome = await self._propose(commands.seal(self._draw_id()), deadline - loop.time())
+            except NotApplied as error:
+                if not error.retryable or loop.time() + AGAIN_S >= deadline:
+                    raise
+                await asyncio.sleep(AGAIN_S)
+                continue
+            if outcome.status != Status.SEALED:  # otherwise another caller sealed it first
+                carried_out(outcome)
+        sealed = await self.now()
+        assert sealed is not None, "its outcome came from apply"
+        return sealed
+
+
+_SEALED: Final[msgspec.msgpack.Decoder[Sealed | None]] = msgspec.msgpack.Decoder(Sealed | None)
+_MEMBERS: Final[msgspec.msgpack.Decoder[list[MemberStatus]]] = msgspec.msgpack.Decoder(list[MemberStatus])
+
+
+async def seal(config: Config) -> Sealed:
+    """Seal the cluster of the running node of `config`. Raises Unavailable, OutcomeUnknown, …"""
+    sealed: Sealed = await _ask(config, "seal", msgspec.msgpack.Decoder(Sealed), SEAL_S)
+    return sealed
+
+
+async def members_and_seal(config: Config) -> tuple[list[MemberStatus], Sealed | None]:
+    """Return the members as the leader sees them, and the seal, or None if the store is not sealed. Raises
+    Unavailable."""
+    members = await _ask(config, "members", _MEMBERS, ASK_S)
+    return members, await _ask(config, "sealed", _SEALED, ASK_S)
+
+
+async def _ask(config: Config, method: str, decoder: msgspec.msgpack.Decoder[Any], timeout_s: float) -> Any:
+    client = NodeClient(Layout(config.node.data_dir).node_socket, config.node.id, pending_max=1)
+    await client.start(CONNECT_WITHIN_S)
+    try:
+        if not client.connected:
+            raise client.unavailable()
+        return await client.call(method, NoArguments(), decoder, timeout_s)
+    finally:
+        await client.close()

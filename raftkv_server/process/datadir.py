@@ -1,0 +1,456 @@
+"""The data directory: its layout, its lock and its identity.
+
+    DATA/identity.json    cluster id, node id, engines, format version
+    DATA/lock             held while a node runs; contains the pid of the holder
+    DATA/faulty           the reason, if this node's data once differed from the other members'
+    DATA/unrestored       exists until `raftkv restore` has loaded the cluster's initial data
+    DATA/joining          exists while the node asks to join a cluster
+    DATA/recovering       exists while `raftkv recover` changes the directory
+    DATA/migrating        exists while `raftkv migrate` changes the directory; holds the target (`Migration`)
+    DATA/log/  DATA/storage/  DATA/consensus/  DATA/streams/
+    DATA/run/             resolved.json, socket (path of the node socket), node.pid
+
+A process that only needs paths uses `Layout`. One that opens the data must hold the lock:
+
+    with DataDirectory.open(config) as data:
+        data.storage, data.identity.cluster_id, data.adopt_cluster_id(...), data.prepare_socket()
+
+The lock is an `flock`, so the kernel releases it however the process ends. The supervisor takes it first and passes
+its descriptor to the node, so the directory stays locked while a dead node is restarted.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from raftkv_core._util.files import sync, write_file
+from raftkv_core.config import Config
+from raftkv_core.errors import DataDirectoryError, DirectoryFull, DirectoryLocked, IdentityMismatch, Unavailable
+from raftkv_server.process import socketdir
+
+__all__ = [
+    "FORMAT",
+    "LOCK_FD",
+    "DataDirectory",
+    "DirectoryIdentity",
+    "DirectoryLock",
+    "Layout",
+    "Migration",
+    "read_identity",
+    "read_migration",
+    "write_file",
+]
+
+FORMAT: Final = 1
+"""Version of the directory layout."""
+
+LOCK_FD: Final = "RAFTKV_LOCK_FD"
+"""Environment variable of the node: the lock's descriptor, if the supervisor holds it already."""
+
+_PID_BYTES: Final = 8
+"""Size of the longest pid with a line end."""
+
+_NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
+
+
+def _note_pid(path: Path) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        _write_pid(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _write_pid(descriptor: int) -> None:
+    """Overwrite the pid in place, so that this needs no disk space if the file exists. Always write the same length
+    at once, so that no reader sees the rest of an older pid. A shell's `$(cat FILE)` strips the line ends."""
+    os.pwrite(descriptor, (b"%d" % os.getpid()).ljust(_PID_BYTES, b"\n"), 0)
+
+
+class Layout:
+    """The paths in one data directory. Creates nothing."""
+
+    def __init__(self, path: Path | str) -> None:
+        self.path = Path(path)
+        self.identity_file = self.path / "identity.json"
+        self.lock_file = self.path / "lock"
+        self.faulty_file = self.path / "faulty"
+        self.unrestored_file = self.path / "unrestored"
+        self.joining_file = self.path / "joining"
+        self.recovery_file = self.path / "recovering"
+        self.migration_file = self.path / "migrating"
+        self.log = self.path / "log"
+        self.log_reserve = self.log / "reserve"
+        self.storage = self.path / "storage"
+        self.consensus = self.path / "consensus"
+        self.streams = self.path / "streams"
+        self.run = self.path / "run"
+        self.resolved_file = self.run / "resolved.json"
+        self.socket_file = self.run / "socket"
+        self.pid_file = self.run / "node.pid"
+
+    def node_socket(self) -> Path:
+        """Return the path of the node socket. Raises Unavailable if no node has recorded one."""
+        try:
+            return Path(self.socket_file.read_text(encoding="utf-8").strip())
+        except FileNotFoundError:
+            raise Unavailable(
+                f"no node runs on {self.path}; start it with: raftkv serve CONFIG", code="node_away"
+            ) from None
+
+    def write_running(self, path: Path, data: bytes) -> None:
+        """Write a small file. If the disk is full, release the log's reserve first. Raises DirectoryFull."""
+        self.with_room(path, lambda: write_file(path, data))
+
+    def with_room(self, path: Path, write: Callable[[], None]) -> None:
+        """Call `write` to create `path`; if the disk is full, release the log's reserve and try again."""
+        for is_last in (False, True):
+            try:
+                write()
+            except OSError as error:
+                if error.errno not in _NO_ROOM:
+                    raise
+                if is_last:
+                    raise DirectoryFull(
+                        f"no space left for {path}; free some space on its file system, then start again"
+                    ) from error
+                self.log_reserve.unlink(missing_ok=True)
+            else:
+                return
+
+    def holds_data(self) -> bool:
+        """Return whether a node has ever written here: an identity file, or anything in the data folders."""
+        return self.identity_file.exists() or any(
+            folder.is_dir() and any(folder.iterdir()) for folder in self._with_data
+        )
+
+    def forget(self) -> None:
+        """Remove all data of a node whose creation failed. The `unrestored` mark goes last."""
+        for folder in self._with_data:
+            shutil.rmtree(folder, ignore_errors=True)
+        self.identity_file.unlink(missing_ok=True)
+        self.unrestored_file.unlink(missing_ok=True)
+
+    @property
+    def _with_data(self) -> Sequence[Path]:
+        return self.log, self.storage, self.consensus, self.streams
+
+
+class DirectoryIdentity(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    """The directory's identity. `cluster_id` is 32 hex digits, or "" until the node has one."""
+
+    format: int
+    directory_id: str = ""
+    """32 hex digits, generated with the directory. Peers treat a node with another directory as a different node."""
+    cluster_id: str
+    node_id: str
+    storage: str
+    consensus: str
+
+
+class Migration(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The target of a change of consensus engine."""
+
+    to: str
+    """Name of the new engine."""
+    history_id: str
+    """Id of the new history, 32 hex digits."""
+    members: tuple[tuple[str, str, str], ...]
+    """Node id, address and data directory id of each member."""
+
+
+class DirectoryLock:
+    """Exclusive use of a data directory, until `close` or the end of every process that has the descriptor."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor: Final = descriptor
+
+    @classmethod
+    def acquire(cls, layout: Layout) -> DirectoryLock:
+        """Take the lock, creating the directory if necessary. Raises DirectoryLocked, which names the holder."""
+        try:
+            layout.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            descriptor = os.open(layout.lock_file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        except OSError as error:
+            raise DataDirectoryError(
+                f"data directory {layout.path} is unusable: {error.strerror}; "
+                "make it writable for this user or choose another directory"
+            ) from error
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip() or "unknown"
+            os.close(descriptor)
+            raise DirectoryLocked(
+                f"data directory {layout.path} is in use by process {holder}; "
+                "stop that process or choose another directory"
+            ) from None
+        layout.with_room(layout.lock_file, lambda: _write_pid(descriptor))
+        return cls(descriptor)
+
+    @classmethod
+    def inherit(cls, layout: Layout, environ: Mapping[str, str]) -> DirectoryLock | None:
+        """Return the lock that the supervisor passed on, or None if there is none."""
+        number = environ.get(LOCK_FD)
+        if number is None:
+            return None
+        descriptor = int(number)
+        os.set_inheritable(descriptor, False)
+        if not os.path.samestat(os.fstat(descriptor), layout.lock_file.stat()):
+            raise DataDirectoryError(f"{LOCK_FD} is not the lock of {layout.path}; start the node without it")
+        return cls(descriptor)
+
+    def close(self) -> None:
+        os.close(self.descriptor)
+
+
+class DataDirectory(Layout):
+    """A data directory that belongs to this node and that this process has locked."""
+
+    def __init__(self, path: Path, lock: DirectoryLock, identity: DirectoryIdentity) -> None:
+        super().__init__(path)
+        self._lock: DirectoryLock | None = lock
+        self._socket = ""
+        """Path of the node socket, after `prepare_socket`."""
+        self.identity = identity
+
+    @classmethod
+    def open(
+        cls,
+        config: Config,
+        *,
+        environ: Mapping[str, str] = os.environ,
+        recovering: bool = False,
+        migrating: bool = False,
+        restoring: bool = False,
+    ) -> DataDirectory:
+        """Take the lock (or the supervisor's), check the directory's identity, and create its folders.
+
+        `recovering` and `migrating` also open a directory in which that operation was interrupted. `restoring` marks
+        a new directory as unrestored before it writes anything else.
+
+        Raises DirectoryLocked, IdentityMismatch, or DataDirectoryError if the directory is unusable.
+        """
+        layout = Layout(config.node.data_dir)
+        lock = DirectoryLock.inherit(layout, environ) or DirectoryLock.acquire(layout)
+        if restoring and layout.holds_data():
+            lock.close()
+            raise DataDirectoryError(
+                f"{layout.path} is no longer empty and was not changed; restore into an empty directory"
+            )
+        try:
+            identity = _identify(layout, config)
+            if layout.recovery_file.exists() and not recovering:
+                raise DataDirectoryError(
+                    f"the recovery of data directory {layout.path} was interrupted; complete it with: raftkv "
+                    "recover --force-new-cluster --config CONFIG"
+                )
+            if not migrating and (begun := read_migration(layout)):
+                raise DataDirectoryError(
+                    f"the change of engine in data directory {layout.path} was interrupted; complete it with: "
+                    f"raftkv migrate --config CONFIG --to {begun.to}"
+                )
+            for folder in (layout.log, layout.storage, layout.consensus, layout.streams, layout.run):
+                folder.mkdir(mode=0o700, exist_ok=True)
+            data = cls(layout.path, lock, identity)
+            if restoring:
+                data.mark_unrestored()
+            if identity != read_identity(layout):
+                layout.with_room(layout.identity_file, data._write_identity)
+            layout.with_room(layout.pid_file, lambda: _note_pid(layout.pid_file))
+        except BaseException:
+            if restoring:
+                layout.forget()
+            lock.close()
+            raise
+        return data
+
+    def adopt_cluster_id(self, cluster_id: str) -> None:
+        """Store the cluster's id (32 hex digits) durably. Once set, it can never change."""
+        known = self.identity.cluster_id
+        if known == cluster_id:
+            return
+        if known:
+            raise IdentityMismatch(_mismatch(self, "cluster", known, cluster_id))
+        self.identity.cluster_id = cluster_id
+        self._write_identity()
+
+    @property
+    def faulty(self) -> str:
+        """The reason not to trust the data here, or ""."""
+        return self.faulty_file.read_text(encoding="utf-8").strip() if self.faulty_file.exists() else ""
+
+    def mark_faulty(self, reason: str) -> None:
+        """Store the reason durably; nothing removes it. Raises OSError."""
+        write_file(self.faulty_file, f"{reason}\n".encode())
+
+    def mark_unrestored(self) -> None:
+        """Mark the directory as empty until `raftkv restore` has loaded the cluster's initial data: before that, no
+        entry can be applied. Raises OSError."""
+        write_file(self.unrestored_file, b"raftkv restore\n")
+
+    def begin_joining(self) -> None:
+        """From now on, every start asks to join the cluster, until `end_joining`. Raises DirectoryFull or OSError."""
+        if not self.joining_file.exists():
+            self.write_running(self.joining_file, b"node.join_addr\n")
+
+    def end_joining(self) -> None:
+        """Stop asking, because this node is a member. If it is removed later, it does not ask again."""
+        if self.joining_file.exists():
+            _remove(self.joining_file)
+
+    def begin_recovery(self) -> None:
+        """From now on, only a recovery can open this directory."""
+        write_file(self.recovery_file, b"raftkv recover --force-new-cluster\n")
+
+    def end_recovery(self) -> None:
+        _remove(self.recovery_file)
+
+    def begin_migration(self, migration: Migration) -> None:
+        """From now on, only `raftkv migrate` can open this directory."""
+        write_file(self.migration_file, _document(migration))
+
+    def end_migration(self, migration: Migration) -> None:
+        """Assign the directory to the new engine."""
+        self.identity.consensus = migration.to
+        self._write_identity()
+        _remove(self.migration_file)
+
+    def clear_engine(self) -> None:
+        """Remove the old engine's files and the log."""
+        for folder in (self.log, self.consensus):
+            shutil.rmtree(folder)
+            folder.mkdir(mode=0o700)
+
+    def prepare_socket(self) -> Path:
+        """Return a free path for the node socket, short even if this directory's path is long, and record it in
+        `run`.
+
+        A node that replaces a dead one gets the same path, so its workers can reconnect.
+        """
+        recorded = self.socket_file.read_text(encoding="utf-8").strip() if self.socket_file.exists() else ""
+        socket = socketdir.reuse(recorded) or socketdir.create(self.run)
+        self._socket = str(socket)
+        if str(socket) != recorded:
+            self.write_running(self.socket_file, os.fsencode(socket) + b"\n")
+        return socket
+
+    def close(self) -> None:
+        """Remove the socket and pid file, then release the lock. May be called twice."""
+        if self._lock is None:
+            return
+        with suppress(OSError):  # a failed disk has been reported already; the next start cleans up
+            if self._socket:
+                socketdir.remove(self._socket)
+                self.socket_file.unlink(missing_ok=True)
+            self.pid_file.unlink(missing_ok=True)
+        self._lock.close()
+        self._lock = None
+
+    def __enter__(self) -> DataDirectory:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _write_identity(self) -> None:
+        write_file(self.identity_file, _document(self.identity))
+
+
+def _document(said: msgspec.Struct) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(said), indent=2) + b"\n"
+
+
+def _remove(mark: Path) -> None:
+    mark.unlink()
+    sync(mark.parent)
+
+
+def read_identity(layout: Layout) -> DirectoryIdentity | None:
+    """Return the directory's identity, or None if no node ever wrote here. Raises DataDirectoryError."""
+    try:
+        data = layout.identity_file.read_bytes()
+    except FileNotFoundError:
+        if layout.holds_data():
+            raise DataDirectoryError(
+                f"data directory {layout.path} holds data but no identity.json, so its owner is unknown; "
+                "restore that file from a copy, or move the directory away and start with an empty one"
+            ) from None
+        return None
+    try:
+        return msgspec.json.decode(data, type=DirectoryIdentity)
+    except msgspec.DecodeError as error:
+        raise DataDirectoryError(
+            f"{layout.identity_file} is damaged ({error}); restore it from a copy, "
+            "or move the directory away and start with an empty one"
+        ) from None
+
+
+def read_migration(layout: Layout) -> Migration | None:
+    """Return the interrupted change of engine, if there is one. Raises DataDirectoryError."""
+    try:
+        return msgspec.json.decode(layout.migration_file.read_bytes(), type=Migration)
+    except FileNotFoundError:
+        return None
+    except msgspec.DecodeError as error:
+        raise DataDirectoryError(
+            f"{layout.migration_file} is damaged ({error}); replace this node (a new node id and an empty data "
+            "directory)"
+        ) from None
+
+
+def _identify(layout: Layout, config: Config) -> DirectoryIdentity:
+    """Return the directory's identity, or a new one for an empty directory. Raises IdentityMismatch if it belongs to
+    another cluster, node or engine."""
+    wanted = DirectoryIdentity(
+        format=FORMAT,
+        directory_id=os.urandom(16).hex(),
+        cluster_id=config.cluster.id,
+        node_id=config.node.id,
+        storage=config.storage.name,
+        consensus=config.consensus.name,
+    )
+    found = read_identity(layout)
+    if found is None:
+        return wanted
+    if found.format != FORMAT:
+        raise IdentityMismatch(
+            f"data directory {layout.path} has format {found.format}, but this release supports format {FORMAT}; "
+            "use the release that wrote it"
+        )
+    for what, there, here in (
+        ("cluster", found.cluster_id, wanted.cluster_id),
+        ("node", found.node_id, wanted.node_id),
+        ("storage", found.storage, wanted.storage),
+        ("consensus", found.consensus, wanted.consensus),
+    ):
+        if there != here and there and here:
+            raise IdentityMismatch(_mismatch(layout, what, there, here))
+    found.directory_id = found.directory_id or wanted.directory_id  # the first release did not write it
+    return found
+
+
+_KEYS: Final = {
+    "cluster": "cluster.id",
+    "node": "node.id",
+    "storage": "storage.use",
+    "consensus": "consensus.use",
+}
+
+
+def _mismatch(layout: Layout, what: str, there: str, here: str) -> str:
+    remedy = f"set {_KEYS[what]} = {there!r} or choose another node.data_dir"
+    if what == "storage":
+        remedy += "; to change the storage engine, use backup and restore"
+    if what == "consensus":
+        remedy += "; to change the consensus engine, use raftkv migrate on a sealed cluster, or backup and restore"
+    return f"data directory {layout.path} belongs to {what} {there!r}, not to {here!r}; {remedy}"

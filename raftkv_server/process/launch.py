@@ -1,0 +1,112 @@
+"""The commands that the supervisor starts, computed once from the resolved configuration.
+
+`prepare` locks the data directory before it writes anything there. The lock is held until `close`, and the node
+inherits its descriptor. `prepare` also writes the resolved configuration for the children to read.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import IO, Final, Protocol
+
+from raftkv_core.config import Config
+from raftkv_core.config.checks import capabilities, check_machine
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_core.registry.files import FILES
+from raftkv_server.process.datadir import LOCK_FD, DirectoryLock, Layout
+from raftkv_server.process.join_credentials import check_join_files
+
+__all__ = ["RESOLVED", "Launch", "Say", "prepare"]
+
+NODE_LABEL: Final = "raftkv_core.node"
+"""An argument that the node ignores. Scripts and test kits of earlier releases find its process by this word."""
+
+RESOLVED: Final = "RAFTKV_RESOLVED"
+"""Environment variable of a transport's processes: the path of the resolved configuration."""
+
+
+class Say(Protocol):
+    """Writes one log line."""
+
+    def __call__(self, level: str, event: str, **fields: object) -> None: ...
+
+
+@dataclass(frozen=True)
+class Launch:
+    """The supervisor's children: their command lines, environment and limits."""
+
+    node: Sequence[str]
+    transports: Sequence[tuple[str, Sequence[str]]]
+    """Name and command line of each transport that has its own processes."""
+    environ: Mapping[str, str]
+    waiting: Collection[str] = ()
+    """Transports that may start together with the node, because they wait for it."""
+    transport_stop_s: float = 30.0
+    """Seconds that transports may take to stop."""
+    stall_s: float = 0.0
+    """Seconds after which a node that is blocked by its disk is killed; 0: never."""
+    lock: DirectoryLock | None = None
+    """The lock of the data directory, which the node inherits."""
+    output: IO[bytes] | None = None
+    """Receives the children's output; None means the output of this process."""
+
+    @property
+    def node_environ(self) -> dict[str, str]:
+        handed_down = {} if self.lock is None else {LOCK_FD: str(self.lock.descriptor)}
+        return {**self.environ, **handed_down}
+
+    @property
+    def node_fds(self) -> tuple[int, ...]:
+        return () if self.lock is None else (self.lock.descriptor,)
+
+    def close(self) -> None:
+        """Release the data directory. Call this after all children have ended."""
+        if self.lock is not None:
+            self.lock.close()
+
+
+def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = None) -> Launch:
+    """Lock the data directory and write the resolved configuration. Raises DirectoryLocked, DirectoryFull, and
+    ConfigError before anything is written."""
+    layout = Layout(config.node.data_dir)
+    if not (config.node.bootstrap or layout.holds_data() or "replicated" in capabilities(config, registry)):
+        raise ConfigError(
+            f"data directory {layout.path} is empty, and the configuration does not start a new cluster; "
+            "set node.bootstrap = true (or BOOTSTRAP=true) once, or correct node.data_dir"
+        )
+    check_join_files(config.node, layout)
+    check_machine(config, registry, prepare=True)
+    transports: list[tuple[str, Sequence[str]]] = []
+    stops_s = [0.0]
+    waiting = []
+    for selected in config.transports:
+        plugin = registry.transport(selected.name)
+        settings = registry.settings(plugin, selected.settings)
+        if plugin.command is not None:
+            transports.append((plugin.name, _safe(plugin.command(settings))))
+            stops_s.append(plugin.stop_s(settings))
+            waiting += [plugin.name] * plugin.waits
+    lock = DirectoryLock.acquire(layout)
+    layout.run.mkdir(mode=0o700, exist_ok=True)
+    layout.write_running(layout.resolved_file, config.to_json())
+    return Launch(
+        node=_safe((sys.executable, "-m", "raftkv_server.node", str(layout.resolved_file), NODE_LABEL)),
+        transports=transports,
+        environ={**os.environ, RESOLVED: str(layout.resolved_file), FILES: ",".join(config.plugin_files)},
+        waiting=waiting,
+        transport_stop_s=max(stops_s),
+        stall_s=config.log.stall_s,
+        lock=lock,
+        output=output,
+    )
+
+
+def _safe(command: Sequence[str]) -> Sequence[str]:
+    """Keep `python -m` from importing modules in the current folder. Python 3.10 has no option for that."""
+    if not hasattr(sys.flags, "safe_path") or tuple(command[:2]) != (sys.executable, "-m"):
+        return command
+    return (command[0], "-P", *command[1:])

@@ -1,0 +1,142 @@
+"""Structured logs on standard error: one line per event, for people (`console`) or programs (`json`).
+
+    configure_logging(config.logging, node="node1")
+    log = get_logger("raftkv.node")
+    log.info("ready", port=8080)
+
+Logs of libraries that use `logging` have the same format. Values of keys that name a secret are masked, and
+tracebacks never show local variables. structlog takes tens of milliseconds to import, so this module imports it on
+first use; the supervisor, which logs only a few lines, does not use it (`process/log_format.py`).
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Mapping, MutableMapping
+from datetime import datetime, timezone
+from typing import TYPE_CHECKING, Any, Final, TextIO
+
+from raftkv_core._util.schema import MASK, is_secret
+from raftkv_server.process.log_format import quoted
+from raftkv_server.process.nonblocking_stderr import keep_writing
+
+if TYPE_CHECKING:
+    from raftkv_core.config import LoggingSettings
+
+__all__ = ["configure_logging", "get_logger", "keep_logging"]
+
+Event = MutableMapping[str, Any]
+
+_COLOURS: Final = {"debug": "2", "info": "32", "warning": "33", "error": "31", "critical": "31;1"}
+_SECRET_HEADERS: Final = frozenset({"authorization", "cookie", "set-cookie", "proxy-authorization"})
+
+
+def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **bound: object) -> None:
+    """Send all logs of this process to `to` (default: standard error). `bound`: fields to add to every line."""
+    import logging  # noqa: PLC0415
+
+    structlog = _structlog()
+
+    def bind(_logger: object, _method: str, event: Event) -> Event:
+        return {**bound, **event}
+
+    stream = to or sys.stderr
+    level: int = getattr(logging, settings.level.upper())
+    shared: list[Any] = [
+        structlog.contextvars.merge_contextvars,
+        structlog.stdlib.add_log_level,
+        structlog.stdlib.add_logger_name,
+        bind,
+        _mask,
+        _stamp,
+    ]
+    handler = logging.StreamHandler(stream)
+    handler.setFormatter(
+        structlog.stdlib.ProcessorFormatter(
+            foreign_pre_chain=shared,
+            processors=[
+                structlog.stdlib.ProcessorFormatter.remove_processors_meta,
+                structlog.processors.format_exc_info,
+                _json_line if settings.format == "json" else _ConsoleLine(colours=stream.isatty()),
+            ],
+        )
+    )
+    root = logging.getLogger()
+    root.handlers[:] = [handler]
+    root.setLevel(level)
+    logging.captureWarnings(True)
+    structlog.configure(
+        processors=[*shared, structlog.stdlib.ProcessorFormatter.wrap_for_formatter],
+        logger_factory=structlog.stdlib.LoggerFactory(),
+        wrapper_class=structlog.make_filtering_bound_logger(level),
+    )
+
+
+def keep_logging() -> None:
+    """Keep this process running when nobody reads its logs. Call it before `configure_logging`."""
+    keep_writing(lambda event, **fields: get_logger("raftkv.log").warning(event, **fields))
+
+
+def get_logger(name: str, **bound: object) -> Any:
+    """Return a structlog logger: `log.info("event", key=value)`; `log.bind(key=value)` adds fields to later lines."""
+    return _structlog().get_logger(name, **bound)
+
+
+def _structlog() -> Any:
+    """Import structlog without rich, which it would import for an unused renderer. That would take three quarters of
+    its import time, in each process of a node."""
+    hidden = {"structlog", "rich"}.isdisjoint(sys.modules)
+    if hidden:
+        sys.modules["rich"] = None  # type: ignore[assignment]  # as if it were not installed
+    try:
+        import structlog  # noqa: PLC0415
+    finally:
+        if hidden:
+            del sys.modules["rich"]
+    return structlog
+
+
+def _stamp(_logger: object, _method: str, event: Event) -> Event:
+    now = datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    first = {"timestamp": now, "level": event.pop("level"), "event": event.pop("event")}
+    return {**first, **event}
+
+
+def _mask(_logger: object, _method: str, event: Event) -> Event:
+    return {key: _masked(key, value) for key, value in event.items()}
+
+
+def _masked(key: str, value: Any) -> Any:
+    if is_secret(key.lower()) or key.lower() in _SECRET_HEADERS:
+        return MASK
+    # structlog's own fields, which are removed later, hold the record and the formatter's state
+    if isinstance(value, Mapping) and not key.startswith("_"):
+        return {inner: _masked(str(inner), item) for inner, item in value.items()}
+    return value
+
+
+def _json_line(_logger: object, _method: str, event: Event) -> str:
+    return json.dumps(event, default=repr)
+
+
+class _ConsoleLine:
+    """Formats lines like the supervisor's (`process/log_format.py`), with colours on a terminal."""
+
+    def __init__(self, *, colours: bool) -> None:
+        self._colours = colours
+
+    def __call__(self, _logger: object, _method: str, event: Event) -> str:
+        level = str(event.pop("level"))
+        exception = event.pop("exception", None)
+        shown = f"[{level:<7}]"
+        if self._colours:
+            shown = f"\x1b[{_COLOURS.get(level, '0')}m{shown}\x1b[0m"
+        parts = [str(event.pop("timestamp")), shown, _one_line(event.pop("event"))]
+        parts += [f"{key}={quoted(value)}" for key, value in event.items()]
+        return " ".join(parts) + (f"\n{exception}" if exception else "")
+
+
+def _one_line(value: object) -> str:
+    """Escape control characters, so that external text cannot start a new line or move the terminal's cursor."""
+    return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in str(value))

@@ -1,0 +1,46 @@
+"""The running Python, and whether it is an optimised build (compiled with profile-guided optimisation).
+
+As a program, this module exits with 0 if so. It uses only the standard library, so that `tools/venv.sh` can check
+interpreters without packages: `python3 -I raftkv_server/process/python_build.py`.
+"""
+
+from __future__ import annotations
+
+import platform
+import sys
+import sysconfig
+from typing import NamedTuple
+
+__all__ = ["PythonBuild", "this_python"]
+
+
+class PythonBuild(NamedTuple):
+    """`str` gives the text for people: `Python 3.13.5, optimised build`."""
+
+    version: str
+    optimised: bool
+
+    def __str__(self) -> str:
+        return f"Python {self.version}, {'' if self.optimised else 'un'}optimised build"
+
+
+def this_python() -> PythonBuild:
+    """Describe the running interpreter."""
+    return PythonBuild(platform.python_version(), _is_optimised())
+
+
+def _is_optimised() -> bool:
+    """Check the build's recorded options. Most optimised builds were configured as such: those of the official
+    images, uv and conda. `make profile-opt` does the same without that option, and leaves the profile's flag among
+    the compiler's. Debian and Ubuntu build that way, then clear every record of that flag, so that extension modules
+    are not compiled with it."""
+    noted = {name: str(value) for name, value in sysconfig.get_config_vars().items()}
+    if "--enable-optimizations" in noted.get("CONFIG_ARGS", ""):
+        return True
+    if use := noted.get("PGO_PROF_USE_FLAG"):
+        return use in noted.get("PY_CFLAGS_NODIST", "")
+    return bool(noted.get("PGO_PROF_GEN_FLAG"))
+
+
+if __name__ == "__main__":
+    sys.exit(not this_python().optimised)

@@ -1,0 +1,434 @@
+"""Delivers changes to the watches of one process.
+
+The node reports which watched ranges changed at which revisions (`node.reads.watched`). The feed reads these changes
+once and passes each to the watches of its key; other watches are not woken, and no compaction concerns them. Watches
+of the same range get the same page object, so a transport can encode it once. A watch reads storage itself until it
+has caught up, and again if it fell too far behind the feed. Early watches also take pages that the node sends ahead
+of storage (`node.reads.watch_fast_path`), and the feed does not read those changes for them again.
+
+    feed = Feed(subscribe, news.hurry)
+    feed.changes = store.changes
+    async for page in feed.follow(after, b"jobs/", b"jobs0", is_patient=True, heartbeat_s=15.0): ...
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Final, Protocol
+
+from raftkv_core.errors import Compacted, Unavailable
+from raftkv_core.values import Change, ChangesPage
+from raftkv_server.reads.pacing import Pacer
+from raftkv_server.reads.position import WatchPosition
+from raftkv_server.reads.ranges import Range, Ranges
+from raftkv_server.reads.revision_notifier import RevisionNews
+from raftkv_server.reads.stretches import Stretch, Stretches
+
+__all__ = ["Feed", "bytes_of"]
+
+PAGE_CHANGES: Final = 100
+"""Limit on changes read in one step of a watch; each may hold a value of the largest size."""
+
+HELD_BYTES: Final = 8 << 20
+"""A watch loses its pages and reads from storage instead if the feed delivered this many bytes after its oldest."""
+
+CHANGE_BYTES: Final = 500
+"""Memory that a change takes in addition to its key and values."""
+
+MATCHES_MAX: Final = 2_000_000
+"""Limit on the changes in the pages of all ranges for one read. Beyond it, watches read at their clients' pace."""
+
+WAKE_COST: Final = 20
+"""The work of waking a watch that then sends a page, in the units of `Pacer`."""
+
+LINGER_S: Final = 1.0
+"""How long a range stays subscribed after its last watch, because a long poll is usually followed by another."""
+
+RETRY_INTERVAL_S: Final = 0.2
+"""Delay before reading storage again when it does not yet show the revision that the node announced."""
+
+
+class ReadChanges(Protocol):
+    """The signature of `Store.changes`."""
+
+    async def __call__(
+        self, after: int, *, start: bytes = b"", end: bytes | None = None, limit: int = 1_000
+    ) -> ChangesPage: ...
+
+
+class _Subscription:
+    """One range that the node is asked to report."""
+
+    __slots__ = ("is_confirmed", "last", "watches")
+
+    def __init__(self) -> None:
+        self.watches: dict[WatchPosition, None] = {}
+        self.is_confirmed = False
+        """The node has confirmed it on the current connection."""
+        self.last: int | None = None
+        """The range has no change above this revision, up to the feed's. None until the first confirmation."""
+
+
+class Feed:
+    """Delivers changes to watches; see the module docstring. It is a `Watcher` of the node's `Watched`, directly or
+    through the node socket."""
+
+    changes: ReadChanges
+    """Reads changes. Set by the store that owns the feed."""
+
+    def __init__(
+        self,
+        subscribe: Callable[[Sequence[Range], Sequence[Range], bool, bool], None],
+        hurry: Callable[[], None],
+        check: Callable[[], object] = lambda: None,
+    ) -> None:
+        """`subscribe(begin, end, is_early, wants_progress)` calls `Watched.subscribe`, which confirms each call with
+        `watching`. `hurry` asks for a storage commit, when a watch did not get an early page. `check` raises
+        Unavailable while the node cannot be reached."""
+        self._subscribe = subscribe
+        self._hurry = hurry
+        self._check = check
+        self._subscriptions: dict[Range, _Subscription] = {}
+        self._ranges = Ranges()
+        """Finds the keys of `_subscriptions` that contain a key."""
+        self._begin: list[Range] = []
+        self._end: list[Range] = []
+        self._questions: list[asyncio.Future[int]] = []
+        """Calls of `progress` that the node has not been asked for yet."""
+        self._asked: deque[tuple[list[Range], list[asyncio.Future[int]]]] = deque()
+        """Calls of `subscribe` without a confirmation, in order."""
+        self._connections = 0
+        self._is_early = False
+        """This process has had an early watch, so new subscriptions ask for early pages."""
+        self._told = 0
+        """The node has reported all watched changes up to this revision."""
+        self._delivered = RevisionNews(check=check)
+        """The feed has delivered all changes up to its revision."""
+        self._ahead = 0
+        """The revision of the newest early page."""
+        self._due = Stretches()
+        self._reading: asyncio.Task[None] | None = None
+        self._handed_bytes = 0
+        self._untaken: dict[WatchPosition, None] = {}
+        """Watches with undelivered pages, roughly ordered by the age of their first page."""
+
+    # ---------------------------------------------------------------- watches
+
+    async def follow(
+        self, after: int, start: bytes, end: bytes | None, *, is_patient: bool, heartbeat_s: float, is_early: bool
+    ) -> AsyncIterator[ChangesPage]:
+        """Yield pages of changes, without end. This is the whole of a watch."""
+        watch = self._join(after, (start, end), is_patient=is_patient, is_early=is_early)
+        try:
+            while True:
+                since = watch.since
+                if not watch.is_live:
+                    page = await self.changes(watch.after, start=start, end=end, limit=PAGE_CHANGES)
+                elif watch.pages:
+                    page = self._take(watch)
+                else:
+                    page = _NOTHING
+                if page.revision > watch.after:
+                    after = watch.after = page.revision
+                    ready = [page]
+                    del page  # the caller can then free the page while its slow client still reads
+                    yield ready.pop()
+                elif watch.since == since and not (watch.is_live and watch.pages):
+                    if not is_patient:
+                        self._check()
+                    if not await watch.woken(heartbeat_s):
+                        after = watch.after = self.quiet_until(watch.after, start=start, end=end)
+                        yield ChangesPage([], after)
+        except Compacted:
+            if watch.after > after:  # say how far nothing was missed
+                yield ChangesPage([], watch.after)
+            raise
+        finally:
+            self._leave(watch, (start, end))
+
+    async def progress(self) -> int:
+        """Implement `Store.progress`."""
+        self._check()
+        question: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._tell_soon()
+        self._questions.append(question)
+        revision = await question
+        await self._delivered.reached(revision)
+        return revision
+
+    def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:
+        """Implement `Store.quiet_until`."""
+        subscription = self._subscriptions.get((start, end))
+        if subscription is None or subscription.last is None or subscription.last > after:
+            return after
+        return max(after, self._delivered.revision)
+
+    def _join(self, after: int, wanted: Range, *, is_patient: bool, is_early: bool) -> WatchPosition:
+        self._is_early |= is_early
+        if (subscription := self._subscriptions.get(wanted)) is None:
+            subscription = self._subscriptions[wanted] = _Subscription()
+            self._ranges.add(wanted)
+            self._tell_soon()
+            self._begin.append(wanted)
+        since = self._told if subscription.is_confirmed else None
+        watch = WatchPosition(after, since, is_patient=is_patient, is_early=is_early)
+        subscription.watches[watch] = None
+        self._hurry_for(watch)
+        return watch
+
+    def _leave(self, watch: WatchPosition, wanted: Range) -> None:
+        watch.close()
+        self._untaken.pop(watch, None)
+        watches = self._subscriptions[wanted].watches
+        del watches[watch]
+        if not watches:
+            asyncio.get_running_loop().call_later(LINGER_S, self._forget, wanted)
+
+    def _forget(self, wanted: Range) -> None:
+        subscription = self._subscriptions.get(wanted)
+        if subscription is None or subscription.watches:
+            return
+        if subscription.is_confirmed:
+            del self._subscriptions[wanted]
+            self._ranges.remove(wanted)
+            self._tell_soon()
+            self._end.append(wanted)
+        else:  # otherwise a confirmation of this subscription could be taken for one of the next
+            asyncio.get_running_loop().call_later(LINGER_S, self._forget, wanted)
+
+    def _take(self, watch: WatchPosition) -> ChangesPage:
+        _handed_bytes, page = watch.pages.popleft()
+        del self._untaken[watch]
+        if watch.pages:
+            self._untaken[watch] = None
+        if page.changes[0].revision > watch.after:
+            return page
+        return ChangesPage([change for change in page.changes if change.revision > watch.after], page.revision)
+
+    def _watches_of(self, wanted: Range) -> list[WatchPosition]:
+        subscription = self._subscriptions.get(wanted)
+        return [] if subscription is None else [*subscription.watches]
+
+    def _all(self) -> list[WatchPosition]:
+        return [watch for subscription in self._subscriptions.values() for watch in subscription.watches]
+
+    # ---------------------------------------------------------------- the node
+
+    def _tell_soon(self) -> None:
+        """Send the subscriptions and questions at the end of this event loop iteration, together with others."""
+        if not self._begin and not self._end and not self._questions:
+            asyncio.get_running_loop().call_soon(self._tell)
+
+    def _tell(self) -> None:
+        begin, self._begin = self._begin, []
+        end, self._end = self._end, []
+        questions, self._questions = self._questions, []
+        self._asked.append((begin, questions))
+        self._subscribe(begin, end, self._is_early, bool(questions))
+
+    def connected(self) -> None:
+        """Subscribe all ranges again, at a node that does not know them yet."""
+        self._asked.clear()
+        self._begin.clear()
+        self._end.clear()
+        self._connections += 1
+        for subscription in self._subscriptions.values():
+            subscription.is_confirmed = False
+        if self._subscriptions:
+            self._asked.append(([*self._subscriptions], []))
+            self._subscribe([*self._subscriptions], [], self._is_early, False)
+
+    def watching(self, revision: int, applied: int) -> None:
+        ranges, questions = self._asked.popleft()
+        unreported = []
+        for wanted in ranges:
+            subscription = self._subscriptions[wanted]
+            subscription.is_confirmed = True
+            if subscription.last is None:
+                subscription.last = revision
+            else:  # it was subscribed on an earlier connection
+                unreported.append(Stretch(wanted, self._told, revision))
+            for watch in subscription.watches:
+                if watch.since is None:
+                    watch.since = revision
+                    watch.wake()
+        self.changed(revision, unreported)
+        for question in questions:
+            if not question.done():
+                question.set_result(applied)
+
+    def changed(self, revision: int, stretches: Sequence[Stretch]) -> None:
+        self._told = revision
+        for stretch in stretches:
+            self._due.add(stretch)
+        if self._reading is not None:
+            return
+        if self._due:  # also changes that could not be read while the node was down
+            self._reading = asyncio.get_running_loop().create_task(self._read())
+        else:
+            self._delivered.announce(revision)
+
+    def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
+        self._ahead = page.revision
+        self._handed_bytes += sum(map(bytes_of, page.changes))
+        follows_on = after <= self._delivered.revision
+        for watch in self._watches_of(wanted):
+            if watch.is_early and watch.is_live and (follows_on or not watch.needs(after)):
+                self._queue(watch, page)
+            else:
+                self._hurry_for(watch)
+        self._let_go()
+
+    def _hurry_for(self, watch: WatchPosition) -> None:
+        """Ask for a commit if the watch may lack an early page, because the node does not hurry with those."""
+        if self._ahead > max(watch.after, self._told):
+            self._hurry()
+
+    def fail(self, error: Exception, *, also_patient: bool = True) -> None:
+        """End all waits with the error."""
+        waiters: list[asyncio.Future[int] | asyncio.Future[bool] | None] = [*self._questions]
+        waiters += [question for _ranges, questions in self._asked for question in questions]
+        waiters += [watch.waiter for watch in self._all() if also_patient or not watch.is_patient]
+        for waiter in waiters:
+            if waiter is not None and not waiter.done():
+                waiter.set_exception(error)
+        self._delivered.fail(error)
+
+    def close(self) -> None:
+        if self._reading is not None:
+            self._reading.cancel()
+
+    # ---------------------------------------------------------------- changes
+
+    async def _read(self) -> None:
+        try:
+            while stretches := self._due.take(revision := self._told):
+                connections = self._connections
+                try:
+                    await self._hand_on(stretches, revision)
+                except Unavailable:  # the node cannot be reached: these changes are read once it is back
+                    for stretch in stretches:
+                        self._due.add(stretch)
+                    return
+                if connections == self._connections:  # a restarted node may be behind, and report more up to there
+                    self._delivered.announce(revision)
+            self._delivered.announce(self._told)
+        finally:
+            self._reading = None
+
+    async def _hand_on(self, stretches: Sequence[Stretch], revision: int) -> None:
+        """Deliver the changes of the stretches, which end at `revision` or before. Raises Unavailable."""
+        pacer, needed = Pacer(), []
+        for stretch in stretches:
+            if any(watch.needs(stretch.last) for watch in self._watches_of(stretch.wanted)):
+                needed.append(stretch)
+            else:
+                self._note_change(stretch.wanted, stretch.last)
+            if pacer.is_due(3):
+                await asyncio.sleep(0)
+        if not needed:
+            return
+        after, last = min([each.after for each in needed]), max([each.last for each in needed])
+        ranges = {each.wanted for each in needed}
+        start, ends = min([each[0] for each in ranges]), [each[1] for each in ranges]
+        end = None if None in ends else max([each for each in ends if each is not None])
+        while after < last:
+            try:
+                page = await self.changes(after, start=start, end=end, limit=PAGE_CHANGES)
+            except Exception as error:  # noqa: BLE001 - each watch will meet the error itself and report it
+                self._check()
+                page = ChangesPage([], (error.compacted or revision) if isinstance(error, Compacted) else revision)
+                await self._pass_over(needed, after, page.revision, pacer)
+            if page.revision <= after:  # storage is being replaced
+                await asyncio.sleep(RETRY_INTERVAL_S)
+                continue
+            reached = min(page.revision, revision)  # above `revision`, other ranges may have changed
+            if not await self._distribute(page.changes, ranges, reached, pacer):
+                await self._pass_over(needed, after, reached, pacer)
+            after = reached
+
+    async def _distribute(self, changes: Sequence[Change], ranges: set[Range], revision: int, pacer: Pacer) -> bool:
+        """Queue the changes up to `revision` for the watches of `ranges`. Returns False, and queues nothing, if that
+        would take too much memory."""
+        found: dict[Range, list[Change]] = {}
+        size = matches = 0
+        for change in changes:
+            if change.revision > revision:
+                break
+            holding = self._ranges.of(change.key)
+            for wanted in holding:
+                if wanted in ranges:
+                    found.setdefault(wanted, []).append(change)
+            size += bytes_of(change) if holding else 0
+            matches += len(holding)
+            if matches > MATCHES_MAX:
+                return False
+            if pacer.is_due(2 + len(holding)):
+                await asyncio.sleep(0)
+        self._handed_bytes += size
+        for wanted, some in found.items():
+            page, last = ChangesPage(some, revision), some[-1].revision
+            self._note_change(wanted, last)
+            for watch in self._watches_of(wanted):
+                if watch.needs(last):
+                    self._queue(watch, page)
+                    if pacer.is_due(WAKE_COST):
+                        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # prompt watches take their pages
+        self._let_go()
+        return True
+
+    async def _pass_over(self, stretches: Sequence[Stretch], after: int, revision: int, pacer: Pacer) -> None:
+        """Skip the revisions above `after` up to `revision`. Watches that need a change among them read for
+        themselves; for the others nothing changes."""
+        for wanted, before, last in stretches:
+            low, high = max(before, after), min(last, revision)
+            if low < high:
+                self._note_change(wanted, high)
+                for watch in self._watches_of(wanted):
+                    if watch.needs(high):
+                        self._miss(watch, low)
+                    if pacer.is_due(WAKE_COST):
+                        await asyncio.sleep(0)
+
+    def _note_change(self, wanted: Range, revision: int) -> None:
+        subscription = self._subscriptions.get(wanted)
+        if subscription is not None and subscription.last is not None:
+            subscription.last = max(subscription.last, revision)
+
+    def _queue(self, watch: WatchPosition, page: ChangesPage) -> None:
+        watch.pages.append((self._handed_bytes, page))
+        watch.queued = page.revision
+        self._untaken[watch] = None
+        watch.wake()
+
+    def _let_go(self) -> None:
+        """Drop the pages of watches that are too far behind."""
+        while self._untaken:
+            watch = next(iter(self._untaken))
+            if self._handed_bytes - watch.pages[0][0] <= HELD_BYTES:
+                return
+            self._miss(watch, watch.after)
+
+    def _miss(self, watch: WatchPosition, quiet_until: int) -> None:
+        """Make the watch read storage itself, up to all that the node has reported. Apart from its pages, it lacks
+        nothing up to `quiet_until`."""
+        if watch.is_live:
+            watch.after = max(watch.after, watch.pages[0][1].changes[0].revision - 1 if watch.pages else quiet_until)
+        watch.since = max(watch.since or 0, self._told)
+        watch.pages.clear()
+        watch.queued = 0
+        self._untaken.pop(watch, None)
+        self._hurry_for(watch)
+        watch.wake()
+
+
+_NOTHING: Final = ChangesPage([], -1)
+
+
+def bytes_of(change: Change) -> int:
+    """Estimate the memory that a change takes."""
+    _revision, _sub, key, record, previous = change
+    return CHANGE_BYTES + len(key) + (len(record.value) if record else 0) + (len(previous.value) if previous else 0)

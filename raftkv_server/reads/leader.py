@@ -1,0 +1,72 @@
+"""Tells watches and other waits when their node has lost its leader.
+
+A node that is cut off from its peers still answers clients, but applies nothing, so its watches would look like "no
+change". The node follows its engine's reports with `LeaderTimer`, and pushes the state to each worker's monitor.
+
+    with store.leader_monitor().guard():      # raises Unavailable (`no_leader`) once the node is cut off
+        page = await anext(pages)
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from raftkv_core.errors import Unavailable
+from raftkv_core.interfaces.consensus import Role
+from raftkv_core.values import LeaderState
+from raftkv_server._util.guards import Guard
+
+__all__ = ["LeaderTimer", "Monitor"]
+
+CUT_OFF_S: Final = 3.0
+"""A node without a leader for this long counts as cut off. An election takes a fraction of it."""
+
+
+class Monitor:
+    """The `LeaderMonitor` of a store."""
+
+    def __init__(self) -> None:
+        self.state = LeaderState.PRESENT
+        self._guards: set[Guard] = set()
+
+    def update(self, state: LeaderState) -> None:
+        """Set the state, and interrupt all guarded blocks if the node is cut off."""
+        self.state = state
+        if state is LeaderState.CUT_OFF:
+            for guard in [*self._guards]:
+                guard.review()
+
+    def require_leader(self) -> None:
+        if self.state is not LeaderState.PRESENT:
+            raise Unavailable("this node has no leader; use another node, or retry later", code="no_leader")
+
+    def raise_if_cut_off(self) -> None:
+        if self.state is LeaderState.CUT_OFF:
+            self.require_leader()
+
+    def guard(self) -> Guard:
+        return Guard(self.raise_if_cut_off, self._guards)
+
+
+class LeaderTimer:
+    """Derives the state from the roles that the consensus engine reports."""
+
+    def __init__(self, publish: Callable[[LeaderState], None]) -> None:
+        self._publish = publish
+        self._had_leader = False
+        self._timer: asyncio.TimerHandle | None = None
+        """Set for as long as there is no leader."""
+
+    def on_role(self, role: Role, leader: str | None) -> None:
+        """A node that starts or stops says nothing about its cluster's leader, so only the timeout applies to it."""
+        if leader is not None:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._had_leader, self._timer = True, None
+            self._publish(LeaderState.PRESENT)
+        elif self._timer is None and (self._had_leader or role != "starting"):
+            self._timer = asyncio.get_running_loop().call_later(CUT_OFF_S, self._publish, LeaderState.CUT_OFF)
+            if self._had_leader and role not in ("starting", "stopped"):
+                self._publish(LeaderState.ELECTION)

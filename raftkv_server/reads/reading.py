@@ -1,0 +1,304 @@
+"""Runs reads on storage snapshots, in the node's process and in workers.
+
+A read that must be fresh waits for a barrier, and one read transaction then serves all reads that wait for the same
+barrier. The transaction must have reached the barrier's index. If it has not, because a stream was installed and this
+process still has the old store open, the store is reopened once.
+
+A stale read with a staleness limit is served at once if the newest barrier of this process is recent enough.
+Otherwise it waits for a new barrier, from which later reads benefit.
+
+Reads that may take long (old revisions, large pages) continue in a thread (`slow_reads`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, Final, Protocol, TypeVar
+
+from raftkv_core.errors import RequestError, StorageError, Unavailable, node_stopping
+from raftkv_core.interfaces.consensus import Level
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_core.interfaces.transport import ReadInfo
+from raftkv_server._util.deadlines import Deadlines
+from raftkv_server.fsm.storage.meta import State, read_state
+from raftkv_server.reads.revision_notifier import RevisionNews
+from raftkv_server.reads.slow_reads import SlowReads, behind
+
+__all__ = ["Reading", "Snapshots", "copy_error"]
+
+ROUNDS_MAX: Final = 2
+"""Limit on barriers in flight per level. The second gathers the readers that arrive after the first began."""
+
+ResultT = TypeVar("ResultT")
+ReadFunction = Callable[[ReadTransaction], Any]
+_Read = tuple[ReadFunction, float, asyncio.Future[tuple[Any, State]]]
+"""A waiting read: its function, its deadline and its future."""
+
+
+class Snapshots(Protocol):
+    """Opens read transactions."""
+
+    def read(self) -> ReadTransaction:
+        """Begin a read transaction on this thread, for immediate use. Raises Unavailable or StorageError."""
+
+    def hold(self) -> AbstractContextManager[Callable[[], ReadTransaction]]:
+        """Return a function that begins read transactions in a thread. The store stays open inside the `with`
+        block."""
+
+    def reopen(self) -> None:
+        """Open a newer store if there is one, because the current one is too old."""
+
+
+class Reading:
+    """Runs read functions at the requested consistency level."""
+
+    def __init__(
+        self,
+        snapshots: Snapshots,
+        barrier: Callable[[Level, float], asyncio.Future[int]],
+        news: RevisionNews,
+        acknowledged: Callable[[], int] = lambda: 0,
+    ) -> None:
+        """`acknowledged()` returns the index that a linearizable read must see, if that is known without a barrier;
+        otherwise 0."""
+        self._acknowledged = acknowledged
+        self._loop = asyncio.get_running_loop()
+        self._snapshots = snapshots
+        self._barrier = barrier
+        self._news = news
+        self._deadlines = Deadlines(self._loop)
+        self._gathered: dict[Level, list[_Read]] = {}
+        self._rounds: dict[Level, int] = {}
+        self._scheduled: set[Level] = set()
+        self._reaching: set[asyncio.Future[int]] = set()
+        self._slow = SlowReads(snapshots.hold)
+        self._closed = False
+        self._kept: tuple[ReadTransaction, State] | None = None
+        self._known = (float("-inf"), 0)
+        """Start time of the newest confirmed barrier, and its index. A read that sees this index is no staler than
+        the time since then."""
+
+    def now(self, function: Callable[[ReadTransaction], ResultT]) -> tuple[ResultT, State]:
+        """Run a quick, stale read."""
+        self._check_open()
+        with self._snapshots.read() as txn:
+            return function(txn), read_state(txn)
+
+    def at_once(self, function: Callable[[ReadTransaction], ResultT], level: Level) -> tuple[ResultT, State] | None:
+        """Run a quick read at `level` if that is possible without a barrier; otherwise return None."""
+        index = self._acknowledged() if level == "linearizable" else 0
+        if not index or self._closed:  # a barrier must confirm the read
+            return None
+        txn, state = self._keep(index)
+        return None if state.index < index else (function(txn), state)
+
+    def _keep(self, index: int) -> tuple[ReadTransaction, State]:
+        """Return a snapshot that all reads of this loop iteration share, because opening one costs more than a read.
+        It is renewed if it has not reached `index`."""
+        if self._kept is None:
+            self._loop.call_soon(self._loop.call_soon, self.let_go)  # after the waiting readers have answered
+        elif self._kept[1].index >= index:
+            return self._kept
+        else:
+            self.let_go()
+        txn = self._snapshots.read()
+        self._kept = txn, read_state(txn)
+        return self._kept
+
+    def let_go(self) -> None:
+        """Close the shared snapshot, so that the next read opens a new one."""
+        kept, self._kept = self._kept, None
+        if kept is not None:
+            kept[0].close()
+
+    async def run(
+        self,
+        function: Callable[[ReadTransaction], ResultT],
+        *,
+        level: Level,
+        min_revision: int | None,
+        timeout_s: float,
+        max_lag_s: float | None = None,
+        slow: bool = False,
+        whole_range: bool = False,
+    ) -> tuple[ResultT, ReadInfo]:
+        """Run `function` on a snapshot that is fresh enough. Returns its result, and which snapshot it was.
+
+        `max_lag_s` limits a stale read: the snapshot contains everything acknowledged longer ago than that. Set
+        `slow` if the read may take long, and also `whole_range` if its time grows with the size of the range. Raises
+        the errors of `function`, and Unavailable if there is no such snapshot in time.
+        """
+        self._check_open()
+        deadline = self._loop.time() + timeout_s
+        first: ReadFunction = _nothing if slow else function
+        if level == "stale" and max_lag_s is not None:
+            result, state = await self._not_behind(first, max_lag_s, timeout_s)
+        elif level == "stale":
+            result, state = self.now(first)
+        else:
+            result, state = self.at_once(first, level) or await self.after_barrier(first, level, timeout_s)
+        while min_revision is not None and state.revision < min_revision:
+            await self._wait_for(min_revision, deadline)
+            result, state = self.now(first)
+        if slow:
+            result, state = await self._slow.run(
+                function, index=state.index, deadline=deadline, whole_range=whole_range
+            )
+        return result, ReadInfo(level, state.revision, state.index)
+
+    async def _not_behind(
+        self, function: Callable[[ReadTransaction], ResultT], max_lag_s: float, timeout_s: float
+    ) -> tuple[ResultT, State]:
+        began, index = self._known
+        if _boottime() - began > max_lag_s:
+            try:
+                return await self.after_barrier(function, "linearizable", timeout_s)
+            except Unavailable as error:
+                raise Unavailable(
+                    f"this node cannot confirm that it is at most {max_lag_s * 1_000:g} ms behind: {error}; allow a "
+                    "longer max_lag_ms, leave it out, or ask another node",
+                    code="too_far_behind",
+                ) from error
+        txn, state = self._fresh(index)
+        return function(txn), state
+
+    async def in_thread(self, function: Callable[[ReadTransaction], ResultT]) -> ResultT:
+        """Run a stale read that may take a while."""
+        self._check_open()
+        result, _state = await self._slow.run(function)
+        return result
+
+    async def close(self) -> None:
+        """Fail all waiting reads."""
+        self._closed = True
+        self.let_go()
+        for reached in list(self._reaching):
+            reached.cancel()
+        for reads in self._gathered.values():
+            _fail(reads, node_stopping())
+        self._deadlines.close()
+        await self._slow.close()
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise node_stopping()
+
+    async def _wait_for(self, revision: int, deadline: float) -> None:
+        def too_late(_waiter: asyncio.Future[Any]) -> Unavailable:
+            return Unavailable(
+                f"revision {revision} did not become visible on this node in time; retry later",
+                code="revision_not_reached",
+            )
+
+        # Not `asyncio.wait_for`: before Python 3.12 it may lose a cancellation, and a cancelled watch would go on.
+        await self._news.reached(revision, lambda waiter: self._deadlines.watch((deadline, waiter, too_late)))
+
+    # ---------------------------------------------------------------- rounds
+
+    def after_barrier(
+        self, function: Callable[[ReadTransaction], ResultT], level: Level, timeout_s: float
+    ) -> asyncio.Future[tuple[ResultT, State]]:
+        """Run `function` on a snapshot that is as fresh as `level`. Returns its result and the snapshot's state. A
+        shorter `run`, without its options."""
+        self._check_open()
+        deadline = self._loop.time() + timeout_s
+        future: asyncio.Future[tuple[ResultT, State]] = self._loop.create_future()
+        self._deadlines.watch((deadline, future, _too_late))
+        self._gathered.setdefault(level, []).append((function, deadline, future))
+        self._begin_soon(level)
+        return future
+
+    def _begin_soon(self, level: Level) -> None:
+        """Begin a barrier at the end of this loop iteration, so that all its readers share it."""
+        if level not in self._scheduled and self._rounds.get(level, 0) < ROUNDS_MAX and self._gathered.get(level):
+            self._scheduled.add(level)
+            self._loop.call_soon(self._begin, level)
+
+    def _begin(self, level: Level) -> None:
+        """Begin a barrier. This is a callback, because a task would start one loop iteration later."""
+        self._scheduled.discard(level)
+        reads = self._gathered.pop(level, None)
+        if not reads:
+            return
+        patience = max([deadline for _function, deadline, _future in reads]) - self._loop.time()
+        began = _boottime()
+        try:
+            reached = self._barrier(level, max(0.001, patience))
+        except RequestError as error:
+            _fail(reads, error)
+            return
+        self._rounds[level] = self._rounds.get(level, 0) + 1
+        self._reaching.add(reached)
+        reached.add_done_callback(partial(self._reached, level, reads, began))
+
+    def _reached(self, level: Level, reads: list[_Read], began: float, reached: asyncio.Future[int]) -> None:
+        self._reaching.discard(reached)
+        self._rounds[level] -= 1
+        self._begin_soon(level)
+        if reached.cancelled():
+            _fail(reads, node_stopping())
+        elif (error := reached.exception()) is None:
+            if level == "linearizable":  # a lease depends on clocks, and this must hold without them
+                self._known = max(self._known, (began, reached.result()))
+            self._serve(reads, reached.result())
+        else:
+            assert isinstance(error, RequestError), error
+            _fail(reads, error)
+
+    def _serve(self, reads: list[_Read], index: int) -> None:
+        try:
+            txn, state = self._fresh(index)
+        except (RequestError, StorageError) as error:
+            _fail(reads, error)
+            return
+        for function, _deadline, future in reads:
+            if future.done():
+                continue
+            try:
+                future.set_result((function(txn), state))
+            except Exception as error:  # noqa: BLE001 - the error belongs to this reader
+                future.set_exception(error)
+
+    def _fresh(self, index: int) -> tuple[ReadTransaction, State]:
+        """Return a shared snapshot that has reached `index`, for use in this loop iteration."""
+        txn, state = self._keep(index)
+        if state.index < index:
+            self.let_go()
+            self._snapshots.reopen()
+            txn, state = self._keep(index)
+        if state.index < index:
+            raise behind(index, state.index)
+        return txn, state
+
+
+def _nothing(_txn: ReadTransaction) -> None:
+    """Do nothing, for reads that only need a fresh snapshot."""
+
+
+def _boottime() -> float:
+    """Return seconds of a clock that continues while the machine is suspended."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def copy_error(error: Exception) -> Exception:
+    """Copy an exception. Each waiter gets its own, because an exception raised in several tasks collects all their
+    tracebacks."""
+    if isinstance(error, RequestError):
+        copy = type(error)(str(error))
+        vars(copy).update(vars(error))
+        return copy
+    return type(error)(*error.args)
+
+
+def _fail(reads: list[_Read], error: Exception) -> None:
+    for _function, _deadline, future in reads:
+        if not future.done():
+            future.set_exception(copy_error(error))
+
+
+def _too_late(_future: asyncio.Future[Any]) -> Unavailable:
+    return Unavailable("the read could not be confirmed in time: no leader or no quorum; retry, or use a stale read")

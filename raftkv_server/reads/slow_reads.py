@@ -1,0 +1,174 @@
+"""Runs long reads in threads, each in its own transaction, and only while a caller waits for them.
+
+A scan cannot be stopped from outside, so its transaction checks regularly whether the result is still wanted. Reads
+of whole ranges, whose time grows with the range, have their own thread, so that pages never wait behind them.
+While that thread is busy, such a read first runs as a page, and joins the queue only if its range proves to be large.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, suppress
+from functools import partial
+from math import inf
+from typing import Any, Final, TypeVar
+
+from raftkv_core.errors import Overloaded, Unavailable, node_stopping
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server.fsm.storage.meta import State, read_state
+
+__all__ = ["SlowReads", "behind"]
+
+PAGE_THREADS: Final = 2
+RANGE_THREADS: Final = 1
+
+CHECK_EVERY_ROWS: Final = 256
+TRIAL_ROWS_MAX: Final = 1_024
+"""Rows that a read of a whole range may examine in a thread for pages."""
+
+ResultT = TypeVar("ResultT")
+Hold = Callable[[], AbstractContextManager[Callable[[], ReadTransaction]]]
+
+
+class SlowReads:
+    """Runs read functions until they finish, time out or lose their caller."""
+
+    def __init__(self, hold: Hold) -> None:
+        """`hold` is that of `Snapshots`."""
+        self._loop = asyncio.get_running_loop()
+        self._hold = hold
+        self._pages = ThreadPoolExecutor(PAGE_THREADS, thread_name_prefix="raftkv-read")
+        self._ranges = ThreadPoolExecutor(RANGE_THREADS, thread_name_prefix="raftkv-range")
+        self._range_reads = 0
+        """Reads that run in the thread for ranges, or wait for it."""
+        self._under_way: dict[asyncio.Task[Any], _Work] = {}
+
+    async def run(
+        self,
+        function: Callable[[ReadTransaction], ResultT],
+        *,
+        index: int = 0,
+        deadline: float | None = None,
+        whole_range: bool = False,
+    ) -> tuple[ResultT, State]:
+        """Run `function` on a snapshot that has reached `index`. Returns its result and the snapshot's state.
+
+        `deadline` is in event loop time. Raises the errors of `function`, Overloaded if the read timed out before it
+        began, and Unavailable if it timed out while running.
+        """
+        work = _Work()
+        in_threads = partial(self._work, work, function, index)
+        task = self._loop.create_task(self._whole_range(work, in_threads) if whole_range else in_threads(self._pages))
+        self._under_way[task] = work
+        task.add_done_callback(self._ended)
+        try:
+            await asyncio.wait({task}, timeout=None if deadline is None else max(0.0, deadline - self._loop.time()))
+        finally:
+            work.is_wanted = False
+        if task.done():
+            return task.result()
+        if work.has_begun:
+            raise Unavailable(
+                "the read did not finish in time: request less at once, or allow more time", code="read_too_long"
+            )
+        raise Overloaded("the read did not start in time, because other long reads were running; retry later")
+
+    async def close(self) -> None:
+        """Stop all running reads. Their callers get Unavailable."""
+        for work in self._under_way.values():
+            work.is_wanted = False
+        await asyncio.gather(*self._under_way, return_exceptions=True)
+        for threads in (self._pages, self._ranges):
+            await self._loop.run_in_executor(None, threads.shutdown)
+
+    def _ended(self, task: asyncio.Task[Any]) -> None:
+        del self._under_way[task]
+        if not task.cancelled():
+            task.exception()  # marks the exception as retrieved, in case the caller is gone
+
+    async def _whole_range(
+        self, work: _Work, in_threads: Callable[[ThreadPoolExecutor], Awaitable[ResultT]]
+    ) -> ResultT:
+        if self._range_reads >= RANGE_THREADS:
+            work.rows_left = TRIAL_ROWS_MAX
+            with suppress(_TooLong):
+                return await in_threads(self._pages)
+            work.rows_left, work.has_begun = inf, False
+        self._range_reads += 1
+        try:
+            return await in_threads(self._ranges)
+        finally:
+            self._range_reads -= 1
+
+    async def _work(
+        self, work: _Work, function: Callable[[ReadTransaction], ResultT], index: int, threads: ThreadPoolExecutor
+    ) -> tuple[ResultT, State]:
+        """Run the function in a thread. This task outlives its caller, because the thread may still be reading the
+        held store."""
+        with self._hold() as read:
+
+            def in_thread() -> tuple[ResultT, State]:
+                work.check(0)
+                work.has_begun = True
+                with read() as txn:
+                    state = read_state(txn)
+                    if state.index < index:
+                        raise behind(index, state.index)
+                    return function(_Watched(txn, work)), state
+
+            return await self._loop.run_in_executor(threads, in_thread)
+
+
+class _TooLong(Exception):
+    """Ends the trial of a read that has examined too many rows."""
+
+
+class _Work:
+    """State that the event loop and a thread share about one read."""
+
+    __slots__ = ("has_begun", "is_wanted", "rows_left")
+
+    def __init__(self) -> None:
+        self.has_begun = False
+        self.is_wanted = True
+        self.rows_left = inf
+
+    def check(self, rows: int) -> None:
+        """Count examined rows. Raise if they are too many, or if the result is no longer wanted; a caller that still
+        waits sees that only when the node is stopping."""
+        if not self.is_wanted:
+            raise node_stopping()
+        self.rows_left -= rows
+        if self.rows_left < 0:
+            raise _TooLong
+
+
+class _Watched(ReadTransaction):
+    """A transaction that ends the read once its result is no longer wanted."""
+
+    def __init__(self, txn: ReadTransaction, work: _Work) -> None:
+        self._txn = txn
+        self._work = work
+
+    def get(self, table: str, key: bytes) -> bytes | None:
+        self._work.check(1)
+        return self._txn.get(table, key)
+
+    def scan(self, *table_and_range: Any, **options: Any) -> Iterator[tuple[bytes, bytes]]:
+        self._work.check(1)
+        for number, row in enumerate(self._txn.scan(*table_and_range, **options), 1):
+            if number % CHECK_EVERY_ROWS == 0:
+                self._work.check(CHECK_EVERY_ROWS)
+            yield row
+
+    def close(self) -> None:
+        self._txn.close()
+
+
+def behind(wanted: int, shown: int) -> Unavailable:
+    """Make the error for storage that has not reached the log index a read must see."""
+    return Unavailable(
+        f"storage has reached log index {shown}, but the read needs {wanted}; retry", code="storage_behind"
+    )

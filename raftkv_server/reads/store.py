@@ -1,0 +1,220 @@
+"""The reading half of a `Store`: keys, ranges, transactions without writes, leases, changes and watches.
+
+Subclasses add commands and everything else that the node must do: the node's own store (`raftkv_server.node.store`),
+and that of a worker that reads storage itself (`raftkv_server.frontend.worker`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from functools import partial
+from typing import Final
+
+from raftkv_core.commands.arguments import check_bound, check_key
+from raftkv_core.errors import InvalidRequest
+from raftkv_core.interfaces.consensus import Level
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo, Record
+from raftkv_core.values import Outcome
+from raftkv_server.fsm.keys.query import Query
+from raftkv_server.fsm.storage import reads
+from raftkv_server.reads.feed import Feed
+from raftkv_server.reads.reading import Reading
+
+__all__ = ["ReadingStore"]
+
+QUICK_ROWS: Final = 128
+"""Pages with more rows, or with more changes to search, are read in a thread."""
+
+
+class ReadingStore:
+    """Implements the reading half of a `Store` with `Reading`."""
+
+    def __init__(self, reading: Reading, feed: Feed, *, timeout_s: float) -> None:
+        """`timeout_s` applies to requests without their own timeout."""
+        self._reading = reading
+        self._feed = feed
+        feed.changes = self.changes
+        self.progress = feed.progress
+        self.quiet_until = feed.quiet_until
+        self._timeout_s = timeout_s
+
+    async def get(
+        self,
+        key: bytes,
+        *,
+        level: Level = "linearizable",
+        revision: int | None = None,
+        min_revision: int | None = None,
+        max_lag_s: float | None = None,
+        timeout_s: float | None = None,
+    ) -> tuple[Record | None, ReadInfo]:
+        check_key(key)
+        if revision is None and min_revision is None and max_lag_s is None:
+            newest = partial(reads.get, key=key)
+            if level == "stale":
+                record, state = self._reading.now(newest)
+            else:
+                record, state = self._reading.at_once(newest, level) or await self._reading.after_barrier(
+                    newest, level, self._patience(timeout_s)
+                )
+            return record, ReadInfo(level, state.revision, state.index)
+        return await self._reading.run(
+            lambda txn: reads.get(txn, key, revision),
+            level=level,
+            min_revision=min_revision,
+            max_lag_s=max_lag_s,
+            timeout_s=self._patience(timeout_s),
+            slow=revision is not None,
+        )
+
+    async def get_many(
+        self, keys: Sequence[bytes], *, level: Level = "linearizable", timeout_s: float | None = None
+    ) -> tuple[list[Record | None], ReadInfo]:
+        for key in keys:
+            check_key(key)
+        return await self._reading.run(
+            lambda txn: [reads.get(txn, key, None) for key in keys],
+            level=level,
+            min_revision=None,
+            timeout_s=self._patience(timeout_s),
+            slow=len(keys) > QUICK_ROWS,
+        )
+
+    async def range(
+        self,
+        start: bytes,
+        end: bytes | None,
+        *,
+        level: Level = "linearizable",
+        revision: int | None = None,
+        min_revision: int | None = None,
+        max_lag_s: float | None = None,
+        limit: int = 100,
+        keys_only: bool = False,
+        count: bool = False,
+        reverse: bool = False,
+        timeout_s: float | None = None,
+    ) -> Range:
+        _check_bounds(start, end)
+        _check_limit(limit)
+        counts = count and (revision is not None or start != b"" or end is not None)  # for all keys it is stored
+        (rows, more, total), info = await self._reading.run(
+            lambda txn: reads.range_rows(
+                txn, start, end, revision=revision, limit=limit, keys_only=keys_only, count=count, reverse=reverse
+            ),
+            level=level,
+            min_revision=min_revision,
+            max_lag_s=max_lag_s,
+            timeout_s=self._patience(timeout_s),
+            slow=revision is not None or counts or limit > QUICK_ROWS,
+            whole_range=counts,
+        )
+        return Range(rows, more, total, info)
+
+    async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        query, loop = Query(command), asyncio.get_running_loop()
+        timeout_s = self._patience(timeout_s)
+        deadline = loop.time() + timeout_s
+        quick, info = await self._reading.run(
+            lambda txn: query.answer_if_quick(txn, QUICK_ROWS),
+            level="linearizable",
+            min_revision=None,
+            timeout_s=timeout_s,
+        )
+        if quick is not None:
+            return quick
+        outcome, _info = await self._reading.run(
+            query.answer,
+            level="stale",
+            min_revision=info.revision,
+            timeout_s=deadline - loop.time(),
+            slow=True,
+            whole_range=True,
+        )
+        return outcome
+
+    async def lease(
+        self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None
+    ) -> tuple[Lease | None, ReadInfo]:
+        _check_lease(lease)
+        found, info = await self._leases(lease, 1, level, timeout_s, keys=True, owner=owner)
+        return (found[0] if found else None), info
+
+    async def leases(
+        self,
+        first: int = 1,
+        *,
+        limit: int = 100,
+        level: Level = "linearizable",
+        timeout_s: float | None = None,
+        owner: str | None = None,
+    ) -> tuple[list[Lease], ReadInfo]:
+        _check_lease(first)
+        _check_limit(limit)
+        return await self._leases(first, limit, level, timeout_s, keys=False, owner=owner)
+
+    async def _leases(
+        self, first: int, limit: int, level: Level, timeout_s: float | None, *, keys: bool, owner: str | None
+    ) -> tuple[list[Lease], ReadInfo]:
+        return await self._reading.run(
+            lambda txn: reads.leases(txn, first, limit, keys=keys, owner=owner),
+            level=level,
+            min_revision=None,
+            timeout_s=self._patience(timeout_s),
+            slow=keys or limit > QUICK_ROWS or owner is not None,
+            whole_range=owner is not None and not keys,
+        )
+
+    async def changes(
+        self,
+        after: int,
+        *,
+        start: bytes = b"",
+        end: bytes | None = None,
+        limit: int = 1_000,
+        from_compacted: bool = False,
+    ) -> ChangesPage:
+        _check_bounds(start, end)
+        if limit < 1:
+            raise InvalidRequest(f"the limit must be at least 1, not {limit}", code="bad_limit")
+
+        def page(txn: ReadTransaction) -> ChangesPage:
+            return reads.changes(txn, after, start, end, limit, from_compacted=from_compacted)
+
+        def page_if_quick(txn: ReadTransaction) -> ChangesPage | None:
+            return page(txn) if reads.has_few_changes(txn, after, QUICK_ROWS) else None
+
+        quick, _state = self._reading.now(page_if_quick)
+        return quick if quick is not None else await self._reading.in_thread(page)
+
+    def watch(
+        self,
+        after: int,
+        *,
+        start: bytes = b"",
+        end: bytes | None = None,
+        is_patient: bool = True,
+        heartbeat_s: float = 15.0,
+        is_early: bool = False,
+    ) -> AsyncIterator[ChangesPage]:
+        return self._feed.follow(after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s, is_early=is_early)
+
+    def _patience(self, timeout_s: float | None) -> float:
+        return self._timeout_s if timeout_s is None else timeout_s
+
+
+def _check_lease(lease: int) -> None:
+    if not 0 < lease < 1 << 63:
+        raise InvalidRequest(f"a lease id must be between 1 and 2**63 - 1, not {lease}", code="bad_lease")
+
+
+def _check_limit(limit: int) -> None:
+    if limit < 0:
+        raise InvalidRequest(f"the limit must be 0 or more, not {limit}", code="bad_limit")
+
+
+def _check_bounds(start: bytes, end: bytes | None) -> None:
+    check_bound(start)
+    check_bound(end or b"")

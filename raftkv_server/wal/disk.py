@@ -1,0 +1,233 @@
+"""The file and thread operations that the log needs.
+
+The log uses files, threads, timers and the clock only through `Disk` and `SyncExecutor`. With `SimDisk` and
+`SteppedExecutor` of `raftkv_testing`, everything runs in one thread, in a chosen order, and can crash at any
+point.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import mmap
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, Protocol
+
+from raftkv_core._util.files import sync
+
+__all__ = ["Disk", "DiskFile", "RealDisk", "SyncExecutor", "ThreadExecutor", "Timer"]
+
+
+_DIRECT_ALIGN: Final = 4096
+"""Alignment of offsets and sizes; no disk has larger blocks."""
+_DIRECT_BYTES_MAX: Final = 64 << 10
+"""Limit for direct writes. Larger writes do not get faster."""
+
+
+class DiskFile(Protocol):
+    """An open file. One thread may read while another writes elsewhere in the file."""
+
+    def size(self) -> int: ...
+
+    def written(self) -> int:
+        """Return the offset below which every block was written before, so that overwriting it is cheap to sync."""
+
+    def read(self, offset: int, size: int) -> bytes:
+        """Read `size` bytes; fewer only at the end of the file."""
+
+    def write(self, offset: int, data: bytes | bytearray, *, sync: bool) -> None:
+        """Write all of `data`. With `sync`, it survives power loss once this returns. A failed write is never
+        retried."""
+
+    def allocate(self, size: int) -> None:
+        """Extend the file to at least `size` bytes, filled with zeros, so that writes below need no more space."""
+
+    def sync(self) -> None:
+        """Make everything written so far survive power loss."""
+
+    def close(self) -> None:
+        """Close the file. Closing it twice is allowed."""
+
+
+class Disk(Protocol):
+    """A file system. All methods, and those of its files, block and raise OSError.
+
+    Created, renamed and removed names are durable once `sync_directory` has returned.
+    """
+
+    def make_directory(self, path: Path) -> None:
+        """Create a directory durably. Does nothing if it exists."""
+
+    def names(self, directory: Path) -> list[str]: ...
+
+    def open(self, path: Path, *, create: bool = False) -> DiskFile:
+        """Open a file for reading and writing. `create` makes an empty file, replacing one of that name."""
+
+    def rename(self, old: Path, new: Path) -> None:
+        """Rename a file atomically, replacing `new`. An open file stays open."""
+
+    def remove(self, path: Path) -> None:
+        """Remove a file. Does nothing if it does not exist."""
+
+    def sync_directory(self, path: Path) -> None: ...
+
+
+class _RealFile:
+    """Writes with `sync` bypass the page cache where the file system allows it (`O_DIRECT`). A sync then has no pages
+    to search for; this saved a third of the time and half of the CPU."""
+
+    def __init__(self, descriptor: int, direct: int) -> None:
+        """`direct` is a descriptor of the same file opened with O_DIRECT, or -1."""
+        self._descriptor = descriptor
+        self._direct = direct
+        self._aligned: mmap.mmap | None = None
+        """Page-aligned memory, which direct writes need."""
+
+    def size(self) -> int:
+        return os.fstat(self._descriptor).st_size
+
+    def written(self) -> int:
+        try:
+            return os.lseek(self._descriptor, 0, os.SEEK_HOLE)
+        except OSError:  # the file is empty, or the file system does not support this
+            return 0
+
+    def read(self, offset: int, size: int) -> bytes:
+        data = os.pread(self._descriptor, size, offset)
+        if len(data) in (0, size):
+            return data
+        pieces = [data]
+        got = len(data)
+        while got < size and (data := os.pread(self._descriptor, size - got, offset + got)):
+            pieces.append(data)
+            got += len(data)
+        return b"".join(pieces)
+
+    def write(self, offset: int, data: bytes | bytearray, *, sync: bool) -> None:
+        # RWF_DSYNC would do both in one call. It was not faster when measured, even with a busy event loop, and not
+        # every file system honours it.
+        size = len(data)
+        descriptor, view = self._descriptor, memoryview(data)
+        if sync and self._direct >= 0 and not (offset | size) % _DIRECT_ALIGN and size <= _DIRECT_BYTES_MAX:
+            if self._aligned is None:
+                self._aligned = mmap.mmap(-1, _DIRECT_BYTES_MAX)
+            self._aligned[:size] = data
+            descriptor, view = self._direct, memoryview(self._aligned)[:size]
+        done = 0
+        while done < size:
+            try:
+                done += os.pwrite(descriptor, view[done:], offset + done)
+            except OSError as error:
+                if descriptor != self._direct or error.errno != errno.EINVAL:
+                    raise
+                os.close(self._direct)  # this file system opens files for direct writes, but then rejects the writes
+                self._direct, descriptor = -1, self._descriptor
+        if sync:
+            os.fdatasync(self._descriptor)
+
+    def allocate(self, size: int) -> None:
+        os.posix_fallocate(self._descriptor, 0, size)
+
+    def sync(self) -> None:
+        os.fdatasync(self._descriptor)
+
+    def close(self) -> None:
+        for descriptor in (self._descriptor, self._direct):
+            if descriptor >= 0:
+                os.close(descriptor)
+        self._descriptor = self._direct = -1
+
+
+class RealDisk:
+    """The operating system's files, accessible only to their owner."""
+
+    def make_directory(self, path: Path) -> None:
+        if path.is_dir():
+            return
+        if not path.parent.is_dir():
+            self.make_directory(path.parent)
+        path.mkdir(mode=0o700)
+        self.sync_directory(path.parent)
+
+    def names(self, directory: Path) -> list[str]:
+        return sorted(os.listdir(directory))  # noqa: PTH208 - names, not paths
+
+    def open(self, path: Path, *, create: bool = False) -> DiskFile:
+        flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_TRUNC if create else 0)
+        descriptor = os.open(path, flags, 0o600)
+        try:
+            direct = os.open(path, os.O_WRONLY | os.O_CLOEXEC | os.O_DIRECT)
+        except OSError:  # this file system does not support O_DIRECT
+            direct = -1
+        return _RealFile(descriptor, direct)
+
+    def rename(self, old: Path, new: Path) -> None:
+        old.replace(new)
+
+    def remove(self, path: Path) -> None:
+        path.unlink(missing_ok=True)
+
+    def sync_directory(self, path: Path) -> None:
+        sync(path)
+
+
+class Timer(Protocol):
+    """A scheduled call."""
+
+    def cancel(self) -> None: ...
+
+
+class SyncExecutor(Protocol):
+    """Runs jobs outside of the event loop, one after another, and returns to the loop. Each log has its own
+    executor."""
+
+    def submit(self, job: Callable[[], None], /) -> None:
+        """Run the job after all earlier ones. May be called on the loop and by jobs."""
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        """Run a callback on the loop, in order. Called by jobs."""
+
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> Timer:
+        """Run a callback on the loop after a delay. Called on the loop."""
+
+    def time(self) -> float:
+        """Return seconds of a monotonic clock. May be called anywhere."""
+
+    def close(self, timeout_s: float) -> bool:
+        """Run all submitted jobs, then end. Returns False if that takes longer than `timeout_s`."""
+
+
+class ThreadExecutor:
+    """Runs the jobs in a daemon thread, and returns to an event loop."""
+
+    time = staticmethod(time.monotonic)
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, name: str = "raftkv-log") -> None:
+        self._loop = loop
+        self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self.submit = self._jobs.put
+        self._thread = threading.Thread(target=self._work, name=name, daemon=True)
+        self._thread.start()
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        try:
+            self._loop.call_soon_threadsafe(callback)
+        except RuntimeError:
+            return  # the loop is closed, so nobody waits for the callback
+
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> Timer:
+        return self._loop.call_later(delay_s, callback)
+
+    def close(self, timeout_s: float) -> bool:
+        self._jobs.put(None)
+        self._thread.join(timeout_s)
+        return not self._thread.is_alive()
+
+    def _work(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            job()

@@ -1,0 +1,332 @@
+"""The durable log. `raftkv_core.interfaces.log.Log` describes how consensus engines use it; this module implements
+that, and the functions that only the core uses.
+
+```python
+log = DurableLog(directory, executor=ThreadExecutor(loop), on_failed=machine.fatal)
+```
+
+These calls wait for the disk: `set_history`, `release_reserve`, `restore_reserve`, `close`, and `read` of entries
+that are no longer in memory.
+
+If writing or syncing fails or hangs, `on_failed(reason)` is called once, and nothing is acknowledged after that. The
+process must then end, because the log on disk has to be read again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import deque
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from raftkv_core.errors import DataDirectoryError
+from raftkv_core.values import Entry, Position
+from raftkv_server.wal.contents import Contents
+from raftkv_server.wal.disk import Disk, RealDisk, SyncExecutor, Timer
+from raftkv_server.wal.format import VOTE_BYTES_MAX, Ballot
+from raftkv_server.wal.opening import open_directory
+from raftkv_server.wal.reserve import Reserve
+from raftkv_server.wal.writer import Failed, Report, Writer, Written
+
+__all__ = ["CACHE_BYTES", "SEGMENT_BYTES", "STALL_S", "DurableLog"]
+
+SEGMENT_BYTES: Final = 64 << 20
+CACHE_BYTES: Final = 16 << 20
+STALL_S: Final = 30.0
+LOOK_AGAIN_S: Final = 1.0
+
+
+class DurableLog(Contents):
+    """A node's log. Implements `raftkv_core.interfaces.log.Log`, which documents the methods that engines use."""
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        executor: SyncExecutor,
+        on_failed: Callable[[str], None],
+        on_synced: Callable[[int], None] = lambda _: None,
+        disk: Disk | None = None,
+        sync: bool = True,
+        segment_bytes: int = SEGMENT_BYTES,
+        cache_bytes: int = CACHE_BYTES,
+        reserve_bytes: int = 0,
+        stall_s: float = STALL_S,
+        random_bytes: Callable[[int], bytes] = os.urandom,
+    ) -> None:
+        """Open the log in `directory`, or create it. Blocks while it reads the whole log.
+
+        With `sync=False` writes are not synced: a killed process loses nothing, but a power loss may lose any number
+        of the newest entries. `cache_bytes` of entries are kept in memory, and `reserve_bytes` of disk space are held
+        back (see `release_reserve`). A group that takes longer than `stall_s` counts as a failure.
+
+        Raises LogDamaged if synced data cannot be read back, DirectoryFull if there is no space for the first writes,
+        and DataDirectoryError if the directory cannot be used or has the format of another release.
+        """
+        disk = RealDisk() if disk is None else disk
+        self._reserve = Reserve(disk, directory, reserve_bytes)
+        self.created, pointer, recovered = open_directory(
+            disk, directory, self._reserve, segment_bytes, random_bytes, sync=sync
+        )
+        self.on_synced = on_synced
+        self.history_id = pointer.value.history_id
+        """16 bytes, or b"" until `set_history` or `reset` has set one."""
+        self.cuts = recovered.cuts
+        """Places where unfinished writes were cut off after a crash, as text for the log."""
+        self._on_failed = on_failed
+        self._executor = executor
+        self._pointer = pointer
+        self._segment_bytes = segment_bytes
+        super().__init__(recovered.frames, recovered.terms, recovered.last_index, cache_bytes)
+        self.term, self.vote = recovered.at.state
+        self._files = recovered.files
+        self._writer = Writer(
+            recovered.at,
+            self.last,
+            files=recovered.files,
+            pointer=pointer,
+            executor=executor,
+            report=self._heard,
+            sync=sync,
+            random_bytes=random_bytes,
+        )
+        self._stall_s = stall_s
+        self._flushed = 0
+        """The newest durable ticket."""
+        self._moved_at = 0.0
+        """When the disk last answered, or was first asked, while an answer is pending."""
+        self._looked_again = False
+        self._timer: Timer | None = None
+        self._waiters: deque[tuple[int, Callable[[], None], asyncio.Future[None] | None]] = deque()
+        """(ticket, callback for when it is durable, future that fails if that will never happen)."""
+        self._resets = 0
+        self.failure: str | None = None
+        """The reason passed to `on_failed`."""
+        self.full = False
+        """Whether the log failed because the disk is full."""
+        self._closed = False
+        self._ended: str | None = None
+        """Why nothing more will be flushed."""
+        self._groups = 0
+        self._grouped_entries = 0
+        self._sync_s_last = 0.0
+        self._sync_s_max = 0.0
+        self._sync_s_total = 0.0
+        self._writer.wake()
+
+    # Writing.
+
+    def append(self, entries: Sequence[Entry]) -> None:
+        self._extend(entries)
+        if entries:
+            self._expect_answer()
+            self._writer.hand_over(entries)
+
+    def set_state(self, term: int, vote: str | None) -> None:
+        if term < self.term:
+            raise ValueError(f"the term cannot decrease from {self.term} to {term}")
+        if vote is not None and len(vote.encode()) > VOTE_BYTES_MAX:
+            raise ValueError(f"a node id must have at most {VOTE_BYTES_MAX} bytes")
+        self.term, self.vote = term, vote
+        self._expect_answer()
+        self._writer.hand_over(state=Ballot(term, vote))
+
+    def truncate(self, index: int) -> None:
+        if index <= self.base.index:
+            raise ValueError(f"entry {index} was trimmed and cannot be truncated; the base is {self.base}")
+        if index > self.last_index:
+            return
+        self._cut(index)
+        self._expect_answer()
+        self._writer.cut(index, self._terms.last)
+        self._cuts.append((self._writer.ticket, index))
+
+    def index_behind(self, size_bytes: int) -> int:
+        """Return an index after which the log holds at least `size_bytes`, but less than one segment more; 0 if it
+        holds less."""
+        return self._frames.behind(size_bytes)
+
+    def trim(self, index: int) -> None:
+        """Drop whole segments whose entries are all at or below `index`."""
+        first = self._trim(index)
+        if first is not None:
+            self._writer.trim(first)
+
+    def reset(self, base: Position, history_id: bytes | None = None) -> None:
+        """Begin a new log after `base`, in another history if `history_id` is given. After a crash before it is
+        durable, the old log and the old history are still there."""
+        self._begin(base)
+        if history_id is not None:
+            self.history_id = history_id
+        self._resets += 1
+        self._expect_answer()
+        self._writer.reset(base, Ballot(self.term, self.vote), history_id)
+
+    def set_history(self, history_id: bytes) -> None:
+        """Set the history that the log belongs to. Blocks until that is durable, which takes about 1 ms.
+
+        Raises DataDirectoryError if it cannot be written, after calling `on_failed`.
+        """
+        if history_id == self.history_id:
+            return
+        if self.failure is not None:
+            raise DataDirectoryError(self.failure)
+        if self._resets:
+            raise RuntimeError("a reset is in progress: pass the history to `reset`, or wait until it is flushed")
+        try:
+            # The entry that begins the history must survive if its id does, with or without `sync`.
+            for indexed in self._frames.segments:
+                indexed.segment.file.sync()
+            self._pointer.update(history_id=history_id)
+        except OSError as error:
+            reason = f"the log's history cannot be written: {error}"
+            self._fail(reason)
+            raise DataDirectoryError(f"{reason}; check the disk") from error
+        self.history_id = history_id
+
+    # Durability.
+
+    def barrier(self, callback: Callable[[], None]) -> None:
+        if self._flushed == self._writer.ticket:
+            callback()
+        elif self._ended is None:
+            self._waiters.append((self._writer.ticket, callback, None))
+
+    async def wait_flushed(self) -> None:
+        if self._flushed == self._writer.ticket:
+            return
+        if self._ended is not None:
+            raise DataDirectoryError(self._ended)
+        future = asyncio.get_running_loop().create_future()
+
+        def flushed() -> None:
+            if not future.done():
+                future.set_result(None)
+
+        self._waiters.append((self._writer.ticket, flushed, future))
+        await future
+
+    @property
+    def waiting_s(self) -> float:
+        return 0.0 if self._flushed == self._writer.ticket else self._executor.time() - self._moved_at
+
+    # Disk space, figures and closing.
+
+    def release_reserve(self) -> None:
+        """Free the reserved disk space, so that replay and trimming can finish. Blocks while the file is removed."""
+        self._reserve.release()
+
+    @property
+    def wanted_bytes(self) -> int:
+        """The free space that the log needs to continue. 0 while it has a spare segment, because the log is trimmed
+        before that one is full."""
+        return 0 if self._files.has_spare else self._segment_bytes
+
+    @property
+    def reserve_missing_bytes(self) -> int:
+        """How much space `restore_reserve` would take."""
+        return self._reserve.missing_bytes
+
+    def restore_reserve(self) -> bool:
+        """Reserve the disk space again. Blocks. Returns whether there was enough."""
+        return self._reserve.hold()
+
+    def figures(self) -> dict[str, int | float]:
+        segments = self._frames.segments
+        return {
+            "first_index": self.first_index,
+            "last_index": self.last_index,
+            "synced_index": self.synced_index,
+            "segments": len(segments),
+            "segments_retired": self._files.retired_count,
+            "segments_prepared": int(self._files.prepared),
+            "segment_bytes": sum(indexed.segment.size for indexed in segments),
+            "reserve_bytes": self._reserve.held_bytes,
+            "cache_bytes": self._recent.bytes,
+            "groups": self._groups,
+            "group_entries": self._grouped_entries,
+            "sync_s_last": self._sync_s_last,
+            "sync_s_max": self._sync_s_max,
+            "sync_s_total": self._sync_s_total,
+            "waiting_s": self.waiting_s,
+        }
+
+    def close(self, timeout_s: float = 10.0) -> None:
+        if self._closed:
+            return
+        self._closed = True
+        self._end("the log was closed")
+        self._executor.submit(self._writer.finish)
+        self._executor.close(timeout_s)
+
+    # Internals.
+
+    def _expect_answer(self) -> None:
+        """Start the stall timer, before something is passed to the writer."""
+        if self._flushed == self._writer.ticket:
+            self._moved_at = self._executor.time()
+        if self._timer is None and self._ended is None:
+            self._timer = self._executor.call_later(self._stall_s, self._look)
+
+    def _heard(self, report: Report) -> None:
+        """Handle the writer's reports, on the event loop. After a failure all reports are ignored, even successes."""
+        if self._ended is not None:
+            return
+        if isinstance(report, Failed):
+            self.full = report.full
+            self._fail(report.reason)
+            return
+        if isinstance(report, Written):
+            self._groups += 1
+            self._grouped_entries += report.last - report.first + 1
+            self._sync_s_last = report.seconds
+            self._sync_s_max = max(self._sync_s_max, report.seconds)
+            self._sync_s_total += report.seconds
+            if report.epoch == self._writer.epoch:
+                self._enter(report)
+        else:
+            self._resets -= 1
+            if report.epoch == self._writer.epoch:
+                self._frames.open_segment(report.segment, report.base)
+        self._looked_again = False
+        self._flushed = max(self._flushed, report.flushed)
+        if self._flushed < self._writer.ticket:
+            self._moved_at = self._executor.time()
+        self.on_synced(self.synced_index)
+        while self._waiters and self._waiters[0][0] <= self._flushed:
+            self._waiters.popleft()[1]()
+
+    def _look(self) -> None:
+        """Fail the log if the disk has not answered for too long."""
+        self._timer = None
+        if self._flushed == self._writer.ticket:
+            return
+        left = self._stall_s - self.waiting_s
+        if left < -LOOK_AGAIN_S and not self._looked_again:
+            # This process may have been suspended, so that it has not read the answer yet.
+            self._looked_again = True
+            left = LOOK_AGAIN_S
+        if left > 0:
+            self._timer = self._executor.call_later(left, self._look)
+        else:
+            self._fail(f"the log's disk has not answered for {self.waiting_s:.1f} s")
+
+    def _fail(self, reason: str) -> None:
+        if self.failure is None:
+            self.failure = reason
+            self._writer.stop()
+            self._end(reason)
+            self._on_failed(reason)
+
+    def _end(self, reason: str) -> None:
+        """End all waits, because nothing more will be flushed."""
+        self._ended = self._ended or reason
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        waiters, self._waiters = self._waiters, deque()
+        for _, _, future in waiters:
+            if future is not None and not future.done():
+                future.set_exception(DataDirectoryError(reason))

@@ -1,0 +1,253 @@
+"""Reads the segments after a crash, and distinguishes an unfinished write from damage.
+
+A frame is written only after the previous one was synced, and records that. So a crash can spoil only the last frame,
+which is cut off. If a bad frame is followed by one whose writer knew that everything before it was synced, the bad
+one had been synced too. That is damage, and the log is refused instead of being shortened silently. Frames written
+without sync (`[log] sync = false`) guarantee nothing: the log ends at the first invalid one.
+
+Recovery changes only data beyond the log's end. It may be interrupted at any point and started again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from raftkv_core.errors import DataDirectoryError, LogDamaged
+from raftkv_server.wal.contents import FrameIndex, Terms
+from raftkv_server.wal.disk import Disk, DiskFile
+from raftkv_server.wal.format import (
+    FORMAT,
+    FRAME_ALIGN,
+    HEADER_BYTES,
+    MAGIC,
+    Content,
+    Header,
+    decode_content,
+    decode_header,
+    segment_seed,
+)
+from raftkv_server.wal.pointer import Pointer
+from raftkv_server.wal.segments import Segment, SegmentFiles, segment_name, segment_numbers
+from raftkv_server.wal.writer import WriterState
+
+__all__ = ["Recovered", "recover"]
+
+_WINDOW_BYTES = 4 << 20
+
+
+class Recovered(NamedTuple):
+    """The recovered log. Everything in it is durable."""
+
+    frames: FrameIndex
+    terms: Terms
+    last_index: int
+    at: WriterState
+    files: SegmentFiles
+    cuts: list[str]
+    """Places where unfinished frames were cut off, as text for the log."""
+
+
+def recover(disk: Disk, directory: Path, pointer: Pointer, segment_bytes: int, *, sync: bool) -> Recovered:
+    """Read the whole log, cut off what a crash left unfinished, and make the rest durable.
+
+    Raises LogDamaged, or DataDirectoryError for frames of another release's format.
+    """
+    opened: list[Segment] = []
+    try:
+        for number in segment_numbers(disk.names(directory)):
+            path = directory / segment_name(number)
+            file = disk.open(path)
+            seed = segment_seed(pointer.log_id, number)
+            opened.append(Segment(number, path, file, file.size(), file.written(), seed))
+        return _recover(disk, directory, pointer, segment_bytes, opened, sync=sync)
+    except (OSError, DataDirectoryError):
+        for segment in opened:
+            segment.file.close()
+        raise
+
+
+def _recover(
+    disk: Disk, directory: Path, pointer: Pointer, segment_bytes: int, opened: list[Segment], *, sync: bool
+) -> Recovered:
+    beyond = [segment for segment in opened if segment.number >= pointer.first]
+    present = [segment.number for segment in beyond]
+    for expected in range(pointer.first, max(present, default=pointer.first) + 1):
+        if expected not in present:
+            # A segment is created only after the previous one is durably in the directory.
+            raise LogDamaged(
+                f"{directory / segment_name(expected)}, a segment of the log, is missing; "
+                "restore it or replace this node"
+            )
+    reader = _Reader(beyond[0])
+    while beyond and reader.read(beyond[0]):
+        del beyond[0]
+    strays = _strays(reader, beyond)
+    retired = [segment for segment in opened if segment.number < pointer.first]
+    files = SegmentFiles(disk, directory, segment_bytes, retired)
+    for stray in strays:
+        files.erase(stray.segment, stray.offset)
+    while len(beyond) > 1 or (beyond and beyond[0].size < segment_bytes):
+        files.discard(beyond.pop())
+        disk.sync_directory(directory)  # synced one by one, so that a crash leaves no gap
+    files.next = beyond[0] if beyond else None
+    if sync:
+        _make_durable(reader, files.next)
+    return Recovered(
+        frames=reader.index,
+        terms=reader.terms,
+        last_index=reader.last_index,
+        at=WriterState(reader.segments, reader.offset, reader.last.header.sequence, reader.state),
+        files=files,
+        cuts=[f"{stray.segment.path} at offset {stray.offset}" for stray in strays],
+    )
+
+
+class _Frame(NamedTuple):
+    header: Header
+    content: Content
+    offset: int
+
+
+class _Reader:
+    """Reads consecutive frames from the first segment until the sequence ends."""
+
+    def __init__(self, first: Segment) -> None:
+        opening = next(_frames(first), None)
+        if opening is None or opening.content.base is None or opening.content.state is None:
+            raise LogDamaged(
+                f"{first.path} at offset 0: the log's first segment does not begin with a frame of this log; "
+                "replace this node"
+            )
+        self.index = FrameIndex()
+        self.terms = Terms(opening.content.base)
+        self.last_index = opening.content.base.index
+        self.state = opening.content.state
+        self.segments: list[Segment] = []
+        self.offset = 0
+        """Offset in the last segment where the newest accepted frame ends."""
+        self.last = opening
+        self._base_index = self.last_index
+        self._sequence = opening.header.sequence
+        """The sequence number that the next frame must have."""
+
+    def read(self, segment: Segment) -> bool:
+        """Read the frames of a segment that continue the log. Returns whether there are any."""
+        for frame in _frames(segment):
+            opens = frame.content.base is not None
+            if frame.header.sequence != self._sequence or opens != (frame.offset == 0):
+                break
+            self._take(segment, frame)
+        return bool(self.segments) and self.segments[-1] is segment
+
+    def _take(self, segment: Segment, frame: _Frame) -> None:
+        header, content, offset = frame
+        if not self._base_index < header.first_index <= self.last_index + 1:
+            raise _misfit(segment, offset, f"begins at entry {header.first_index}")
+        self.index.cut(header.first_index)
+        self.terms.cut(header.first_index)
+        if content.base is not None:
+            if content.base != (header.first_index - 1, self.terms.last):
+                raise _misfit(segment, offset, f"continues after entry {content.base.index}")
+            self.index.open_segment(segment, content.base)
+            self.segments.append(segment)
+        self.index.add(header.first_index, header.last_index, offset, header.size)
+        for index, term in enumerate(content.terms, header.first_index):
+            self.terms.append(index, term)
+        self.last_index = header.last_index
+        if content.state is not None:
+            self.state = content.state
+        self.offset = offset + header.size
+        self.last = frame
+        self._sequence += 1
+
+
+def _misfit(segment: Segment, offset: int, what: str) -> LogDamaged:
+    return LogDamaged(
+        f"{segment.path} at offset {offset}: the frame {what}, which does not fit the frames before it; "
+        "replace this node"
+    )
+
+
+class _Window:
+    """Reads a file from start to end in large pieces."""
+
+    def __init__(self, file: DiskFile) -> None:
+        self._file = file
+        self._start = 0
+        self._data = b""
+
+    def read(self, offset: int, size: int) -> bytes:
+        at = offset - self._start
+        if at < 0 or at + size > len(self._data):
+            self._data = self._file.read(offset, max(size, _WINDOW_BYTES))
+            self._start = offset
+            at = 0
+        return self._data[at : at + size]
+
+
+def _frames(segment: Segment) -> Iterator[_Frame]:
+    """Yield the valid frames from the segment's start, up to the first gap."""
+    window = _Window(segment.file)
+    offset = 0
+    while (header := decode_header(segment.seed, window.read(offset, HEADER_BYTES))) is not None:
+        if header.format != FORMAT:
+            raise DataDirectoryError(
+                f"{segment.path} at offset {offset}: a frame of log format {header.format}, this release reads "
+                f"{FORMAT}; start the release that wrote it"
+            )
+        content = decode_content(segment.seed, header, window.read(offset + HEADER_BYTES, header.payload_bytes))
+        if content is None:
+            return
+        yield _Frame(header, content, offset)
+        offset += header.size
+
+
+class _Stray(NamedTuple):
+    """A valid frame header beyond the log's end."""
+
+    header: Header
+    segment: Segment
+    offset: int
+
+
+def _strays(reader: _Reader, beyond: list[Segment]) -> list[_Stray]:
+    """Find all frame headers beyond the log's end. Raises LogDamaged if they prove that the log was damaged there."""
+    end = reader.segments[-1]
+    found = []
+    for segment, start in ((end, reader.offset), *((segment, 0) for segment in beyond)):
+        window = _Window(segment.file)
+        for offset in range(start, segment.size, FRAME_ALIGN):
+            data = window.read(offset, HEADER_BYTES)
+            if data.startswith(MAGIC) and (header := decode_header(segment.seed, data)) is not None:
+                found.append(_Stray(header, segment, offset))
+    sequence = reader.last.header.sequence
+    for stray in found:
+        # The frame after the last valid one may have been spoiled by a crash. Any later frame proves that its
+        # predecessor was synced.
+        if stray.header.sequence > sequence + 1 and stray.header.prior_synced:
+            path, offset = end.path, reader.offset
+            opens_after = stray.segment.number - (stray.offset == 0) > end.number
+            if opens_after and stray.header.sequence == sequence + 2:
+                # Only one frame is missing: the first one of the next segment.
+                path, offset = end.path.with_name(segment_name(end.number + 1)), 0
+            raise LogDamaged(
+                f"{path} at offset {offset}: the frame that was synced here is damaged "
+                f"(a later one is in {stray.segment.path.name} at offset {stray.offset}); replace this node"
+            )
+    return found
+
+
+def _make_durable(reader: _Reader, next_segment: Segment | None) -> None:
+    """Sync everything that was read, because it may be only in memory: its writer was killed, or its sync failed.
+
+    After a failed sync the operating system may consider the pages clean, so that another sync does nothing. Only the
+    last frame can be affected, so it is written again.
+    """
+    for segment in reader.segments:
+        segment.file.sync()
+    if next_segment is not None:
+        next_segment.file.sync()
+    file = reader.segments[-1].file
+    file.write(reader.last.offset, file.read(reader.last.offset, reader.last.header.size), sync=True)

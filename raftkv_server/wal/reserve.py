@@ -1,0 +1,57 @@
+"""Reserves disk space in a file, so that the node can finish its work when the disk is full."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from raftkv_server.wal.disk import Disk
+from raftkv_server.wal.segments import is_full
+
+__all__ = ["RESERVE_NAME", "Reserve"]
+
+RESERVE_NAME: Final = "reserve"
+
+
+class Reserve:
+    """The reserve file. `held_bytes` is 0 if there was no space for it."""
+
+    def __init__(self, disk: Disk, directory: Path, size: int) -> None:
+        self.held_bytes = 0
+        self._disk = disk
+        self._path = directory / RESERVE_NAME
+        self._size = size
+
+    @property
+    def missing_bytes(self) -> int:
+        return self._size - self.held_bytes
+
+    def hold(self) -> bool:
+        """Reserve the space, or keep it reserved. Returns whether that succeeded. With a size of 0, nothing is
+        reserved."""
+        if self._size == 0:
+            self.release()
+        if self.held_bytes == self._size:
+            return True
+        try:
+            self._take()
+        except OSError as error:
+            self._disk.remove(self._path)
+            if not is_full(error):
+                raise
+            return False
+        self.held_bytes = self._size
+        return True
+
+    def _take(self) -> None:
+        there = self._path.name in self._disk.names(self._path.parent)
+        file = self._disk.open(self._path, create=not there)
+        try:
+            file.allocate(self._size)
+        finally:
+            file.close()
+
+    def release(self) -> None:
+        """Free the reserved space."""
+        self._disk.remove(self._path)
+        self.held_bytes = 0

@@ -1,0 +1,162 @@
+"""The log's segment files: created ahead of time, filled with zeros, and reused after trimming.
+
+The first write to a block also makes the file system update its metadata, and syncing that costs two to three times
+as much as syncing a block that was written before. So a new segment is filled with zeros in small steps while the log
+is idle, and a trimmed segment is renamed and reused. Its old frames become invalid then, because checksums depend on
+the segment's number.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from raftkv_server.wal.disk import Disk, DiskFile
+from raftkv_server.wal.format import FRAME_ALIGN
+
+__all__ = ["Segment", "SegmentFiles", "is_full", "segment_name", "segment_numbers"]
+
+_NAME = re.compile(r"(\d{12})\.segment")
+_FILL_BYTES = 256 << 10
+"""Zeros written in one step. A group may have to wait for this."""
+
+RETIRED_MAX: Final = 2
+"""Number of trimmed segments kept for reuse."""
+
+
+def segment_name(number: int) -> str:
+    return f"{number:012d}.segment"
+
+
+def segment_numbers(names: Iterable[str]) -> list[int]:
+    """Return the segment numbers among these file names, ascending."""
+    return sorted(int(match[1]) for name in names if (match := _NAME.fullmatch(name)))
+
+
+def is_full(error: OSError) -> bool:
+    """Return whether an operation failed because the disk is full."""
+    return error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+@dataclass(eq=False, slots=True)
+class Segment:
+    """An open segment file."""
+
+    number: int
+    path: Path
+    file: DiskFile
+    size: int
+    """Bytes that can be written without growing the file."""
+    filled: int
+    """All blocks below this offset have been written before."""
+    seed: int = 0
+    """Initial value of its frames' checksums, while it is part of a log."""
+
+
+class SegmentFiles:
+    """Creates, fills, retires and removes segment files. After the log is open, only the writer's thread may use
+    it."""
+
+    def __init__(self, disk: Disk, directory: Path, segment_bytes: int, retired: list[Segment]) -> None:
+        self._disk = disk
+        self._directory = directory
+        self._segment_bytes = segment_bytes
+        self.next: Segment | None = None
+        """The next segment, empty, created ahead of time."""
+        self.prepared = False
+        """Whether the next segment has been created and filled, so that no preparation is left."""
+        self._starved = False
+        """There was no space for the next segment. Creation is retried when it is needed, or after one was
+        retired."""
+        self._retired: list[Segment] = []
+        for segment in retired:
+            self.retire(segment)
+
+    @property
+    def retired_count(self) -> int:
+        return len(self._retired)
+
+    @property
+    def has_spare(self) -> bool:
+        """Whether another segment can begin without more disk space. May be read from any thread, and may be slightly
+        out of date."""
+        return self.next is not None or bool(self._retired)
+
+    def begin(self, number: int) -> Segment:
+        """Return the segment in which the log continues."""
+        segment = self.next or self.make(number)
+        self.next = None
+        self.prepared = self._starved = False
+        return segment
+
+    def prepare(self, last: Segment, offset: int, *, fill: bool) -> bool:
+        """Do one step of preparing the next segment. Returns whether another step is due. With `fill`, blocks are
+        also filled with zeros: first the rest of `last`, which is written up to `offset`, then the next segment."""
+        if self.next is None and not self._starved:
+            try:
+                self.next = self.make(last.number + 1)
+            except OSError as error:
+                if not is_full(error):
+                    raise
+                self._starved = True
+            return True
+        ahead = fill and (self.fill(last, offset) or (self.next is not None and self.fill(self.next, 0)))
+        self.prepared = not ahead and not self._starved
+        return ahead
+
+    def make(self, number: int) -> Segment:
+        """Create an empty segment with this number. It is durably in the directory when this returns."""
+        path = self._directory / segment_name(number)
+        if self._retired:
+            old = self._retired.pop()
+            self._disk.rename(old.path, path)
+            self._disk.sync_directory(self._directory)
+            return Segment(number, path, old.file, old.size, old.size)
+        file = self._disk.open(path, create=True)
+        try:
+            file.allocate(self._segment_bytes)
+            file.sync()
+            self._disk.sync_directory(self._directory)
+        except OSError:
+            file.close()
+            self._disk.remove(path)
+            raise
+        return Segment(number, path, file, self._segment_bytes, 0)
+
+    def fill(self, segment: Segment, above: int) -> bool:
+        """Fill one step with zeros, at or above `above`. Returns False if nothing was left to fill."""
+        start = max(segment.filled, above)
+        if start >= segment.size:
+            return False
+        zeros = bytes(min(_FILL_BYTES, segment.size - start))
+        segment.file.write(start, zeros, sync=True)
+        segment.filled = start + len(zeros)
+        return True
+
+    def erase(self, segment: Segment, offset: int) -> None:
+        """Durably remove the frame at `offset` by overwriting its header."""
+        segment.file.write(offset, bytes(FRAME_ALIGN), sync=True)
+
+    def retire(self, segment: Segment) -> None:
+        """Keep a segment that was trimmed from the log for reuse, or remove it."""
+        self._starved = False
+        fits = self._segment_bytes <= segment.size <= 2 * self._segment_bytes
+        if fits and len(self._retired) < RETIRED_MAX:
+            self._retired.append(segment)
+        else:
+            self.discard(segment)
+
+    def close(self) -> None:
+        for segment in (*self._retired, self.next):
+            if segment is not None:
+                segment.file.close()
+        self._retired.clear()
+
+    def discard(self, segment: Segment) -> None:
+        """Close and remove a segment."""
+        segment.file.close()
+        self._disk.remove(segment.path)

@@ -1,0 +1,304 @@
+"""Does all disk work of an open log, one step at a time, as jobs of the executor.
+
+Entries passed by the event loop gather here while the writer is busy, so that one sync covers all of them. Entries
+that are truncated before they were written are never written. Tickets number the calls from the loop, so that a
+ticket can state up to where everything is durable.
+
+The writer chooses its next step itself, so that one sync follows another without waiting for the event loop. When
+there is nothing to write, it creates and fills the next segment. After the first failure it stops: nobody knows what
+a failed write or sync has left, so it is never retried.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, NamedTuple
+
+from raftkv_core.values import Entry, Position
+from raftkv_server.wal.disk import SyncExecutor
+from raftkv_server.wal.format import Ballot, encode_frame, segment_seed
+from raftkv_server.wal.pointer import ID_BYTES, PointerFile
+from raftkv_server.wal.segments import Segment, SegmentFiles, is_full
+
+__all__ = ["GROUP_BYTES_MAX", "Failed", "Report", "ResetDone", "Writer", "WriterState", "Written"]
+
+GROUP_BYTES_MAX: Final = 1 << 20
+"""Size at which a group takes no further entry. A single entry may be larger."""
+
+
+class Written(NamedTuple):
+    """Reports that a group is on disk, in one frame, which cut the log at `first`."""
+
+    epoch: int
+    """Number of resets. Reports from before a reset do not apply to the new log."""
+    seen: int
+    """The newest ticket whose effect is in this group or an earlier one."""
+    flushed: int
+    """The newest ticket that is completely durable with this group; 0 if the group was split and completes none."""
+    first: int
+    last: int
+    segment: Segment
+    offset: int
+    size: int
+    opened: Position | None
+    """The position before the segment's first entry, if the group opened the segment."""
+    seconds: float
+
+
+class ResetDone(NamedTuple):
+    """Reports that a new log has begun at `base`, in `segment`."""
+
+    epoch: int
+    flushed: int
+    base: Position
+    segment: Segment
+
+
+class Failed(NamedTuple):
+    """Reports a failure. No report follows it."""
+
+    reason: str
+    full: bool
+    """The disk was full."""
+
+
+Report = Written | ResetDone | Failed
+
+
+@dataclass
+class WriterState:
+    """The place where writing continues."""
+
+    segments: list[Segment]
+    """Oldest first. The last one is being written."""
+    offset: int
+    sequence: int
+    """Sequence number of the last frame."""
+    state: Ballot
+    """The newest ballot written in a frame."""
+
+
+class Writer:
+    """Writes the log. The event loop calls the public methods except `finish`; all others run in jobs. Reports go to
+    the event loop."""
+
+    def __init__(
+        self,
+        at: WriterState,
+        last: Position,
+        *,
+        files: SegmentFiles,
+        pointer: PointerFile,
+        executor: SyncExecutor,
+        report: Callable[[Report], None],
+        sync: bool,
+        random_bytes: Callable[[int], bytes],
+    ) -> None:
+        self._at = at
+        self._files = files
+        self._pointer = pointer
+        self._executor = executor
+        self._report = report
+        self._sync = sync
+        self._random_bytes = random_bytes
+        self._stopped = False
+        self._lock = threading.RLock()
+        """Protects the fields below. Held for microseconds."""
+        self.ticket = 0
+        """The newest ticket. Only the event loop changes it."""
+        self.epoch = 0
+        self._first = last.index + 1
+        """Index at which the next group begins, and cuts the log."""
+        self._prior_term = last.term
+        """Term of the entry before `_first`."""
+        self._entries: list[Entry] = []
+        self._state: Ballot | None = None
+        self._changed = False
+        """Whether a group must be written, even one without entries."""
+        self._orders: deque[Callable[[], None]] = deque()
+        """Trims and resets, to be done before the next group."""
+        self._scheduled = False
+
+    def hand_over(self, entries: Sequence[Entry] = (), state: Ballot | None = None) -> None:
+        """Write entries and state after everything passed earlier."""
+        with self._lock:
+            self.ticket += 1
+            self._entries.extend(entries)
+            self._state = state or self._state
+            self._changed = True
+            self.wake()
+
+    def cut(self, index: int, prior_term: int) -> None:
+        """Truncate the entries from `index` on. `prior_term` is the term of the entry before."""
+        with self._lock:
+            if index > self._first:
+                del self._entries[index - self._first :]
+            else:
+                self._entries.clear()
+                self._first, self._prior_term = index, prior_term
+            self.hand_over()
+
+    def trim(self, first: Segment) -> None:
+        """Make the log begin with this segment."""
+        self._orders.append(partial(self._trim, first))
+        self.wake()
+
+    def reset(self, base: Position, state: Ballot, history_id: bytes | None) -> None:
+        """Begin a new log, and drop all unwritten entries. Later entries go to the new log."""
+        with self._lock:
+            self.ticket += 1
+            self.epoch += 1
+            self._first, self._prior_term = base.index + 1, base.term
+            self._entries, self._state, self._changed = [], None, False
+            self._orders.append(partial(self._reset, self.epoch, self.ticket, base, state, history_id))
+            self.wake()
+
+    def wake(self) -> None:
+        """Schedule a step, because there may be work."""
+        with self._lock:
+            if not (self._scheduled or self._stopped):
+                self._scheduled = True
+                self._executor.submit(self._step)
+
+    def stop(self) -> None:
+        """Start no further step."""
+        self._stopped = True
+
+    def finish(self) -> None:
+        """Write everything that is left and close the files. This must be the last job."""
+        while not self._stopped and (self._orders or self._changed):
+            self._step()
+        self._stopped = True
+        self._files.close()
+        for segment in self._at.segments:
+            segment.file.close()
+
+    def _step(self) -> None:
+        if self._stopped:
+            return
+        ahead = False
+        try:
+            worked = self._write_group()
+            if not worked and self._orders:
+                self._orders.popleft()()
+                worked = True
+            ahead = not self._files.prepared and (
+                worked or self._files.prepare(self._at.segments[-1], self._at.offset, fill=self._sync)
+            )
+        except OSError as error:
+            full = is_full(error)
+            what = "the disk is full" if full else "the disk failed"
+            self._fail(f"the log cannot be written, {what}: {error}", full=full)
+        except Exception as error:  # noqa: BLE001 - nothing may be acknowledged after any error
+            self._fail(f"the log cannot be written: {error!r}")
+        with self._lock:
+            self._scheduled = False
+            if ahead or self._changed or self._orders:
+                self.wake()
+
+    def _fail(self, reason: str, *, full: bool = False) -> None:
+        self._stopped = True
+        self._executor.call_soon(partial(self._report, Failed(reason, full)))
+
+    def _write_group(self) -> bool:
+        """Write the gathered entries, up to the size of one group. Returns False if there are none, or if a trim or
+        reset comes first."""
+        with self._lock:
+            if self._orders or not self._changed:
+                return False
+            epoch, ticket, first, prior_term = self.epoch, self.ticket, self._first, self._prior_term
+            entries, state = self._entries, self._state
+            self._entries = _beyond_group(entries) if len(entries) > 1 else []
+            self._state = None
+            self._changed = split = bool(self._entries)
+            if entries:
+                self._first += len(entries)
+                self._prior_term = entries[-1].term
+        at, began = self._at, self._executor.time()
+        at.state = state or at.state
+        base, sync = None, self._sync
+        frame = encode_frame(at.segments[-1].seed, at.sequence + 1, first, entries, state=state, prior_synced=sync)
+        if at.offset + len(frame) > at.segments[-1].size:
+            seed = self._open_next(self._pointer.value.log_id).seed
+            base = Position(first - 1, prior_term)
+            frame = encode_frame(seed, at.sequence + 1, first, entries, base=base, state=at.state, prior_synced=sync)
+        segment, offset = at.segments[-1], at.offset
+        self._write_frame(frame, sync=sync)
+        written = Written(
+            epoch,
+            seen=ticket,
+            flushed=0 if split else ticket,
+            first=first,
+            last=first + len(entries) - 1,
+            segment=segment,
+            offset=offset,
+            size=len(frame),
+            opened=base,
+            seconds=self._executor.time() - began,
+        )
+        self._executor.call_soon(partial(self._report, written))
+        return True
+
+    def _write_frame(self, frame: bytearray, *, sync: bool) -> None:
+        at = self._at
+        segment = at.segments[-1]
+        segment.file.write(at.offset, frame, sync=sync)
+        at.offset += len(frame)
+        at.sequence += 1
+        segment.filled = max(segment.filled, at.offset)
+        segment.size = max(segment.size, at.offset)
+
+    def _open_next(self, log_id: bytes) -> Segment:
+        """Continue at the start of the next segment."""
+        at = self._at
+        number = at.segments[-1].number + 1
+        segment = self._files.begin(number)
+        segment.seed = segment_seed(log_id, number)
+        at.segments.append(segment)
+        at.offset = 0
+        return segment
+
+    def _trim(self, first: Segment) -> None:
+        # The pointer may name the segment only once its first frame is on disk, which is not certain without `sync`.
+        first.file.sync()
+        try:
+            self._pointer.update(first=first.number)
+        except OSError as error:
+            if is_full(error):
+                return  # keeping the segments does no harm, and the next trim takes them too
+            raise
+        self._retire_before(first)
+
+    def _reset(self, epoch: int, ticket: int, base: Position, state: Ballot, history_id: bytes | None) -> None:
+        at = self._at
+        log_id = self._random_bytes(ID_BYTES)
+        segment = self._open_next(log_id)
+        at.state = state
+        frame = encode_frame(segment.seed, at.sequence + 1, base.index + 1, [], base=base, state=state)
+        self._write_frame(frame, sync=True)
+        # The new log replaces the old one here. Before this, its segment was an unused one of the old log.
+        self._pointer.update(log_id=log_id, history_id=history_id, first=segment.number)
+        self._retire_before(segment)
+        self._executor.call_soon(partial(self._report, ResetDone(epoch, ticket, base, segment)))
+
+    def _retire_before(self, first: Segment) -> None:
+        place = self._at.segments.index(first)
+        retired, self._at.segments = self._at.segments[:place], self._at.segments[place:]
+        for segment in retired:
+            self._files.retire(segment)
+
+
+def _beyond_group(entries: list[Entry]) -> list[Entry]:
+    """Remove and return the entries that exceed the size of one group."""
+    size = 0
+    for count, entry in enumerate(entries, 1):
+        size += len(entry.data)
+        if size >= GROUP_BYTES_MAX:
+            beyond = entries[count:]
+            del entries[count:]
+            return beyond
+    return []

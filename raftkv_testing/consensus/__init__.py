@@ -1,0 +1,63 @@
+"""The consensus contract as a test suite: checks the promises of `raftkv_core/interfaces/consensus.py` on any engine.
+
+In the plugin's tests, with pytest (`pip install raftkv[testing]`):
+
+    from raftkv_testing.consensus import ConsensusContract
+    from raftkv_consensus_mine.plugin import MINE          # the ConsensusPlugin that is registered
+
+    class TestMine(ConsensusContract):
+        plugin = MINE
+settings = {"heartbeat_ms": 20}                    # the table [consensus.mine]; one class per relevant variant
+
+The engine's capabilities under these settings select the tests. An engine that claims `replicated` runs with three
+members, each other claim adds tests, and the engine must refuse by name what it does not claim.
+
+An engine that claims `simulatable` runs in simulated time, on simulated disks and a simulated network (see
+`raftkv_testing.simulation.context`): with crashes and power losses at any disk operation, partitions and frozen
+nodes. Other engines run on real files, sockets and time, and skip the tests that need simulation; their authors must
+test faults themselves. If your engine needs additional objects, override one method:
+
+    class TestMine(ConsensusContract):
+        plugin = MINE
+
+        def make_member(self, context):
+            return MyConsensus(context, self.checked_settings(), certificate=made_certificate())
+
+Each test ends by checking that all members agree and stop in order, so a failure may be about that. A failure names
+its seed, and the same seed reproduces it; set `first_seed` on a class for other runs.
+"""
+
+from __future__ import annotations
+
+from raftkv_testing.consensus.basics import BasicsContract
+from raftkv_testing.consensus.cluster import ClusterMember, ClusterUnderTest, until
+from raftkv_testing.consensus.durability import DurabilityContract
+from raftkv_testing.consensus.faults import FaultsContract
+from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster, unless
+from raftkv_testing.consensus.logs import LogsContract
+from raftkv_testing.consensus.membership import MembershipContract
+from raftkv_testing.consensus.reads import ReadsContract
+from raftkv_testing.consensus.replication import ReplicationContract
+
+__all__ = [
+    "ClusterMember",
+    "ClusterUnderTest",
+    "ConsensusContract",
+    "ConsensusKit",
+    "needs",
+    "on_cluster",
+    "unless",
+    "until",
+]
+
+
+class ConsensusContract(
+    BasicsContract,
+    DurabilityContract,
+    LogsContract,
+    ReadsContract,
+    ReplicationContract,
+    MembershipContract,
+    FaultsContract,
+):
+    """All parts of the contract. Set `plugin`, and `settings` if they are not the defaults."""

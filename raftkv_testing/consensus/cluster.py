@@ -1,0 +1,517 @@
+"""The cluster under test of the consensus contract: members with their engines and machines, across restarts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final, Protocol, TypeVar
+
+from raftkv_core.commands.entries import ProposalId, encode_entry
+from raftkv_core.errors import ConfigError, NotApplied, OutcomeUnknown, Unavailable
+from raftkv_core.interfaces.consensus import Consensus, ConsensusContext, Level, Member, Position
+from raftkv_server.node.environment import SystemClock
+from raftkv_server.node.storage.checks import check_log
+from raftkv_testing.consensus.recording import NOTHING, RecordingMachine, Referee, Stored, Submission
+from raftkv_testing.real_context import RealLife, RealNode, RealNodes
+from raftkv_testing.simulation.clock import SimulatedClock
+from raftkv_testing.simulation.context import HISTORY_ID, Life, SimulatedNode, Simulation
+from raftkv_testing.simulation.executor import SimulatedCrash
+
+__all__ = ["ClusterMember", "ClusterUnderTest", "MakesMembers", "until", "within"]
+
+LIMIT_S: Final = 30.0
+"""Seconds in which every expected event must happen."""
+
+TIMEOUT_S: Final = 5.0
+"""Timeout of requests, in seconds."""
+
+GRACE_S: Final = 1.0
+"""Seconds by which a request may exceed its deadline."""
+
+REAL_GRACE_S: Final = 5.0
+"""The same outside the simulation, where a busy machine may pause a process for a while."""
+
+POLL_S: Final = 0.002
+
+OTHER_HISTORY_ID: Final = "78" * 16
+
+T = TypeVar("T")
+
+
+class MakesMembers(Protocol):
+    def make_member(self, context: ConsensusContext) -> Consensus: ...
+
+
+async def until(condition: Callable[[], object], sentence: Callable[[], str], limit_s: float = LIMIT_S) -> None:
+    """Wait until the condition holds. Raise an AssertionError with `sentence` after `limit_s`."""
+    deadline = asyncio.get_running_loop().time() + limit_s
+    while not condition():
+        if asyncio.get_running_loop().time() > deadline:
+            raise AssertionError(sentence())
+        await asyncio.sleep(POLL_S)
+
+
+async def within(work: Awaitable[T], sentence: str, limit_s: float = LIMIT_S) -> T:
+    """Return the result of `work`. Raise an AssertionError with `sentence` after `limit_s`."""
+    try:
+        return await asyncio.wait_for(work, limit_s)
+    except asyncio.TimeoutError:
+        raise AssertionError(f"{sentence} (nothing after {limit_s:.0f} s)") from None
+
+
+class ClusterMember:
+    """One member, across its restarts."""
+
+    engine: Consensus
+    machine: RecordingMachine
+
+    def __init__(self, cluster: ClusterUnderTest, node: SimulatedNode | RealNode, stored: Stored) -> None:
+        self.node_id = node.node_id
+        self.running = False
+        self._lived = False
+        self._cluster = cluster
+        self._node = node
+        self._stored = stored
+        self._calls: set[asyncio.Task[Any]] = set()
+
+    def __repr__(self) -> str:
+        return self.node_id
+
+    @property
+    def is_simulated(self) -> bool:
+        return isinstance(self._node, SimulatedNode)
+
+    @property
+    def grace_s(self) -> float:
+        return GRACE_S if self.is_simulated else REAL_GRACE_S
+
+    @property
+    def node(self) -> SimulatedNode:
+        """The node of a simulated member: its disk, its clock and its log's executor."""
+        assert isinstance(self._node, SimulatedNode)
+        return self._node
+
+    @property
+    def life(self) -> Life | RealLife:
+        assert self._node.life is not None, f"{self} is down"
+        return self._node.life
+
+    def _synced(self) -> int | None:
+        return None if self._node.life is None else self._node.life.synced()
+
+    @property
+    def leads(self) -> bool:
+        return self.running and not self.machine.dead and self.engine.status().role == "leader"
+
+    # ---------------------------------------------------------------- life
+
+    def make(self, *, room: int | None = None, begins_log: bool = False) -> None:
+        """Start a process and create its engine, without starting the engine."""
+        self.machine = RecordingMachine(
+            self.node_id, self._cluster.referee, self._stored, synced=self._synced, on_history=self._tell_history
+        )
+        if room is not None:
+            self.machine.room = room
+        life = self._node.begin(
+            members=self._cluster.configured,
+            on_fatal=self.machine.fatal,
+            stored=self._stored,
+            begins_log=begins_log,
+        )
+        life.on_end = self._ended
+        vars(self).pop("engine", None)  # drop the stopped engine, even if creating the new one fails
+        self.engine = self._cluster.kit.make_member(life.context)
+
+    async def start(self, *, bootstrap: Sequence[Member] | None = None, room: int | None = None) -> None:
+        """Create and start the member; `bootstrap` lists the members of a new cluster."""
+        lived, self._lived = self._lived, True
+        try:
+            await self._begin(bootstrap, room)
+        except SimulatedCrash:
+            self.node.crashed()
+        except (AssertionError, ConfigError):
+            raise
+        except Exception as error:
+            if self._node.life is None:
+                return  # it crashed meanwhile
+            if not lived:
+                raise
+            raise AssertionError(
+                f"{self} could not start again on what its last life left: {error!r}; whatever ended it, a node "
+                "replays what its machine lacks and goes on"
+            ) from error
+
+    async def refusal(self) -> Exception | None:
+        """Start it with files that do not belong together. Return the error, or None if it runs."""
+        try:
+            await self._begin(None, None)
+        except Exception as error:  # noqa: BLE001 - the test judges it
+            await self.abandon()
+            return error
+        return None
+
+    async def _begin(self, bootstrap: Sequence[Member] | None, room: int | None) -> None:
+        self.make(room=room, begins_log=bootstrap is not None and self._stored.position != NOTHING)
+        if bootstrap is not None:
+            await within(self.engine.bootstrap(bootstrap, self._stored.position), "bootstrap must end by itself")
+        self.running = True
+        await self._call(within(self._start(), "`start` returns when the engine runs"))
+
+    async def _start(self) -> None:
+        """Check the engine's own log first, if it has one, as the core does."""
+        log = await self.engine.surviving_log()
+        if log is not None:
+            check_log(log, "the engine's log", self._stored.position, self._stored.history_id)
+        await self.engine.start(self.machine)
+
+    def _tell_history(self, history_id: bytes) -> None:
+        """Store the history id in the log before storage has it, as the core does."""
+        try:
+            if self.life.log is not None:
+                self.life.log.set_history(history_id)
+            self.engine.set_history(history_id)
+        except SimulatedCrash:
+            self.node.crashed()
+            raise
+
+    async def stop(self, *, transfer: bool = False) -> None:
+        """Stop in order, as the core does."""
+        stopping = self.engine.stop(transfer=transfer, deadline_s=3.0)
+        await within(stopping, "`stop` must end within its deadline", 3.0 + self.grace_s)
+        self.machine.stopped = True
+        await until(
+            lambda: not self._calls,
+            lambda: "`stop` must end the calls in flight: submit with OutcomeUnknown, read_index with Unavailable",
+            self.grace_s,
+        )
+        self._node.end()
+
+    def kill(self) -> None:
+        """Kill the process, like kill -9."""
+        self.node.kill()
+
+    def power_loss(self) -> None:
+        """Cut the power. Unsynced data is lost, except for parts that the seed selects."""
+        self.node.power_loss(self._cluster.simulation.random)
+
+    def lose_log(self) -> None:
+        """Delete the log, the core's or the engine's own, but not the store. The member must be down."""
+        self._node.lose_log()
+
+    def swap_store(self) -> None:
+        """Replace the store by that of another cluster, which differs only in its history. The member must be
+        down."""
+        self._stored = replace(self._stored, history_id=bytes.fromhex(OTHER_HISTORY_ID))
+
+    async def abandon(self) -> None:
+        """Stop the member in any state, ignoring errors."""
+        if self._node.life is not None:
+            with suppress(Exception):
+                await asyncio.wait_for(self.engine.stop(transfer=False, deadline_s=1.0), 1.0 + self.grace_s)
+            self._node.end()
+
+    def _ended(self) -> None:
+        """Clean up after the process has ended for any reason."""
+        self.running = False
+        self.machine.die()
+        self._stored = self.machine.stored
+        for task in self._calls:
+            task.cancel()
+
+    # ---------------------------------------------------------------- requests
+
+    async def submit(self, data: bytes | None = None, *, timeout_s: float = TIMEOUT_S) -> Submission:
+        """Call `submit` once and let the referee check the outcome. If the member dies meanwhile, the call never
+        returns."""
+        data = self._cluster.new_entry(self) if data is None else data
+        submission = Submission(data, self.machine.life)
+        self._cluster.referee.submissions[data] = submission
+        with suppress(Unavailable):  # the member died
+            await self._call(self._submit(submission, timeout_s))
+        return submission
+
+    async def _submit(self, submission: Submission, timeout_s: float) -> None:
+        complain = self._cluster.referee.complain
+        try:
+            if len(self._cluster.referee.submissions) % 2:  # the core always tries `place` first
+                submission.position = self.engine.place(submission.data)
+            if submission.position is None:
+                submission.position = await self._in_time(self.engine.submit(submission.data, timeout_s), timeout_s)
+        except (NotApplied, OutcomeUnknown) as error:
+            submission.error = error
+        except asyncio.TimeoutError:
+            complain(f"submit did not end within {timeout_s:g} s: it raises NotApplied or OutcomeUnknown in time")
+        except Exception as error:  # noqa: BLE001 - whatever it is
+            complain(f"submit raised {error!r}: it may raise NotApplied or OutcomeUnknown only")
+        submission.returned = True
+
+    async def write(self, *, timeout_s: float = TIMEOUT_S) -> Submission:
+        """Submit an entry that must succeed, and wait until it is acknowledged.
+
+        Outside the simulation this retries, because a busy machine may cause an election at any time.
+        """
+        if not self.is_simulated:
+            return await self.write_at_last()
+        submission = await self.submit(timeout_s=timeout_s)
+        if submission.error is not None:
+            raise AssertionError(
+                f"submit on {self} raised {submission.error!r}, though there is a leader and a quorum: every member "
+                "takes entries, a follower forwards"
+            ) from submission.error
+        await self.acknowledged(submission)
+        return submission
+
+    async def acknowledged(self, submission: Submission) -> None:
+        """Wait until the entry is applied on this member."""
+        waiting = asyncio.ensure_future(submission.acknowledged.wait())  # no polling: a read may follow at once
+        await asyncio.wait((waiting,), timeout=0.1)
+        waiting.cancel()
+        await self._cluster.until(
+            lambda: submission.applied,
+            lambda: f"an entry submitted on {self} was taken, but never applied there: {self.where()}",
+        )
+
+    async def has_applied(self, index: int) -> None:
+        """Wait until everything up to `index` is applied on this member."""
+        await self._cluster.until(
+            lambda: self.machine.applied.index >= index,
+            lambda: (
+                f"entry {index} is committed and must come to every node, but {self.where()}: what was "
+                "acknowledged is never lost"
+            ),
+        )
+
+    async def write_at_last(self) -> Submission:
+        """Submit entries until one is acknowledged, for clusters that may be electing. Others may be applied too."""
+        deadline = asyncio.get_running_loop().time() + LIMIT_S
+        tried: list[Submission] = []
+        while asyncio.get_running_loop().time() < deadline:
+            tried.append(await self.submit(timeout_s=1.0))
+            patience = asyncio.get_running_loop().time() + 1.0
+            while tried[-1].applied is None and tried[-1].error is None:
+                if asyncio.get_running_loop().time() > patience:
+                    break
+                await asyncio.sleep(POLL_S)
+            for submission in tried:
+                if submission.applied is not None:
+                    return submission
+            await asyncio.sleep(0.02)
+            self._cluster.referee.check()
+        raise AssertionError(f"nothing submitted on {self} was applied there any more: {self.where()}")
+
+    async def read(self, level: Level = "linearizable", *, timeout_s: float = TIMEOUT_S) -> int:
+        """Read at this level, as the core does, and check that the read sees everything acknowledged before.
+
+        Raises Unavailable if the engine does.
+        """
+        referee = self._cluster.referee
+        before = referee.acknowledged
+        index = await self.read_index(level, timeout_s=timeout_s)
+        assert index >= before, (
+            f"a {level} read on {self} was told to see index {index}, but {before} had been acknowledged or read "
+            "before it was asked: it must see everything that was"
+        )
+        machine = self.machine
+        await self._cluster.until(
+            lambda: machine.applied.index >= index or machine.dead,
+            lambda: (
+                f"a {level} read on {self} must see index {index}, which is never applied: {self.where()}; entries "
+                "without effect are passed with `advance`, or the read waits for ever"
+            ),
+        )
+        if machine.dead:
+            raise Unavailable(f"{self} died")
+        seen = max((entry.index for entry in machine.commands if entry.index <= index), default=0)
+        referee.acknowledged = max(referee.acknowledged, seen)
+        return index
+
+    async def read_index(self, level: Level, *, timeout_s: float = TIMEOUT_S) -> int:
+        """Raises Unavailable if the engine does. Any other exception violates the contract."""
+        try:
+            return await self._call(self._in_time(self.engine.read_index(level, timeout_s), timeout_s))
+        except Unavailable:
+            raise
+        except asyncio.TimeoutError:
+            raise AssertionError(
+                f"read_index did not end within its timeout of {timeout_s:g} s: it raises Unavailable"
+            ) from None
+        except Exception as error:
+            raise AssertionError(f"read_index raised {error!r}: it raises Unavailable, nothing else") from error
+
+    async def _in_time(self, work: Coroutine[Any, Any, T], timeout_s: float) -> T:
+        """Raise asyncio.TimeoutError if `work` exceeds the timeout on the member's own clock, which stands still
+        while the member is frozen."""
+        task = asyncio.ensure_future(work)
+        clock = self._node.clock if isinstance(self._node, SimulatedNode) else SystemClock()
+        deadline = clock.monotonic() + timeout_s + self.grace_s
+        try:
+            while not task.done():
+                frozen = isinstance(clock, SimulatedClock) and clock.frozen
+                left = deadline - clock.monotonic()
+                if left <= 0 and not frozen:
+                    raise asyncio.TimeoutError
+                await asyncio.wait((task,), timeout=max(left, POLL_S))
+            return task.result()
+        finally:
+            task.cancel()
+
+    async def _call(self, work: Coroutine[Any, Any, T]) -> T:
+        task = asyncio.ensure_future(work)
+        self._calls.add(task)
+        task.add_done_callback(self._calls.discard)
+        try:
+            await asyncio.wait((task,))
+        except asyncio.CancelledError:
+            task.cancel()
+            raise
+        if task.cancelled():
+            raise Unavailable(f"{self} died")
+        return task.result()
+
+    def where(self) -> str:
+        """Describe the member's state for error messages."""
+        status = self.engine.status()
+        return (
+            f"{self} is {status.role} in term {status.term}, has {status.last_index} entries, {status.commit_index} "
+            f"committed, {self.machine.applied.index} applied, faults: {self.machine.faults or 'none'}"
+        )
+
+
+class ClusterUnderTest:
+    """Members by id. `count` of them are configured from the start; all begin at `base`."""
+
+    def __init__(
+        self, kit: MakesMembers, ground: Simulation | RealNodes, count: int, base: Position = NOTHING
+    ) -> None:
+        self.kit = kit
+        self.referee = Referee()
+        self._ground = ground
+        self._base = base
+        self._entries = 0
+        ground.add_nodes(count)
+        self.configured = list(ground.members)
+        self.members = {node.node_id: self._member(node) for node in ground.nodes.values()}
+
+    @property
+    def simulation(self) -> Simulation:
+        assert isinstance(self._ground, Simulation)
+        return self._ground
+
+    @property
+    def network(self) -> Any:
+        return self.simulation.network
+
+    @property
+    def first(self) -> ClusterMember:
+        """The member that bootstraps the cluster."""
+        return next(iter(self.members.values()))
+
+    @property
+    def running(self) -> list[ClusterMember]:
+        return [member for member in self.members.values() if member.running and not member.machine.dead]
+
+    def _member(self, node: SimulatedNode | RealNode) -> ClusterMember:
+        history_id = b"" if self._base == NOTHING else bytes.fromhex(HISTORY_ID)
+        return ClusterMember(self, node, Stored(self._base, history_id=history_id))
+
+    def add(self) -> tuple[ClusterMember, Member]:
+        """Add a node that is not a member yet."""
+        known = set(self._ground.nodes)
+        self._ground.add_nodes(1)
+        node = next(node for node_id, node in self._ground.nodes.items() if node_id not in known)
+        member = self.members[node.node_id] = ClusterMember(self, node, Stored())
+        return member, node.member
+
+    # ---------------------------------------------------------------- all of them
+
+    async def start(self, *, written: bool = True) -> None:
+        """Start a new cluster. The first member bootstraps it, or all of them if they have data already.
+
+        `written`: with several members, first wait until all have one entry. Before that, the loss of the first
+        member may rightly end the cluster.
+        """
+        try:
+            await self.first.start(bootstrap=self.configured)
+            for member in list(self.members.values())[1:]:
+                await member.start(bootstrap=None if self._base == NOTHING else self.configured)
+        except ConfigError as error:
+            raise AssertionError(
+                f"a cluster of {len(self.members)} could not be started: {error!r}; an engine that claims "
+                "`replicated` takes several members, and every engine takes one"
+            ) from error
+        leader = await self.leader()
+        if written and len(self.members) > 1:
+            await leader.write()
+            await self.settle()
+
+    async def restart(self, members: Sequence[ClusterMember] | None = None) -> None:
+        """Start all members that are down."""
+        down = [member for member in self.members.values() if not member.running]
+        for member in down if members is None else members:
+            await member.start()
+
+    def lose_power(self) -> None:
+        """Cut the power of all members at once."""
+        for member in self.running:
+            member.power_loss()
+
+    async def leader(self, among: Sequence[ClusterMember] | None = None) -> ClusterMember:
+        """Wait until a running member leads in the newest term and all others know it."""
+
+        def leading() -> list[ClusterMember]:
+            candidates = self.running if among is None else list(among)
+            statuses = [member.engine.status() for member in candidates]
+            newest = max(status.term for status in statuses)
+            agree = {(status.term, status.leader) for status in statuses}
+            return [member for member in candidates if member.leads and agree == {(newest, member.node_id)}]
+
+        await self.until(
+            leading,
+            lambda: (
+                "a quorum runs, but there is no leader that all know: "
+                + "; ".join(member.where() for member in self.running)
+            ),
+        )
+        return leading()[0]
+
+    async def until(self, condition: Callable[[], object], sentence: Callable[[], str]) -> None:
+        """Like the function `until`, but fail at once if the referee has a complaint."""
+        await until(lambda: self.referee.complaints or condition(), sentence)
+        self.referee.check()
+
+    def others(self, *but: ClusterMember) -> list[ClusterMember]:
+        return [member for member in self.members.values() if member not in but]
+
+    async def settle(self) -> None:
+        """Wait until every running member has applied every entry that was ever applied, so that none is lost."""
+        for member in self.running:
+            await member.has_applied(max(self.referee.commands, default=0))
+
+    async def finish(self) -> None:
+        """End a test: check that all members agree, that nothing failed, and that all stop."""
+        if isinstance(self._ground, Simulation):
+            self.network.heal()
+        await self.settle()
+        for member in self.running:
+            assert not member.machine.faults, f"{member} called fatal: {member.machine.faults}"
+            await member.stop()
+        self.referee.check()
+
+    async def abandon(self) -> None:
+        """Clean up, even after a failure."""
+        for member in self.members.values():
+            await member.abandon()
+
+    def new_entry(self, member: ClusterMember, size: int = 10) -> bytes:
+        """Create a unique entry."""
+        self._entries += 1
+        return encode_entry(
+            bytes.fromhex(HISTORY_ID), ProposalId(member.node_id, member.machine.life, self._entries), [bytes(size)]
+        )
+
+    def entry_of(self, member: ClusterMember, length: int) -> bytes:
+        """Create an entry of exactly `length` bytes."""
+        overhead = len(self.new_entry(member, 0))
+        return self.new_entry(member, length - overhead)

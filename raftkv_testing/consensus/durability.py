@@ -1,0 +1,156 @@
+"""The consensus contract, part two: recovery from kills, power losses and disk errors, on simulated disks."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from raftkv_core.errors import Unavailable
+from raftkv_testing.consensus.cluster import ClusterMember, ClusterUnderTest, until
+from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster
+
+__all__ = ["DurabilityContract"]
+
+
+class DurabilityContract(ConsensusKit):
+    """Acknowledged entries are never lost."""
+
+    @needs("simulatable")
+    @on_cluster()
+    async def test_only_synced_entries_are_handed_over(self, cluster: ClusterUnderTest) -> None:
+        """While a node's disk does not respond, its machine receives no new entries; afterwards it continues."""
+        leader = await cluster.leader()
+        await leader.write()
+        await cluster.settle()
+        for stalled in (leader, cluster.first):
+            stalled.node.executor.stalled = True
+            before = stalled.machine.applied
+            submission = await leader.submit()
+            await asyncio.sleep(0.05)
+            assert stalled.machine.applied == before, (
+                f"{stalled} applied {stalled.machine.applied} while its disk did not answer: only entries that this "
+                "node's own log has synced are handed over"
+            )
+            stalled.node.executor.stalled = False
+            await leader.acknowledged(submission)
+        await cluster.settle()
+
+    @needs("simulatable")
+    @on_cluster(seeds=4)
+    async def test_a_power_loss_loses_nothing_acknowledged(self, cluster: ClusterUnderTest) -> None:
+        """All members lose power during writes; any majority then has every acknowledged entry."""
+        choice = cluster.simulation.random
+        for _ in range(3):
+            await _busy(cluster, choice.randrange(1, 30))
+            cluster.lose_power()
+            members = list(cluster.members.values())
+            choice.shuffle(members)
+            majority = members[: len(members) // 2 + 1]
+            await cluster.restart(majority)
+            await majority[0].write_at_last()
+            await cluster.restart()
+            await cluster.leader()
+            await cluster.settle()
+            cluster.referee.check()
+
+    @needs("simulatable")
+    @on_cluster()
+    async def test_a_kill_loses_nothing_acknowledged(self, cluster: ClusterUnderTest) -> None:
+        """All processes are killed during writes; every acknowledged entry returns at the same position."""
+        for _ in range(3):
+            await _busy(cluster, 10)
+            for member in cluster.running:
+                member.kill()
+            await cluster.restart()
+            await cluster.leader()
+            await cluster.settle()
+
+    @needs("simulatable")
+    @on_cluster()
+    async def test_a_crash_at_any_disk_operation_loses_nothing(self, cluster: ClusterUnderTest) -> None:
+        """The leader's machine crashes before, during or after any disk operation, and restarts."""
+        for step in range(16):
+            leader = await cluster.leader()
+            leader.node.disk.crash_at = leader.node.disk.calls + step
+            while leader.running:
+                with suppress(Unavailable):
+                    await leader.submit(cluster.new_entry(leader, 900), timeout_s=0.5)
+                await asyncio.sleep(0.001)
+            await leader.start()
+            await cluster.leader()
+            await cluster.settle()
+            cluster.referee.check()
+
+    @needs("simulatable")
+    @on_cluster()
+    async def test_trimming_keeps_what_the_machine_needs(self, cluster: ClusterUnderTest) -> None:
+        """Neither `trim` nor the engine removes entries above `machine.durable`, which the next replay needs."""
+        leader = await cluster.leader()
+        for number in range(120):
+            await leader.submit(cluster.new_entry(leader, 1_000))
+            if number % 10 == 0:
+                await leader.write()
+            if number in (20, 60):
+                await cluster.settle()
+                for member in cluster.members.values():
+                    member.machine.store()
+                    member.engine.trim(member.machine.durable.index)
+        await leader.write()
+        await cluster.settle()
+        for member in cluster.members.values():
+            log, durable = member.life.log, member.machine.durable.index
+            assert log is None or log.base.index <= durable, (
+                f"the log of {member} begins after {log.base.index}, but its machine is durable up to {durable} only"
+                ": a log is never trimmed beyond `durable`"
+            )
+        cluster.lose_power()
+        await cluster.restart()
+        await cluster.leader()
+        await cluster.settle()
+
+    @needs("simulatable")
+    @on_cluster()
+    async def test_a_failed_disk_is_fatal(self, cluster: ClusterUnderTest) -> None:
+        """A disk error stops the node through `fatal`; it passes on no entry that it could not sync."""
+        leader = await cluster.leader()
+        await _fails(cluster, leader)
+        others = cluster.others(await cluster.leader())
+        for follower in others[:1]:
+            await _fails(cluster, follower)
+        await cluster.settle()
+
+
+async def _fails(cluster: ClusterUnderTest, failing: ClusterMember) -> None:
+    """Let a member's disk fail during writes, then restart it with a working disk."""
+    failing.node.disk.fail("sync", 1_000)
+    calls = [asyncio.ensure_future(member.submit(timeout_s=1.0)) for member in cluster.running]
+    await until(
+        lambda: failing.machine.faults,
+        lambda: f"the disk of {failing} failed, but `machine.fatal` was not called: a node that cannot write stops",
+    )
+    await asyncio.sleep(0.5)
+    cluster.referee.check()
+    await failing.stop()
+    await asyncio.gather(*calls)
+    failing.node.disk.kill()
+    await failing.start()
+    await (await cluster.leader()).write()
+
+
+async def _busy(cluster: ClusterUnderTest, acknowledged: int) -> None:
+    """Write on all members until `acknowledged` more entries are applied; leave the remaining calls pending."""
+    choice = cluster.simulation.random
+    enough = len(cluster.referee.commands) + acknowledged
+
+    async def write() -> None:
+        member = choice.choice(cluster.running)
+        await member.submit(cluster.new_entry(member, choice.choice((10, 700, 5_000))))
+
+    while len(cluster.referee.commands) < enough:
+        calls = [asyncio.ensure_future(write()) for _ in range(choice.randrange(1, 8))]
+        await asyncio.sleep(choice.uniform(0, 0.002))
+        if choice.random() < 0.1:
+            for member in cluster.running:
+                member.machine.store()
+        if choice.random() < 0.5:
+            await asyncio.wait(calls)

@@ -1,0 +1,170 @@
+"""The consensus contract, part six: random combinations of faults, reproducible by their seed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from raftkv_core.errors import Unavailable
+from raftkv_core.interfaces.consensus import Level
+from raftkv_testing.consensus.cluster import ClusterMember, ClusterUnderTest
+from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster
+
+__all__ = ["FaultsContract"]
+
+SECONDS: Final = 6.0
+"""Simulated seconds with random faults."""
+
+
+class FaultsContract(ConsensusKit):
+    """A small simulation. The referee checks every entry, outcome, read and term."""
+
+    @needs("simulatable")
+    @on_cluster(seeds=3)
+    async def test_random_faults_break_nothing(self, cluster: ClusterUnderTest) -> None:
+        """Despite crashes, partitions, and slow or frozen nodes during writes and reads, nothing is lost."""
+        await _storm(self, cluster, SECONDS)
+
+    @needs("simulatable")
+    def test_the_same_seed_does_the_same(self) -> None:
+        """The engine takes time, randomness, files, sockets and tasks only from its context, so seeds are
+        reproducible."""
+
+        async def work(cluster: ClusterUnderTest) -> None:
+            await _storm(self, cluster, 2.0)
+
+        once, again = (self.run(work, seed=7).referee.trace for _ in range(2))
+        for number, (one, other) in enumerate(zip(once, again, strict=False)):
+            assert one == other, (
+                f"two runs from the same seed differ at event {number}: {_short(one)} and {_short(other)}; an engine "
+                "that claims `simulatable` takes time, randomness, files, sockets and tasks from its context only"
+            )
+        assert len(once) == len(again), f"two runs from the same seed had {len(once)} and {len(again)} events"
+
+
+async def _storm(kit: ConsensusKit, cluster: ClusterUnderTest, seconds: float) -> None:
+    loop = asyncio.get_running_loop()
+    end = loop.time() + seconds
+    choice = cluster.simulation.random
+    levels: list[Level] = []
+    if "linearizable_reads" in kit.capabilities():
+        levels.append("linearizable")
+    if "lease_reads" in kit.capabilities():
+        levels.append("lease")
+
+    async def client() -> None:
+        while loop.time() < end:
+            await asyncio.sleep(choice.uniform(0, 0.05))
+            if not cluster.running:
+                continue
+            member = choice.choice(cluster.running)
+            with suppress(Unavailable):
+                if levels and choice.random() < 0.4:
+                    await member.read(choice.choice(levels), timeout_s=0.5)
+                else:
+                    size = choice.choice((10, 10, 1_000))
+                    await member.submit(cluster.new_entry(member, size), timeout_s=0.5)
+
+    clients = [asyncio.ensure_future(client()) for _ in range(4)]
+    faults = [*_ALONE, *(_TOGETHER if len(cluster.members) > 1 else ())]
+    while loop.time() < end:
+        await asyncio.sleep(choice.uniform(0.05, 0.6))
+        fault = choice.choice(faults)
+        fault(cluster, choice.choice(list(cluster.members.values())))
+        for member in cluster.members.values():
+            if not member.running and choice.random() < 0.6:
+                await member.start()
+    cluster.network.heal()
+    for member in cluster.members.values():
+        member.node.disk.crash_at = None
+        if member.running:
+            member.node.clock.thaw()
+            member.node.executor.stalled = False
+    await asyncio.gather(*clients)  # a read may wait for its index until the fault has ended
+    await cluster.restart()
+    await cluster.leader()
+    for member in cluster.members.values():
+        await member.write_at_last()
+    cluster.referee.check()
+
+
+def _power(_cluster: ClusterUnderTest, member: ClusterMember) -> None:
+    if member.running:
+        member.power_loss()
+
+
+def _power_of_all(cluster: ClusterUnderTest, _member: ClusterMember) -> None:
+    cluster.lose_power()
+
+
+def _kill(_cluster: ClusterUnderTest, member: ClusterMember) -> None:
+    if member.running:
+        member.kill()
+
+
+def _crash_soon(cluster: ClusterUnderTest, member: ClusterMember) -> None:
+    member.node.disk.crash_at = member.node.disk.calls + cluster.simulation.random.randrange(12)
+
+
+def _freeze(cluster: ClusterUnderTest, member: ClusterMember) -> None:
+    clock = member.node.clock
+    clock.freeze()
+    suspended = cluster.simulation.random.random() < 0.5
+    asyncio.get_running_loop().call_later(
+        cluster.simulation.random.uniform(0.01, 1.0), lambda: clock.thaw(suspended=suspended)
+    )
+
+
+def _stall(cluster: ClusterUnderTest, member: ClusterMember) -> None:
+    if member.running:
+        executor = member.node.executor
+        executor.stalled = True
+        asyncio.get_running_loop().call_later(
+            cluster.simulation.random.uniform(0.01, 0.8), lambda: setattr(executor, "stalled", False)
+        )
+
+
+def _store_and_trim(_cluster: ClusterUnderTest, member: ClusterMember) -> None:
+    if member.running:
+        member.machine.store()
+        member.engine.trim(member.machine.durable.index)
+
+
+def _fill(_cluster: ClusterUnderTest, member: ClusterMember) -> None:
+    if member.running:
+        machine = member.machine
+        machine.room = 0
+        asyncio.get_running_loop().call_later(0.1, lambda: setattr(machine, "room", 1 << 30))
+
+
+def _isolate(cluster: ClusterUnderTest, member: ClusterMember) -> None:
+    cluster.network.isolate(member.node_id)
+
+
+def _cut(cluster: ClusterUnderTest, member: ClusterMember) -> None:
+    cluster.network.cut(member.node_id, cluster.simulation.random.choice(cluster.others(member)).node_id)
+
+
+def _heal(cluster: ClusterUnderTest, _member: ClusterMember) -> None:
+    cluster.network.heal()
+
+
+def _break(cluster: ClusterUnderTest, member: ClusterMember) -> None:
+    cluster.network.break_connections(member.node_id, deliver=cluster.simulation.random.random() < 0.5)
+
+
+def _slow(cluster: ClusterUnderTest, member: ClusterMember) -> None:
+    for other in cluster.others(member):
+        cluster.network.slow(member.node_id, other.node_id, (0.005, 0.05))
+
+
+_Fault = Callable[[ClusterUnderTest, ClusterMember], None]
+_ALONE: Final[tuple[_Fault, ...]] = (_power, _kill, _crash_soon, _freeze, _stall, _store_and_trim, _fill)
+_TOGETHER: Final[tuple[_Fault, ...]] = (_power_of_all, _isolate, _cut, _heal, _heal, _break, _slow)
+
+
+def _short(event: tuple[Any, ...]) -> str:
+    text = repr(event)
+    return text if len(text) < 200 else f"{text[:200]}…"

@@ -1,0 +1,274 @@
+"""The consensus contract, part five: adding and removing members, one at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from raftkv_core.errors import ConfigError, InvalidRequest, OutcomeUnknown, RaftkvError, Unavailable
+from raftkv_testing.consensus.cluster import LIMIT_S, ClusterMember, ClusterUnderTest, until, within
+from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster
+
+__all__ = ["MembershipContract"]
+
+TIMEOUT_S = 10.0
+
+
+class MembershipContract(ConsensusKit):
+    """The leader makes each change and writes it to the log, so every member knows it, even after a restart."""
+
+    @needs("membership")
+    @on_cluster()
+    async def test_a_member_is_added(self, cluster: ClusterUnderTest) -> None:
+        """When `add_member` returns, every member lists the new one, which has all entries and accepts new ones."""
+        leader = await cluster.leader()
+        for _ in range(20):
+            await leader.write()
+        newcomer = await _join(cluster, leader)
+        await cluster.settle()
+        await _agree(cluster, set(cluster.members))
+        await newcomer.write()
+
+    @needs("membership")
+    @on_cluster()
+    async def test_a_member_is_removed(self, cluster: ClusterUnderTest) -> None:
+        """A follower is removed, then the leader; the others no longer list them, and continue."""
+        gone = cluster.others(await cluster.leader())[0]
+        leader = await cluster.leader()
+        await _change(leader, leader.engine.remove_member, gone.node_id)
+        await gone.stop()
+        await _agree(cluster, set(cluster.members) - {gone.node_id})
+        await leader.write()
+        await _join(cluster, leader)
+        await _change(leader, leader.engine.remove_member, leader.node_id)
+        await leader.stop()
+        await (await cluster.leader()).write()
+        await _agree(cluster, {running.node_id for running in cluster.running})
+
+    @needs("membership")
+    @on_cluster()
+    async def test_changes_are_remembered(self, cluster: ClusterUnderTest) -> None:
+        """After all members have restarted, even with a trimmed log, they list the members of the last change."""
+        leader = await cluster.leader()
+        await _join(cluster, leader)
+        for _ in range(60):
+            await leader.submit(cluster.new_entry(leader, 1_000))
+        await leader.write()
+        await cluster.settle()
+        for running in cluster.running:
+            running.machine.store()
+            running.engine.trim(running.machine.durable.index)
+        await leader.write()
+        for running in cluster.running:
+            await running.stop()
+        await cluster.restart()
+        await (await cluster.leader()).write()
+        await _agree(cluster, set(cluster.members))
+
+    @needs("membership")
+    @on_cluster()
+    async def test_the_members_are_told_before_a_start(self, cluster: ClusterUnderTest) -> None:
+        """`surviving_members` returns the current members on each of them, from the data in the store, without
+        starting the engine."""
+        leader = await cluster.leader()
+        await _join(cluster, leader)
+        gone = cluster.others(await cluster.leader())[0]
+        leader = await cluster.leader()
+        await _change(leader, leader.engine.remove_member, gone.node_id)
+        await gone.stop()
+        await leader.write()
+        await cluster.settle()
+        members = cluster.running
+        known = {member.node_id: member.address for member in leader.engine.members()}
+        for member in members:
+            member.machine.store()
+            await member.stop()
+        told = []
+        for member in members:
+            member.make()
+            work = member.engine.surviving_members(member.machine.engine_state)
+            told.append(await within(work, "surviving_members must end by itself"))
+            await member.abandon()
+        for member, said in zip(members, told, strict=True):
+            assert said is not None, "an engine that claims `membership` knows its members, whatever is configured"
+            assert {each.node_id: each.address for each in said} == known, (
+                f"{member} tells of the members {said} before a start, but they were {known}"
+            )
+            assert said == told[0], "the next engine begins on every member by itself, so all are told the same"
+
+    @needs("membership", "replicated")
+    @on_cluster()
+    async def test_leadership_is_handed_over(self, cluster: ClusterUnderTest) -> None:
+        """Leadership moves to the given member, or to any other; no write is lost."""
+        leader = await cluster.leader()
+        for target in cluster.others(leader):
+            leader = await cluster.leader()
+            await leader.write()
+            await _change(leader, leader.engine.transfer_leadership, target.node_id)
+            await _led_by(cluster, target)
+        leader = await cluster.leader()
+        await _change(leader, leader.engine.transfer_leadership, None)
+        await until(lambda: not leader.leads, lambda: f"{leader} still leads after it handed over")
+        await (await cluster.leader()).write()
+
+    @needs("membership", "replicated")
+    @on_cluster()
+    async def test_a_transfer_to_a_stopped_member_fails(self, cluster: ClusterUnderTest) -> None:
+        """The call fails within its timeout, writes continue, and a transfer to a running member still works."""
+        leader = await cluster.leader()
+        await leader.write()
+        await cluster.settle()
+        gone = cluster.others(leader)[0]
+        await gone.stop()
+        await leader.write()
+        handing = asyncio.ensure_future(leader.engine.transfer_leadership(gone.node_id, 6.0))
+        await leader.write(timeout_s=TIMEOUT_S)  # this may wait until the attempt has ended
+        try:
+            await within(handing, "`transfer_leadership` must end within its timeout", 6.0 + leader.grace_s)
+        except (Unavailable, OutcomeUnknown):
+            pass
+        else:
+            raise AssertionError(f"the engine says that {gone} leads now, which is stopped")
+        await leader.write()
+        leader = await cluster.leader()
+        (alive,) = cluster.others(gone, leader)
+        await _change(leader, leader.engine.transfer_leadership, None)
+        await _led_by(cluster, alive)
+        await alive.write()
+
+    @needs("membership", "replicated")
+    @on_cluster()
+    async def test_a_transfer_to_nobody_fails(self, cluster: ClusterUnderTest) -> None:
+        """A leader that loses all others also loses leadership, and must not report a successful transfer."""
+        leader = await cluster.leader()
+        await leader.write()
+        for other in cluster.others(leader):
+            await other.stop()
+        handing = leader.engine.transfer_leadership(None, 4.0)
+        try:
+            await within(handing, "`transfer_leadership` must end within its timeout", 4.0 + leader.grace_s)
+        except (Unavailable, OutcomeUnknown):
+            return
+        raise AssertionError(f"the engine says that {leader} handed over, and nobody else runs")
+
+    @needs("replicated")
+    @on_cluster()
+    async def test_a_rolling_restart_loses_no_write(self, cluster: ClusterUnderTest) -> None:
+        """Each member in turn is stopped in order and restarted, while clients write to the others. Afterwards all
+        members have every acknowledged write."""
+        for member in list(cluster.members.values()):
+            over = asyncio.Event()
+            writing = [asyncio.ensure_future(_write_on(other, over)) for other in cluster.others(member)]
+            await member.stop(transfer=True)
+            await cluster.leader()
+            await member.start()
+            await member.write_at_last()
+            over.set()
+            for written in await asyncio.gather(*writing):
+                assert written, "nobody could write while one member of three was restarted"
+                for index in written:
+                    await member.has_applied(index)
+        await cluster.settle()
+
+    @needs("membership", "replicated", "lease_reads", "simulatable")
+    @on_cluster(seeds=3)
+    async def test_a_transfer_gives_the_lease_up(self, cluster: ClusterUnderTest) -> None:
+        """The new leader does not wait for the old one's lease, so the old one must stop serving lease reads."""
+        old = await cluster.leader()
+        target = cluster.others(old)[0]
+        await old.write()
+        await cluster.settle()
+        await asyncio.sleep(0.2)
+        await old.read("lease")
+        cluster.network.cut(target.node_id, old.node_id)
+        for other in cluster.others(old, target):
+            cluster.network.slow(other.node_id, old.node_id, (0.02, 0.03))
+        end = asyncio.get_running_loop().time() + 0.2
+        handing = asyncio.ensure_future(old.engine.transfer_leadership(target.node_id, 1.0))
+        await asyncio.gather(_read_until(end, old), _write_until(end, target))
+        await asyncio.wait((handing,))
+        cluster.network.heal()
+        await (await cluster.leader()).write()
+
+
+async def _join(cluster: ClusterUnderTest, leader: ClusterMember) -> ClusterMember:
+    """Start a new node, which waits with an empty log, and let the leader add it."""
+    newcomer, member = cluster.add()
+    try:
+        await newcomer.start()
+    except ConfigError as error:
+        raise AssertionError(
+            f"a node that is to be added could not start: {error!r}; an engine that claims `membership` waits there "
+            "until the leader finds it"
+        ) from error
+    await _change(leader, leader.engine.add_member, member)
+    return newcomer
+
+
+async def _read_until(end: float, member: ClusterMember) -> None:
+    while asyncio.get_running_loop().time() < end:
+        with suppress(Unavailable):
+            await member.read("lease", timeout_s=0.05)
+        await asyncio.sleep(0.002)
+
+
+async def _write_on(member: ClusterMember, over: asyncio.Event) -> list[int]:
+    """Write one entry after the other until `over` is set; return their indexes."""
+    written = []
+    while not over.is_set():
+        submission = await member.write_at_last()
+        assert submission.applied is not None
+        written.append(submission.applied.index)
+    return written
+
+
+async def _write_until(end: float, member: ClusterMember) -> None:
+    calls = set()
+    while asyncio.get_running_loop().time() < end:
+        calls.add(asyncio.ensure_future(member.submit(timeout_s=0.1)))
+        await asyncio.sleep(0.002)
+    await asyncio.gather(*calls)
+
+
+async def _change(member: ClusterMember, change: Callable[..., Awaitable[None]], *arguments: object) -> None:
+    """Change the members. Outside the simulation this retries, because a busy machine may cause an election at any
+    time; an earlier attempt may then have succeeded."""
+    give_up = asyncio.get_running_loop().time() + (0.0 if member.is_simulated else LIMIT_S)
+    may_be_made = False
+    while True:
+        try:
+            return await asyncio.wait_for(change(*arguments, TIMEOUT_S), TIMEOUT_S + member.grace_s)
+        except (RaftkvError, asyncio.TimeoutError) as error:
+            if may_be_made and isinstance(error, InvalidRequest) and error.code == "no_such_member":
+                return None
+            is_again = isinstance(error, (Unavailable, OutcomeUnknown))
+            if not is_again or asyncio.get_running_loop().time() > give_up:
+                raise AssertionError(
+                    f"{change.__name__} ended with {error!r} in a healthy cluster: an engine that claims "
+                    "`membership` can do it"
+                ) from error
+            if arguments == (None,) and not member.leads:
+                return None  # another member leads now
+            may_be_made = may_be_made or isinstance(error, OutcomeUnknown)
+        await asyncio.sleep(0.02)
+
+
+async def _led_by(cluster: ClusterUnderTest, target: ClusterMember) -> None:
+    await until(lambda: target.leads, lambda: f"leadership did not come to {target}, to whom it was handed over")
+    await cluster.leader()
+
+
+async def _agree(cluster: ClusterUnderTest, expected: set[str]) -> None:
+    for member in cluster.running:
+        await _names(member, expected)
+
+
+async def _names(member: ClusterMember, expected: set[str]) -> None:
+    await until(
+        lambda: {one.node_id for one in member.engine.members()} == expected,
+        lambda: (
+            f"{member} names the members {member.engine.members()}, but they are {sorted(expected)}: a change is in "
+            "the log, so every member knows it and remembers it"
+        ),
+    )

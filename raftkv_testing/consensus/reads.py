@@ -1,0 +1,191 @@
+"""The consensus contract, part three: the guarantees of reads at each level."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from itertools import permutations
+from typing import Final
+
+from raftkv_core.errors import Unavailable
+from raftkv_core.interfaces.consensus import Level
+from raftkv_testing.consensus.cluster import ClusterMember, ClusterUnderTest
+from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster
+
+__all__ = ["ReadsContract"]
+
+PATIENCE_S: Final = 5.0
+"""Simulated seconds in which the other members elect a leader and write."""
+
+
+class ReadsContract(ConsensusKit):
+    """`ClusterMember.read` checks that each read sees everything that was acknowledged before it began."""
+
+    @needs("linearizable_reads")
+    @on_cluster()
+    async def test_a_read_sees_what_was_acknowledged(self, cluster: ClusterUnderTest) -> None:
+        """On any member, a read sees every write acknowledged and every state read before."""
+        await _write_and_read(self, cluster, "linearizable")
+
+    @needs("linearizable_reads")
+    @on_cluster(started=False)
+    async def test_reads_work_right_after_an_election_without_writes(self, cluster: ClusterUnderTest) -> None:
+        """A new leader that has written nothing can serve reads on every member."""
+        await cluster.start(written=False)
+        await _read_everywhere(cluster, "linearizable")
+        await (await cluster.leader()).write()
+        for _ in range(2):
+            for member in cluster.members.values():
+                await member.stop()
+            await cluster.restart()
+            await cluster.leader()
+            await _read_everywhere(cluster, "linearizable")
+
+    @needs("linearizable_reads", "replicated", "simulatable")
+    @on_cluster()
+    async def test_a_read_after_a_failover_sees_what_was_acknowledged(self, cluster: ClusterUnderTest) -> None:
+        """After the leader dies, the first reads of its successor are complete, even without new writes."""
+        for _ in range(3):
+            leader = await cluster.leader()
+            survivors = cluster.others(leader)
+            for one, other in permutations(survivors, 2):
+                cluster.network.slow(one.node_id, other.node_id, (0.01, 0.02))
+            await leader.write()
+            leader.kill()
+            electing = asyncio.ensure_future(cluster.leader())
+            await asyncio.gather(*(_read_until(electing, survivor) for survivor in survivors))
+            await _read_everywhere(cluster, "linearizable")
+            cluster.network.heal()
+            await leader.start()
+
+    @needs("linearizable_reads", "replicated", "simulatable")
+    @on_cluster()
+    async def test_a_leader_without_a_quorum_serves_no_read(self, cluster: ClusterUnderTest) -> None:
+        """Reads on an isolated leader fail with Unavailable in time, because the others may acknowledge new
+        writes."""
+        old = await cluster.leader()
+        await old.write()
+        await cluster.settle()
+        cluster.network.isolate(old.node_id)
+        try:
+            index = await old.read_index("linearizable", timeout_s=1.0)
+        except Unavailable:
+            pass
+        else:
+            raise AssertionError(f"a leader without a quorum served a linearizable read (index {index}): Unavailable")
+        await _stays_fresh(cluster, old, "linearizable")
+
+    @needs("lease_reads")
+    @on_cluster()
+    async def test_a_lease_read_sees_what_was_acknowledged(self, cluster: ClusterUnderTest) -> None:
+        """On any member, a lease read sees every write acknowledged and every state read before."""
+        await _write_and_read(self, cluster, "lease")
+
+    @needs("lease_reads", "replicated", "simulatable")
+    @on_cluster(seeds=2)
+    async def test_a_lease_is_over_before_another_leads(self, cluster: ClusterUnderTest) -> None:
+        """A leader that is cut off in one or both directions never serves a lease read that misses a newer write."""
+        for cut_off in (_both_ways, _deaf, _mute):
+            old = await cluster.leader()
+            await old.write()
+            cut_off(cluster, old)
+            await _stays_fresh(cluster, old, "lease")
+            cluster.network.heal()
+            await cluster.leader()
+
+    @needs("lease_reads", "replicated", "simulatable")
+    @on_cluster()
+    async def test_a_lease_ends_while_its_holder_does_not_run(self, cluster: ClusterUnderTest) -> None:
+        """A leader that was frozen while another was elected notices it at its first lease read."""
+        for suspended in (False, True):
+            old = await cluster.leader()
+            await old.write()
+            await old.read("lease")
+            old.node.clock.freeze()
+            await (await cluster.leader(cluster.others(old))).write()
+            old.node.clock.thaw(suspended=suspended)
+            with suppress(Unavailable):
+                await old.read("lease", timeout_s=1.0)
+            await cluster.leader()
+
+    @needs("lease_reads", "replicated", "simulatable")
+    @on_cluster(seeds=3)
+    async def test_a_restarted_voter_respects_the_lease(self, cluster: ClusterUnderTest) -> None:
+        """Voters that restarted and forgot the leader elect no other one while its lease may still be valid."""
+        old = await cluster.leader()
+        await old.write()
+        cluster.network.isolate(old.node_id)
+        for member in cluster.others(old):
+            member.power_loss()
+        await cluster.restart()
+        await _stays_fresh(cluster, old, "lease")
+
+
+async def _write_and_read(kit: ConsensusKit, cluster: ClusterUnderTest, level: Level) -> None:
+    if "simulatable" in kit.capabilities():
+        leader = await cluster.leader()
+        for follower in cluster.others(leader)[:1]:  # this follower learns of commits late, and must account for it
+            cluster.network.slow(leader.node_id, follower.node_id, (0.01, 0.02))
+    for writer in cluster.members.values():
+        for reader in cluster.members.values():
+            await writer.write()
+            await reader.read(level)
+    await asyncio.gather(*(member.write() for member in cluster.members.values() for _ in range(5)))
+    await asyncio.gather(*(member.read(level) for member in cluster.members.values() for _ in range(5)))
+
+
+async def _read_until(event: asyncio.Future[ClusterMember], member: ClusterMember) -> None:
+    """Read continuously during an election: each read fails, or is complete."""
+    while not event.done():
+        with suppress(Unavailable):
+            await member.read("linearizable", timeout_s=0.1)
+        await asyncio.sleep(0.001)
+    await event
+
+
+async def _read_everywhere(cluster: ClusterUnderTest, level: Level) -> None:
+    for member in cluster.running:
+        try:
+            await member.read(level)
+        except Unavailable as error:
+            raise AssertionError(
+                f"a {level} read on {member} was {error!r}, though a leader is known and a quorum runs: reads must "
+                "work right after an election, with nothing written in the new term"
+            ) from error
+
+
+async def _stays_fresh(cluster: ClusterUnderTest, old: ClusterMember, level: Level) -> None:
+    """Read on `old` while the others elect a leader and write: every successful read must be complete."""
+    others = cluster.others(old)
+    end = asyncio.get_running_loop().time() + PATIENCE_S
+    enough = len(cluster.referee.commands) + 20
+
+    def goes_on() -> bool:
+        return asyncio.get_running_loop().time() < end and len(cluster.referee.commands) < enough
+
+    async def write(member: ClusterMember) -> None:
+        while goes_on():
+            await member.submit(timeout_s=0.5)
+            await asyncio.sleep(0.01)
+
+    async def read() -> None:
+        while goes_on():
+            with suppress(Unavailable):
+                await old.read(level, timeout_s=0.1)
+            await asyncio.sleep(0.004)
+
+    await asyncio.gather(read(), *(write(member) for member in others))
+
+
+def _both_ways(cluster: ClusterUnderTest, old: ClusterMember) -> None:
+    cluster.network.isolate(old.node_id)
+
+
+def _deaf(cluster: ClusterUnderTest, old: ClusterMember) -> None:
+    for member in cluster.others(old):
+        cluster.network.cut(member.node_id, old.node_id)
+
+
+def _mute(cluster: ClusterUnderTest, old: ClusterMember) -> None:
+    for member in cluster.others(old):
+        cluster.network.cut(old.node_id, member.node_id)

@@ -1,0 +1,404 @@
+"""A machine that records its entries, and a referee that compares the machines of all members.
+
+    referee = Referee()
+    machine = RecordingMachine("node1", referee, Stored())
+    await engine.start(machine)
+    machine.room = 0                                  # apply must wait
+    machine.store()                                   # applied entries now survive a power loss (`durable`)
+    again = RecordingMachine("node1", referee, machine.stored)     # after a restart, with the stored state
+    referee.check()                                   # raises AssertionError with all violations
+
+The machine's state is the list of applied command entries, and its stream contains that list. The referee never
+raises an exception during a call, because the engine would swallow it. It records violations of the contract, and a
+trace of all events for comparing two runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgpack
+
+from raftkv_core.errors import DataDirectoryError, NotApplied
+from raftkv_core.interfaces.consensus import Entry, EntryKind, Position, Role
+from raftkv_testing.simulation.context import CLUSTER_ID, HISTORY_ID, NOTHING, Stored
+
+__all__ = ["NOTHING", "RecordingMachine", "Referee", "Stored", "Submission"]
+
+
+@dataclass(eq=False)
+class Submission:
+    """One call of `submit` by a client, whose outcome comes from its own node's machine."""
+
+    data: bytes
+    life: int
+    """Number of the machine that will report the outcome."""
+    position: Position | None = None
+    error: Exception | None = None
+    returned: bool = False
+    applied: Position | None = None
+    """The position at which that machine applied the entry, which acknowledges it."""
+    acknowledged: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Referee:
+    """Sees every entry that reaches any machine, across all restarts of all members."""
+
+    def __init__(self) -> None:
+        self.complaints: list[str] = []
+        self.trace: list[tuple[Any, ...]] = []
+        self.commands: dict[int, Entry] = {}
+        """All command entries that were ever applied, by index."""
+        self.submissions: dict[bytes, Submission] = {}
+        self.acknowledged = 0
+        """Highest index of an acknowledged entry or a successful read. Later reads must see it."""
+        self.lives = 0
+        self.alone: set[RecordingMachine] = set()
+        """Machines whose last `on_alone` call was True."""
+        self._places: dict[bytes, list[Position]] = {}
+        self._passed: dict[int, str] = {}
+        self._led: dict[int, tuple[str, int]] = {}
+
+    def complain(self, sentence: str) -> None:
+        if sentence not in self.complaints:
+            self.complaints.append(sentence)
+
+    def note(self, *what: Any) -> None:
+        self.trace.append((round(asyncio.get_running_loop().time(), 9), *what))
+
+    def check(self) -> None:
+        """Raise AssertionError if the contract has been violated so far."""
+        for submission in self.submissions.values():
+            self._judge(submission)
+        if self.complaints:
+            raise AssertionError("\n".join(self.complaints))
+
+    def applied(self, machine: RecordingMachine, entry: Entry) -> None:
+        """Check a command entry that `machine` applies for the first time."""
+        before = self.commands.setdefault(entry.index, entry)
+        place = Position(entry.index, entry.term)
+        places = self._places.setdefault(entry.data, [])
+        if place not in places:
+            places.append(place)
+        if before != entry:
+            self.complain(
+                f"{machine.name} applied another entry at index {entry.index} (term {entry.term}) than was applied "
+                f"there before (term {before.term}): every node applies the same entries, and what was acknowledged "
+                "is never lost"
+            )
+        elif entry.index in self._passed:
+            self._disagree(entry.index, machine.name, self._passed[entry.index])
+        submission = self.submissions.get(entry.data)
+        if submission is not None and submission.life == machine.life and submission.applied is None:
+            self._see_others_ask(machine, entry)
+            submission.applied = place
+            submission.acknowledged.set()
+            self.acknowledged = max(self.acknowledged, entry.index)
+
+    def passed(self, machine: RecordingMachine, index: int) -> None:
+        """Record that `machine` moved past `index` without applying a command."""
+        self._passed.setdefault(index, machine.name)
+        if index in self.commands:
+            self._disagree(index, "another node", machine.name)
+
+    def led(self, machine: RecordingMachine, term: int) -> None:
+        name, life = self._led.setdefault(term, (machine.name, machine.life))
+        if name != machine.name:
+            self.complain(f"{name} and {machine.name} both led term {term}: a term has one leader")
+        elif life != machine.life:
+            self.complain(f"{name} leads term {term} again after a restart: a term is never used twice")
+
+    def _see_others_ask(self, machine: RecordingMachine, entry: Entry) -> None:
+        for each in self.alone - {machine}:
+            if not each.dead and each.applied.index < entry.index:
+                self.complain(
+                    f"{machine.name} acknowledged index {entry.index}, and {each.name}, which was `on_alone(True)`, "
+                    "had not applied it: reads there do not see it"
+                )
+
+    def _disagree(self, index: int, applied_by: str, passed_by: str) -> None:
+        self.complain(
+            f"{passed_by} passed over index {index} (`advance`, NOOP or CONFIG), where {applied_by} applied a "
+            "command: every node applies the same entries, and what was acknowledged is never lost"
+        )
+
+    def _judge(self, submission: Submission) -> None:
+        at = self._places.get(submission.data, [])
+        if len(at) > 1:
+            self.complain(f"one entry was applied at {at}: `submit` hands an entry over at most once")
+        if not submission.returned:
+            return
+        error, position = submission.error, submission.position
+        if error is not None and at and isinstance(error, NotApplied):
+            self.complain(
+                f"submit raised {error!r}, but the entry was applied at {tuple(at[0])}: NotApplied promises that it "
+                "never is; what may have left is OutcomeUnknown"
+            )
+        if position is not None and at and position not in (at if position.index else [Position(0, at[0].term)]):
+            self.complain(
+                f"submit returned {tuple(position)}, but the entry was applied at {tuple(at[0])}: the position is "
+                "the one at which it is applied, or something of another term is; index 0 stands for any of its term"
+            )
+        if position is not None and not at:
+            there = self.commands.get(position.index)
+            if there is not None and there.term == position.term:
+                self.complain(
+                    f"submit returned {tuple(position)}, but another entry of that term was applied there: a "
+                    "position belongs to one entry"
+                )
+
+
+@dataclass
+class _Pending:
+    state: bytes
+    at: Position
+
+
+class RecordingMachine:
+    """Implements `raftkv_core.interfaces.consensus.Machine` for one process of one node.
+
+    `synced`, if given, returns the last index that the node's log has synced. `on_history` is called before anything
+    is stored, when a history begins with the first command or is joined through a stream.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        referee: Referee,
+        stored: Stored,
+        *,
+        synced: Callable[[], int | None] = lambda: None,
+        on_history: Callable[[bytes], None] = lambda _history_id: None,
+    ) -> None:
+        self.name = name
+        self.stored = stored
+        self.applied = stored.position
+        self.commands = list(stored.commands)
+        self.handed: list[Entry] = []
+        """All entries that this machine received, of every kind."""
+        self.runs: list[int] = []
+        """Number of entries in each call of `apply`."""
+        self.roles: list[tuple[Role, int, str | None]] = []
+        self.faults: list[str] = []
+        self.referee = referee
+        referee.lives += 1
+        self.life = referee.lives
+        self.history_id = stored.history_id
+        self._engine_state = stored.engine_state
+        self._pending: list[_Pending] = []
+        self._started_at = stored.position.index
+        self._synced = synced
+        self._on_history = on_history
+        self.stopped = False
+        """Whether the engine's `stop` has returned."""
+        self._ended = False
+        self._room = 1 << 30
+        self._has_room = asyncio.Event()
+        self._has_room.set()
+        self._durable_moved = asyncio.Event()
+
+    # ---------------------------------------------------------------- called by tests
+
+    def store(self) -> None:
+        """Make everything applied so far survive a power loss."""
+        self.stored = Stored(self.applied, tuple(self.commands), self._engine_state, self.history_id)
+        self._durable_moved.set()
+        self._durable_moved = asyncio.Event()
+
+    def die(self) -> None:
+        """End the process: later calls change nothing."""
+        self._ended = True
+
+    @property
+    def dead(self) -> bool:
+        """The process has ended, or is about to because of a fault."""
+        return self._ended or bool(self.faults)
+
+    @property
+    def room(self) -> int:
+        return self._room
+
+    @room.setter
+    def room(self, room: int) -> None:
+        self._room = room
+        if room:
+            self._has_room.set()
+        else:
+            self._has_room.clear()
+
+    # ---------------------------------------------------------------- called by engines
+
+    @property
+    def durable(self) -> Position:
+        return self.stored.position
+
+    @property
+    def cluster_id(self) -> bytes:
+        return bytes.fromhex(CLUSTER_ID) if self.history_id else b""
+
+    async def wait_for_room(self) -> None:
+        await self._has_room.wait()
+
+    def apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
+        if self._ended:
+            return
+        self.referee.note(self.name, "apply", prev_index, [tuple(entry) for entry in entries])
+        if not self._may_apply(prev_index, entries) or self.faults:
+            return
+        if any(entry.kind == EntryKind.COMMAND for entry in entries) and not self._has_history():
+            return
+        self.runs.append(len(entries))
+        for entry in entries:
+            self.handed.append(entry)
+            if entry.index > self.applied.index:
+                self._take(entry)
+
+    def _may_apply(self, prev_index: int, entries: Sequence[Entry]) -> bool:
+        name, complain = self.name, self.referee.complain
+        if self.stopped:
+            complain(f"{name} was handed entries after `stop` had returned: it ends the engine")
+        if not self._room:
+            complain(f"apply was called on {name} while `room` is 0: wait with `wait_for_room`")
+        if prev_index > self.applied.index:
+            complain(
+                f"{name} was handed entries after {prev_index}, but has applied {self.applied.index}: entries come "
+                "in order and without a gap; `advance` moves over those that are not handed over"
+            )
+            return False
+        indexes = [entry.index for entry in entries]
+        if indexes != list(range(prev_index + 1, prev_index + 1 + len(entries))):
+            complain(f"{name} was handed entries {indexes} after {prev_index}: entries come in order, without a gap")
+            return False
+        if indexes and indexes[0] <= self._started_at:
+            complain(
+                f"{name} was handed entry {indexes[0]}, though its storage has everything up to {self._started_at}: "
+                "start replays what the machine lacks, from `applied` on"
+            )
+        synced = self._synced()
+        if synced is not None and indexes and indexes[-1] > synced:
+            complain(
+                f"{name} was handed entry {indexes[-1]} when its log had synced up to {synced}: only entries that "
+                "this node's own log has synced are handed over"
+            )
+        return True
+
+    def _take(self, entry: Entry) -> None:
+        if entry.kind == EntryKind.COMMAND:
+            self.commands.append(entry)
+            self.referee.applied(self, entry)
+        else:
+            self.referee.passed(self, entry.index)
+        self._move(Position(entry.index, entry.term))
+
+    def _has_history(self) -> bool:
+        """Begin a history if there is none. Return False if `on_history` fails, which stops a node."""
+        if not self.history_id:
+            history_id = bytes.fromhex(HISTORY_ID)
+            try:
+                self._on_history(history_id)
+            except Exception as error:  # noqa: BLE001 - whatever it is
+                self.fatal(f"the log was not told its history: {error!r}")
+                return False
+            self.history_id = history_id
+        return True
+
+    def advance(self, index: int, term: int) -> None:
+        if self.dead or index <= self.applied.index:
+            return
+        self.referee.note(self.name, "advance", index, term)
+        for passed in range(self.applied.index + 1, index + 1):
+            self.referee.passed(self, passed)
+        self._move(Position(index, term))
+
+    def _move(self, to: Position) -> None:
+        if to.term < self.applied.term:
+            self.referee.complain(
+                f"{self.name} was moved from {tuple(self.applied)} to {tuple(to)}: terms never go back"
+            )
+        self.applied = to
+        while self._pending and self._pending[0].at.index <= to.index:
+            self._engine_state = self._pending.pop(0).state
+
+    async def make_durable(self, index: int) -> None:
+        """Wait until the index is applied, then store at once."""
+        while self.durable.index < index:
+            if self.applied.index >= index:
+                self.store()
+            else:
+                await asyncio.sleep(0.001)
+
+    async def snapshot(self) -> _Stream:
+        await self.make_durable(self.applied.index)
+        stored = self.stored
+        rows = [list(entry) for entry in stored.commands]
+        return _Stream(stored.position, msgpack.packb([list(stored.position), rows, stored.engine_state]))
+
+    async def restore(self, chunks: AsyncIterator[bytes]) -> Position:
+        data = b"".join([chunk async for chunk in chunks])
+        position, rows, state = msgpack.unpackb(data)
+        if self.dead or position[0] <= self.applied.index:
+            return self.applied
+        if not self._has_history():
+            raise DataDirectoryError(self.faults[-1])
+        self.commands = [Entry(*row) for row in rows]
+        for entry in self.commands:
+            self.referee.applied(self, entry)
+        self._engine_state = state
+        self._pending.clear()
+        self.applied = Position(*position)
+        self.referee.note(self.name, "restore", *position)
+        self.store()
+        return self.applied
+
+    @property
+    def engine_state(self) -> bytes:
+        return self._engine_state
+
+    def set_engine_state(self, state: bytes, at: Position) -> None:
+        if at.index <= self.applied.index:
+            return
+        self._pending = [pending for pending in self._pending if pending.at.index < at.index]
+        self._pending.append(_Pending(state, at))
+
+    def on_role(self, role: Role, term: int, leader: str | None) -> None:
+        if self.dead:
+            return
+        if self.roles and term < self.roles[-1][1]:
+            self.referee.complain(f"{self.name} told term {term} after {self.roles[-1][1]}: terms never go back")
+        self.referee.note(self.name, "role", role, term, leader)
+        self.roles.append((role, term, leader))
+        if role == "leader":
+            self.referee.led(self, term)
+
+    def on_alone(self, alone: bool) -> None:
+        if not self.dead:
+            self.referee.note(self.name, "alone", alone)
+            (self.referee.alone.add if alone else self.referee.alone.discard)(self)
+
+    def fatal(self, reason: str) -> None:
+        if not self._ended:
+            self.referee.note(self.name, "fatal", reason)
+            self.faults.append(reason)
+
+
+@dataclass
+class _Stream:
+    """Implements `raftkv_core.interfaces.consensus.Snapshot`."""
+
+    label: Position
+    data: bytes
+    chunk_bytes: int = 1 << 16
+    length_bytes: int = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.length_bytes = len(self.data)
+
+    async def chunks(self) -> AsyncIterator[bytes]:
+        for start in range(0, len(self.data), self.chunk_bytes):
+            yield self.data[start : start + self.chunk_bytes]
+
+    async def close(self) -> None:
+        pass

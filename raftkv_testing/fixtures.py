@@ -1,0 +1,61 @@
+"""The pytest plugin `raftkv`, with fixtures that provide a store. pytest loads it wherever `raftkv` is installed.
+
+    def test_theme(raftkv: Store) -> None:
+        raftkv.client.put("config/theme", "dark")
+        assert settings_from(raftkv.url).theme == "dark"
+
+`raftkv` is a single node, `raftkv_cluster` has three. They start with the first test that uses them and run until the
+end of the session, or of the xdist worker. Each test gets an empty store with all nodes running.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import pytest
+
+if TYPE_CHECKING:
+    from raftkv_testing.store import Store
+
+__all__ = ["raftkv", "raftkv_cluster"]
+
+_CREDENTIALS = ("RAFTKV_TOKEN_FILE", "RAFTKV_MANAGEMENT_TOKEN_FILE", "RAFTKV_CA_FILE", "RAFTKV_CERT_FILE")
+
+
+@pytest.fixture
+def raftkv(_raftkv_node: Store) -> Iterator[Store]:
+    """An empty store with one node. Clients find it through RAFTKV_URL."""
+    yield from _handed_out(_raftkv_node)
+
+
+@pytest.fixture
+def raftkv_cluster(_raftkv_nodes: Store) -> Iterator[Store]:
+    """An empty store with three nodes, which a test can kill, stop and start. Clients find it through RAFTKV_URL."""
+    yield from _handed_out(_raftkv_nodes)
+
+
+@pytest.fixture(scope="session")
+def _raftkv_node() -> Iterator[Store]:
+    yield from _running(1)
+
+
+@pytest.fixture(scope="session")
+def _raftkv_nodes() -> Iterator[Store]:
+    yield from _running(3)
+
+
+def _running(nodes: int) -> Iterator[Store]:
+    from raftkv_testing.store import Store  # noqa: PLC0415 - only when a test uses it
+
+    with Store(nodes) as store:
+        yield store
+
+
+def _handed_out(store: Store) -> Iterator[Store]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RAFTKV_URL", store.url)
+        for name in _CREDENTIALS:
+            patch.delenv(name, raising=False)
+        store.reset()
+        yield store

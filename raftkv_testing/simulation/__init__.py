@@ -1,0 +1,1 @@
+"""Simulated clock, disk, network and storage, for deterministic tests."""

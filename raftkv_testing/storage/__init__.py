@@ -1,0 +1,34 @@
+"""The storage contract as a test suite: checks the promises of `raftkv_core/interfaces/storage.py` on any engine.
+
+In the plugin's tests, with pytest and Hypothesis (`pip install raftkv[testing]`), next to a `conftest.py` that says
+`pytest_plugins = ["raftkv_testing.plugin"]`:
+
+    from raftkv_testing.storage import StorageContract
+    from raftkv_storage_mine.plugin import MINE            # the StoragePlugin that is registered
+
+    class TestMine(StorageContract):
+        plugin = MINE
+        settings = {"fast": True}                          # the table [storage.mine]; one class per relevant variant
+
+The engine's capabilities (`durable`, `shared_readers`) under these settings select the tests. Those tests run other
+processes, kill them at every step of critical operations, and fill the disk. A test suite cannot cut the power: it
+sees that the engine syncs, but the author must verify that it syncs the right files.
+"""
+
+from __future__ import annotations
+
+from raftkv_testing.storage.basics import BasicsContract
+from raftkv_testing.storage.durable import DurableContract
+from raftkv_testing.storage.kit import StorageKit, contents, fill, needs
+from raftkv_testing.storage.model import ModelContract, storage_machine
+from raftkv_testing.storage.processes import ProcessesContract
+from raftkv_testing.storage.restores import RestoresContract
+from raftkv_testing.storage.snapshots import SnapshotsContract
+
+__all__ = ["StorageContract", "StorageKit", "contents", "fill", "needs", "storage_machine"]
+
+
+class StorageContract(
+    BasicsContract, SnapshotsContract, RestoresContract, ProcessesContract, DurableContract, ModelContract
+):
+    """All parts of the contract. Set `plugin`, and `settings` if they are not the defaults."""

@@ -1,0 +1,266 @@
+"""The storage contract, part one: tables, rows, order, bounds, limits and figures."""
+
+from __future__ import annotations
+
+import itertools
+import re
+import statistics
+import time
+from pathlib import Path
+
+import pytest
+
+from raftkv_core.errors import StorageError
+from raftkv_core.interfaces.storage import TABLES, ReadTransaction, Storage
+from raftkv_core.limits import ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
+from raftkv_testing.simulation.context import seeded
+from raftkv_testing.storage.kit import StorageKit, contents, fill, raises
+
+__all__ = ["BasicsContract"]
+
+LONGEST = b"k" * TABLE_KEY_BYTES_MAX
+
+KEYS = [b"\0", b"\0\0", b"\1", b"a", b"a\0", b"a\0\0", b"ab", b"b", LONGEST, b"\xfe", b"\xff", b"\xff\xff"]
+"""In byte order. Neighbours differ in ways that engines often get wrong: zero bytes, prefixes, 0xff, the longest
+key."""
+
+BOUNDS = [b"", *KEYS, b"a\x01", b"c", b"\xff\xff\xff", LONGEST[:-1], LONGEST + b"\x00", LONGEST + b"more"]
+
+LONG_READ_ROWS = 70_000
+GET_MANY_ROWS = 5_000
+
+
+class BasicsContract(StorageKit):
+    """Storing, reading and deleting rows."""
+
+    def test_a_new_store_is_empty(self, storage: Storage) -> None:
+        """A new store has no rows and can be read."""
+        assert contents(storage) == {}, "a new store must have no rows"
+
+    def test_every_table_exists_and_no_other(self, storage: Storage) -> None:
+        """Each of TABLES accepts rows; any other name raises KeyError in every call."""
+        rows = {table: {table.encode(): b"row"} for table in TABLES}
+        fill(storage, rows)
+        assert contents(storage) == rows, "each table must keep its own rows, and only those"
+        with storage.read() as txn, storage.write() as writing:
+            for calls in (txn, writing):
+                _assert_no_such_table(calls)
+            with raises(KeyError, "put to a table that does not exist"):
+                writing.put("no_such_table", b"k", b"v")
+            with raises(KeyError, "put_many to a table that does not exist"):
+                writing.put_many("no_such_table", [(b"k", b"v")])
+            with raises(KeyError, "delete in a table that does not exist"):
+                writing.delete("no_such_table", b"k")
+            with raises(KeyError, "delete_many in a table that does not exist"):
+                writing.delete_many("no_such_table", [b"k"])
+
+    def test_a_row_is_set_replaced_and_removed(self, storage: Storage) -> None:
+        """`put` sets or replaces, `get` returns the newest row or None, `delete` reports whether the row existed."""
+        for value in (b"first", b"", b"second, longer than the first"):
+            fill(storage, {"kv": {b"key": value}})
+            with storage.read() as txn:
+                assert txn.get("kv", b"key") == value, "get must give what the last commit put"
+                assert txn.get("kv", b"ke") is None, "a prefix of a key is another key"
+                assert txn.get("meta", b"key") is None, "the same key in another table is another row"
+        with storage.write() as txn:
+            assert txn.delete("kv", b"key") is True, "delete must say that the row was there"
+            assert txn.delete("kv", b"key") is False, "delete must say that the row was not there (any more)"
+            assert txn.delete("kv", b"never was") is False, "delete must say that there never was such a row"
+            txn.commit()
+        assert contents(storage) == {}, "what was removed must be gone after the commit"
+
+    def test_put_many_is_put_for_each(self, storage: Storage) -> None:
+        """It accepts any iterable, including an empty one and a generator; for a repeated key, the last row
+        counts."""
+        with storage.write() as txn:
+            txn.put_many("kv", [])
+            txn.put_many("kv", ((b"%d" % number, b"row") for number in range(3)))
+            txn.put_many("kv", [(b"1", b"first"), (b"9", b"new"), (b"1", b"last")])
+            txn.commit()
+        wanted = {b"0": b"row", b"1": b"last", b"2": b"row", b"9": b"new"}
+        assert contents(storage) == {"kv": wanted}, "put_many must do what put does for each row, in their order"
+
+    def test_delete_many_is_delete_for_each(self, storage: Storage) -> None:
+        """It accepts any iterable; missing and repeated keys have no effect."""
+        fill(storage, {"kv": {b"%d" % number: b"row" for number in range(5)}})
+        with storage.write() as txn:
+            txn.delete_many("kv", [])
+            txn.delete_many("kv", (key for key in (b"1", b"never was", b"3", b"1")))
+            txn.commit()
+        wanted = {b"0": b"row", b"2": b"row", b"4": b"row"}
+        assert contents(storage) == {"kv": wanted}, "delete_many must do what delete does for each key, and no more"
+
+    def test_the_largest_key_and_row_fit(self, storage: Storage) -> None:
+        """The format's longest key and largest row are returned unchanged, and so are the smallest."""
+        assert storage.key_bytes_max >= TABLE_KEY_BYTES_MAX, "key_bytes_max must allow the format's longest key"
+        assert storage.value_bytes_max >= ROW_BYTES_MAX, "value_bytes_max must allow the format's largest row"
+        largest = bytes(range(256)) * (ROW_BYTES_MAX // 256)
+        rows = {LONGEST: largest, b"\0": b"", b"\xff" * TABLE_KEY_BYTES_MAX: b"v"}
+        fill(storage, {"kv": rows, "changes": rows})
+        with storage.read() as txn:
+            for table in ("kv", "changes"):
+                for key, row in rows.items():
+                    found = txn.get(table, key)
+                    assert found == row, (
+                        f"a row of {len(row)} bytes under a key of {len(key)} bytes must come back as it was put, but"
+                        f" get gives {'None' if found is None else f'{len(found)} bytes'}"
+                    )
+                assert txn.get_many(table, [b"not there", *rows]) == rows, "get_many must give what get does for each"
+
+    @pytest.mark.parametrize("key", [b"", LONGEST + b"k"], ids=["empty key", "key too long"])
+    def test_a_key_out_of_bounds_is_refused(self, storage: Storage, key: bytes) -> None:
+        """Putting a key of invalid length raises StorageError and stores nothing."""
+        for many in (False, True):
+            rule = f"{'put_many' if many else 'put'} must refuse a key of {len(key)} bytes"
+            with storage.write() as txn, raises(StorageError, rule):
+                txn.put_many("kv", [(key, b"v")]) if many else txn.put("kv", key, b"v")
+        assert contents(storage) == {}, "nothing of what was refused may be stored"
+
+    def test_a_row_that_is_too_large_is_refused(self, storage: Storage) -> None:
+        """Putting a row above the maximum size raises StorageError and stores nothing."""
+        with storage.write() as txn, raises(StorageError, "put must refuse a row of more than value_bytes_max"):
+            txn.put("kv", b"k", bytes(storage.value_bytes_max + 1))
+        assert contents(storage) == {}, "nothing of what was refused may be stored"
+
+    @pytest.mark.parametrize("reverse", [False, True], ids=["ascending", "descending"])
+    def test_scans_of_every_range(self, storage: Storage, reverse: bool) -> None:
+        """Scans return start <= key < end in byte order for any bounds: missing keys, inverted ranges, overlong
+        bounds."""
+        fill(storage, {"kv": {key: key[:3] for key in reversed(KEYS)}, "meta": {b"a": b"of another table"}})
+        with storage.read() as txn, storage.write() as writing:
+            for start, end in itertools.product(BOUNDS, [None, *BOUNDS]):
+                wanted = [(key, key[:3]) for key in KEYS if key >= start and (end is None or key < end)]
+                if reverse:
+                    wanted.reverse()
+                for calls in (txn, writing):
+                    found = list(calls.scan("kv", start, end, reverse=reverse))
+                    assert found == wanted, (
+                        f"scan must give the rows with {_short(start)} <= key < {_short(end)} in byte order"
+                        f" ({reverse=}; the end is exclusive), that is the keys {_keys(wanted)}, not {_keys(found)}"
+                    )
+
+    @pytest.mark.parametrize("reverse", [False, True], ids=["ascending", "descending"])
+    def test_scans_of_many_rows(self, storage: Storage, reverse: bool) -> None:
+        """A scan of thousands of rows returns each once; `limit` may be any number, also 0 or more than there are."""
+        keys = [b"%05d" % number for number in range(3_000)]
+        fill(storage, {"changes": {key: key for key in keys}})
+        wanted = keys[100:2_900]
+        if reverse:
+            wanted.reverse()
+        with storage.read() as txn:
+            for limit in (None, 0, 1, 2, 15, 16, 17, 255, 1_000, 2_799, 2_800, 2_801, 5_000):
+                found = txn.scan("changes", keys[100], keys[2_900], reverse=reverse, limit=limit)
+                got = [key for key, _row in found]
+                assert got == wanted[:limit], (
+                    f"scan must give each row once, in order, and with {limit=} at most that many: expected"
+                    f" {len(wanted[:limit])} rows ({reverse=}), found {len(got)}"
+                )
+
+    def test_long_reads_miss_no_row(self, storage: Storage) -> None:
+        """Engines read in batches, and may lose or repeat a row between two. Scans and `get_many` of more rows than
+        any usual batch return each once."""
+        rows = {b"%05d" % (number // 2) + b"\0" * (number % 2): b"v" for number in range(LONG_READ_ROWS)}
+        fill(storage, {"kv": rows})
+        keys = list(rows)
+        with storage.read() as txn, storage.write() as writing:
+            for calls, reverse in itertools.product((txn, writing), (False, True)):
+                got = [key for key, _row in calls.scan("kv", reverse=reverse)]
+                pairs = enumerate(itertools.zip_longest(got, reversed(keys) if reverse else keys))
+                fault = next(((at, found, wanted) for at, (found, wanted) in pairs if found != wanted), None)
+                assert fault is None, (
+                    f"scan must give each row once, however many there are ({reverse=}), but after {fault[0]} rows"
+                    f" comes {fault[1]!r} instead of {fault[2]!r}"
+                )
+            found = len(txn.get_many("kv", keys[:GET_MANY_ROWS]))
+            assert found == GET_MANY_ROWS, f"get_many must give all {GET_MANY_ROWS} rows asked for, not {found}"
+
+    def test_closing_twice_is_allowed(self, directory: Path) -> None:
+        """`close` may be called twice, on transactions and on the storage."""
+        storage = self.make(directory)
+        read, write = storage.read(), storage.write()
+        for _twice in range(2):
+            read.close()
+            write.close()
+        for _twice in range(2):
+            storage.close()
+
+    def test_a_closed_storage_refuses(self, storage: Storage) -> None:
+        """After `close`, open transactions and new ones raise StorageError; nothing hangs or crashes."""
+        fill(storage, {"kv": {b"k": b"v"}})
+        read = storage.read()
+        storage.close()
+        rule = "when the storage was closed, its open transactions are invalid and new ones are refused"
+        with raises(StorageError, rule):
+            read.get("kv", b"k")
+        with raises(StorageError, rule):
+            list(read.scan("kv"))
+        read.close()
+        with raises(StorageError, rule):
+            storage.read()
+        with raises(StorageError, rule):
+            storage.write()
+
+    def test_space_is_told_truly_and_cheaply(self, storage: Storage) -> None:
+        """`space` counts the rows' bytes, shows free space, and is fast enough to be called often."""
+        before = storage.space()
+        assert before.used_bytes >= 0, "used_bytes is a number of bytes"
+        assert before.free_bytes > 0, "a new store must have room"
+        assert before.reserve_bytes >= 0, "reserve_bytes is a number of bytes"
+        rows = seeded(1)  # random bytes, which no engine can compress
+        fill(storage, {"kv": {b"%d" % number: rows.randbytes(1 << 16) for number in range(64)}})
+        grown = storage.space().used_bytes - before.used_bytes
+        assert grown >= 64 << 16, (
+            f"4 MiB of rows were committed, but used_bytes grew by {grown}: an engine that keeps rows in memory until"
+            " it writes them must count those too"
+        )
+        took = []
+        for _often in range(50):
+            began = time.perf_counter()
+            storage.space()
+            took.append(time.perf_counter() - began)
+        took_s = statistics.median(took)
+        assert took_s < 0.02, f"space() took {1000 * took_s:.1f} ms; it is asked once a second on the node's loop"
+
+    def test_the_reserve_comes_and_goes(self, storage: Storage) -> None:
+        """Releasing and restoring the reserve, in any order and repeatedly, changes no row."""
+        fill(storage, {"kv": {b"k": b"v"}})
+        storage.restore_reserve()
+        held = storage.space().reserve_bytes
+        for _twice in range(2):
+            storage.release_reserve()
+        assert storage.space().reserve_bytes == 0, "a released reserve must not be counted"
+        fill(storage, {"kv": {b"m": b"v"}})
+        for _twice in range(2):
+            storage.restore_reserve()
+        assert storage.space().reserve_bytes == held, "there is room, so the reserve must be held again"
+        assert contents(storage) == {"kv": {b"k": b"v", b"m": b"v"}}, "the reserve must not touch the rows"
+
+    def test_what_it_says_of_itself(self, storage: Storage) -> None:
+        """`figures` are numbers with snake_case names, `commits_at_risk` is a count or None, `maintain` changes no
+        row."""
+        fill(storage, {"kv": {b"k": b"v"}})
+        for name, value in storage.figures().items():
+            assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", name), f"{name!r} is not in snake_case"
+            assert isinstance(value, int | float), f"figure {name} is {value!r}, which is no number"
+        at_risk = storage.commits_at_risk
+        assert at_risk is None or at_risk >= 0, f"commits_at_risk is a number of commits or None, not {at_risk!r}"
+        if "durable" not in self.capabilities():
+            assert at_risk is None, "an engine that is not durable cannot say that commits are"
+        storage.maintain()
+        storage.sync()
+        assert contents(storage) == {"kv": {b"k": b"v"}}, "maintain and sync must change no row"
+
+
+def _assert_no_such_table(txn: ReadTransaction) -> None:
+    with raises(KeyError, "get from a table that does not exist"):
+        txn.get("no_such_table", b"k")
+    with raises(KeyError, "scan of a table that does not exist"):
+        list(txn.scan("no_such_table"))
+
+
+def _keys(rows: list[tuple[bytes, bytes]]) -> str:
+    return "[" + ", ".join(_short(key) for key, _row in rows) + "]"
+
+
+def _short(bound: bytes | None) -> str:
+    return repr(bound) if bound is None or len(bound) < 20 else f"{bound[:5]!r}…({len(bound)} bytes)"

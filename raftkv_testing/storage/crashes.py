@@ -1,0 +1,280 @@
+"""Processes of the storage contract that die at every step of a critical operation.
+
+    python -m raftkv_testing.storage.crashes ROLE SPEC
+
+`__all__` lists the roles. For each step (see `storage_steps`), one document goes to standard output: where the
+process died, and what later processes find. The first document is about a process that was not killed, so that other
+failures are not blamed on a crash.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from raftkv_core.interfaces.storage import Restore, Storage
+from raftkv_testing.storage.child import NEW, OLD, Change, Rows, Spec, change, changes, commit_number, say, shown
+from raftkv_testing.storage.filters import die_at_a_sync, no_room
+from raftkv_testing.storage.steps import Death, Parent, Process, alone, kill_at, stop_before_each_line
+
+__all__ = ["activation", "activation_beside_a_reader", "commits", "creation", "full", "syncs"]
+
+_Run = Callable[[list[int]], object]
+"""The operation to interrupt. It updates the list: the number of its commits, and of those that were synced."""
+_Prepare = Callable[[Path], _Run]
+_Look = Callable[[Spec, Path], dict[str, Any]]
+
+SMALL_BYTES: Final = 16 << 10
+"""A full disk still accepts this much, but not the largest row of `changes`."""
+AT_RISK_MAX: Final = 1_000
+"""A larger `commits_at_risk` takes too long to test."""
+
+
+def creation(spec: Spec) -> None:
+    """Create a store in an empty place."""
+    _at_each_step(spec, lambda directory: lambda _done: spec.storage(directory), _use_it)
+
+
+def activation(spec: Spec) -> None:
+    """Call `activate`, from a store with the rows OLD to one with NEW."""
+    _at_each_step(spec, partial(_ready_to_activate, spec), _use_it)
+
+
+def activation_beside_a_reader(spec: Spec) -> None:
+    """The same while another process has the old store open."""
+    _at_each_step(spec, partial(_ready_to_activate, spec), _use_it, witness=True)
+
+
+def commits(spec: Spec) -> None:
+    """Commit all `changes` but the first, which is already synced, then call `sync`. If a step only extends a file,
+    also truncate the file within the new part, as an unfinished write would leave it."""
+    _at_each_step(spec, partial(_ready_to_commit, spec), _go_on_with_it, cut=True)
+
+
+def full(spec: Spec) -> None:
+    """Commit and sync on a disk that accepts nothing, then on one that accepts only small writes."""
+    for taken_bytes in (0, SMALL_BYTES):
+        directory = Path(spec.directory) / str(taken_bytes)
+        report: dict[str, Any] = {"where": None, "full": alone(partial(_refused, spec, directory, taken_bytes))}
+        say({**report, **_go_on_with_it(spec, directory)})
+
+
+def syncs(spec: Spec) -> None:
+    """Make commits that the engine calls durable, in a process that dies at its first sync."""
+    for with_sync in (True, False):
+        say(alone(partial(_promise, spec, Path(spec.directory) / str(with_sync), with_sync)))
+
+
+def _at_each_step(spec: Spec, prepare: _Prepare, look: _Look, *, witness: bool = False, cut: bool = False) -> None:
+    spec.engine()  # import it once, not in each fork; only forks use the engine
+    for step in itertools.count(-1):
+        directory = Path(spec.directory) / str(step)
+        writer = Process(partial(_write, prepare, directory, step >= 0))
+        fault = writer.says()
+        beside = Process(partial(_witness, spec, directory)) if witness else None
+        if beside is not None:
+            fault = fault or beside.says()
+        death = Death(fault) if fault else kill_at(step, writer, directory)
+        if fault or (step >= 0 and death.where is None):
+            if fault:
+                say({"where": fault})
+                writer.end()
+            if beside is not None:
+                beside.end()
+            return
+        report: dict[str, Any] = {"where": death.where, "done": death.done}
+        if beside is not None:
+            report["witness"] = beside.ask()
+        torn = list(_torn(directory, death)) if cut else []
+        report.update(look(spec, directory))
+        if beside is not None:
+            report["witness_then"] = beside.ask()
+            beside.end()
+        say(report)
+        for where, copy in torn:
+            say({"where": where, "done": death.done_before, **look(spec, copy)})
+            shutil.rmtree(copy)
+        shutil.rmtree(directory, ignore_errors=True)
+        if isinstance(death.where, dict):
+            return
+
+
+def _torn(directory: Path, death: Death) -> Iterator[tuple[str, Path]]:
+    if death.appended is None or not (directory / death.appended.file).exists():
+        return
+    for number, size in enumerate(death.appended.cuts()):
+        copy = directory.with_name(f"{directory.name}-{number}")
+        shutil.copytree(directory, copy)
+        os.truncate(copy / death.appended.file, size)
+        file = f"{death.appended.file.name}, of which {size} of {death.appended.to_bytes} bytes are there"
+        yield f"{death.where} and amid a write to {file}", copy
+
+
+# -------------------------------------------------------------------- the interrupted processes
+
+
+def _write(prepare: _Prepare, directory: Path, traced: bool, parent: Parent) -> Any:
+    run = prepare(directory)
+    done = [1, 1]
+    parent.tell_and_wait(None)
+    if traced:
+        stop_before_each_line(parent, done)
+    run(done)
+    sys.settrace(None)
+    return {"done": done}
+
+
+def _ready_to_activate(spec: Spec, directory: Path) -> _Run:
+    storage = spec.storage(directory)
+    _fill(storage, OLD)
+    storage.sync()
+    restore = storage.begin_restore()
+    _fill(restore, NEW)
+    return lambda _done: restore.activate()
+
+
+def _ready_to_commit(spec: Spec, directory: Path) -> _Run:
+    first, *others = changes()
+    storage = spec.storage(directory)
+    _commit(storage, first)
+    storage.sync()
+
+    def run(done: list[int]) -> None:
+        for number, each in enumerate(others, start=2):
+            _commit(storage, each)
+            done[0] = number
+        storage.sync()
+        done[1] = done[0]
+
+    return run
+
+
+def _refused(spec: Spec, directory: Path, taken_bytes: int, _parent: Parent) -> dict[str, Any]:
+    """Return which call was refused, its error and the remaining rows; then free the disk and continue."""
+    first, second, _third = changes()
+    storage = spec.storage(directory)
+    _commit(storage, first)
+    storage.sync()
+    found: dict[str, Any] = {"refused": None}
+
+    def commit_and_sync() -> None:
+        for call, run in (("commit", partial(_commit, storage, second)), ("sync", storage.sync)):
+            try:
+                run()
+            except Exception as error:  # noqa: BLE001
+                found.update(refused=call, error=type(error).__name__, message=str(error))
+                return
+
+    no_room(commit_and_sync, taken_bytes)
+    with storage.read() as txn:
+        found["rows"] = shown(txn)
+    _fill(storage, {"kv": {b"room": b"again"}})
+    storage.sync()
+    return found
+
+
+def _promise(spec: Spec, directory: Path, with_sync: bool, _parent: Parent) -> dict[str, Any]:
+    """Return the promise that the engine has broken if this process survives; "" if there is none to test."""
+    storage = spec.storage(directory)
+    commit_number(storage, 1)  # the first commit may sync for other reasons, such as a new file
+    storage.sync()
+    at_risk = storage.commits_at_risk
+    if not (with_sync or (at_risk is not None and at_risk < AT_RISK_MAX)) or not die_at_a_sync():
+        return {"broken": ""}
+    count = 1 if with_sync or at_risk is None else at_risk + 1
+    for number in range(count):
+        commit_number(storage, number + 2)
+    if not with_sync:
+        return {"broken": f"commits_at_risk is {at_risk}, but {count} commit(s) returned"}
+    storage.sync()
+    return {"broken": "durable is claimed, but a commit and sync() returned"}
+
+
+def _witness(spec: Spec, directory: Path, parent: Parent) -> Any:
+    """Keep a reader open. Report what it sees after the writer has died, and after the next writer has started."""
+    opened = spec.reader(directory)
+    pinned = opened.read()
+    parent.tell_and_wait(None)
+    with opened.read() as newest, spec.reader(directory).read() as reopened:
+        parent.tell_and_wait({"pinned": shown(pinned), "newest": shown(newest), "reopened": shown(reopened)})
+    return {"pinned": shown(pinned)}
+
+
+# -------------------------------------------------------------------- later processes
+
+
+def _use_it(spec: Spec, directory: Path) -> dict[str, Any]:
+    return {"reader": alone(partial(_read, spec, directory)), "storage": alone(partial(_use, spec, directory))}
+
+
+def _go_on_with_it(spec: Spec, directory: Path) -> dict[str, Any]:
+    """Run two processes that each add a row: the first dies without closing, the second closes and reopens."""
+    return {
+        "reader": alone(partial(_read, spec, directory)),
+        "storage": alone(partial(_go_on, spec, directory, b"first")),
+        "later": alone(partial(_go_on, spec, directory, b"second")),
+    }
+
+
+def _read(spec: Spec, directory: Path, _parent: Parent) -> dict[str, Any]:
+    """Return the rows that a reader sees before the next writer has cleaned up."""
+    opened = spec.reader(directory)
+    with opened.read() as txn:
+        return {"rows": shown(txn)}
+
+
+def _use(spec: Spec, directory: Path, _parent: Parent) -> dict[str, Any]:
+    """Return the rows that the next writer finds, then use every feature of the store."""
+    storage = spec.storage(directory)
+    with storage.read() as txn:
+        found: dict[str, Any] = {"rows": shown(txn), "generation": storage.generation}
+    _fill(storage, OLD)
+    restore = storage.begin_restore()
+    _fill(restore, NEW)
+    restore.activate()
+    storage.sync()
+    storage.close()
+    storage = spec.storage(directory)
+    with storage.read() as txn:
+        found.update(rows_then=shown(txn), generation_then=storage.generation)
+    return found
+
+
+def _go_on(spec: Spec, directory: Path, key: bytes, _parent: Parent) -> dict[str, Any]:
+    storage = spec.storage(directory)
+    with storage.read() as txn:
+        found: dict[str, Any] = {"rows": shown(txn), "at_risk": storage.commits_at_risk}
+    _fill(storage, {"lease": {key: b"later"}})
+    storage.sync()
+    if key == b"second":
+        storage.close()
+        storage = spec.storage(directory)
+        with storage.read() as txn:
+            found["rows_then"] = shown(txn)
+    return found
+
+
+def _fill(target: Storage | Restore, rows: Rows) -> None:
+    with target.write() as txn:
+        for table, added in rows.items():
+            txn.put_many(table, added.items())
+        txn.commit()
+
+
+def _commit(storage: Storage, made: list[Change]) -> None:
+    with storage.write() as txn:
+        change(txn, made)
+        txn.commit()
+
+
+if __name__ == "__main__":
+    roles = {role.__name__: role for role in (creation, activation, activation_beside_a_reader, commits, full, syncs)}
+    roles[sys.argv[1]](msgspec.json.decode(sys.argv[2], type=Spec))

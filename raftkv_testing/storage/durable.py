@@ -1,0 +1,228 @@
+"""The storage contract, part six: the capability `durable`, tested with killed processes and a full disk.
+
+`kill -9` is not a power loss: the operating system still writes the data that it has accepted.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from raftkv_testing.storage.child import NEW, OLD, Rows, changed_rows, changes, numbered_rows, shown_rows
+from raftkv_testing.storage.kit import StorageKit, contents, needs, quick_folder
+from raftkv_testing.storage.processes import Child
+from raftkv_testing.storage.steps import DIED
+
+__all__ = ["DurableContract"]
+
+
+class DurableContract(StorageKit):
+    """Crashes, and a full disk."""
+
+    @needs("durable")
+    def test_a_killed_writer_leaves_whole_commits(self, directory: Path) -> None:
+        """After kill -9 during commits, the first N commits are complete, and N includes all synced ones."""
+        before = 0
+        for rounds in (1, 40, 7, 90):
+            said = {"committed": before, "synced": before}
+            with Child("committer", self.spec(directory)) as writer:
+                for _number in range(rounds):
+                    said.update([writer.says()])
+                said.update(writer.kill())
+            storage = self.make(directory)
+            found = contents(storage)
+            at_risk = storage.commits_at_risk
+            storage.close()
+            before = int(found.get("meta", {}).get(b"number", b"0"))
+            assert found == numbered_rows(before), (
+                f"a commit must be there whole or not at all, and so must those before it: the newest that kill -9"
+                f" left is {before}, but the rows are not those that the commits 1 to {before} leave"
+            )
+            _assert_kept(before, said["committed"], said["synced"], at_risk, "after kill -9")
+
+    @needs("durable")
+    def test_a_crash_in_a_commit_leaves_all_of_it_or_nothing(self) -> None:
+        """If a process dies at any step of `commit` or `sync`, the next one finds the first commits complete,
+        including all synced ones, and can add more."""
+        for report in self._reports("commits"):
+            when = _when(report)
+            found = self._found(report)
+            _assert_whole(found, when)
+            there = next(number for number in range(len(changes()) + 1) if changed_rows(number) == found)
+            committed, synced = report["done"]
+            _assert_kept(there, committed, synced, report["storage"]["at_risk"], when)
+            _assert_goes_on(report, found, when)
+
+    @needs("durable")
+    def test_what_is_called_durable_was_synced(self) -> None:
+        """The engine asks the kernel to sync before `sync` returns, and as often as `commits_at_risk` promises. A
+        kill cannot show that, as the kernel writes the data anyway."""
+        for report in self._reports("syncs"):
+            assert report.get("error", DIED) == DIED, f"it fails, without any crash: {report}"
+            assert not report.get("broken"), (
+                f"{report['broken']} before any fsync, fdatasync, msync or write with O_DSYNC: a power loss would"
+                " lose what the node has dropped from its log"
+            )
+
+    @needs("durable")
+    def test_what_finds_no_room_never_happened(self) -> None:
+        """On a full disk, `commit` or `sync` raises StorageFull. Such a commit has no effect. Once there is space
+        again, this process and later ones can continue."""
+        for report in self._reports("full"):
+            full = report["full"]
+            assert "rows" in full, f"when there is room again, an engine that found none must go on: {full}"
+            call = full["refused"]
+            assert not call or full["error"] == "StorageFull", (
+                f"where there is no room, {call} must raise StorageFull, not {full['error']}: {full['message']}"
+            )
+            never = "a commit that raises StorageFull never happened" if call == "commit" else "it was committed"
+            wanted = changed_rows(1 if call == "commit" else 2)
+            seen = shown_rows(full["rows"])
+            assert seen == wanted, f"{never}, but this process sees afterwards {_rows_short(seen)}"
+            wanted.setdefault("kv", {})[b"room"] = b"again"
+            found = self._found(report)
+            assert found == wanted, (
+                f"{never}, and when there was room again a row was committed and synced; but the next process finds"
+                f" {_rows_short(found)}"
+            )
+            _assert_goes_on(report, found, "on a full disk")
+
+    @needs("durable")
+    def test_a_crash_in_creation_leaves_a_store_or_none(self) -> None:
+        """If a process dies while it creates a store, the next one opens it, empty, and everything works."""
+        for report in self._reports("creation"):
+            found = self._after_crash(report)
+            assert found == {}, f"a new store must be empty, also {_when(report)}, but it has rows: {found}"
+
+    @needs("durable")
+    def test_a_crash_in_activation_leaves_the_old_store_or_the_new(self) -> None:
+        """If a process dies in `activate`, the next one finds all old rows or all new ones, and can continue."""
+        self._activations("activation")
+
+    @needs("durable", "shared_readers")
+    def test_a_crash_in_activation_beside_a_reader(self) -> None:
+        """A reader in another process keeps all old rows until it reopens; then it sees the same as the next
+        writer."""
+        for report in self._activations("activation_beside_a_reader"):
+            witness, then = report["witness"], report["witness_then"]
+            for what in ("pinned", "newest"):
+                _assert_rows(
+                    witness, what, OLD, f"a reader stays with the old store until it reopens, also {_when(report)}"
+                )
+            _assert_rows(then, "pinned", OLD, "a snapshot elsewhere must survive the next opening of the storage")
+            _assert_rows(
+                witness,
+                "reopened",
+                shown_rows(report["storage"]["rows"]),
+                f"a reader that reopens must find the store that is valid, also {_when(report)}",
+            )
+
+    def _activations(self, role: str) -> list[dict[str, Any]]:
+        reports = []
+        seen = set()
+        for report in self._reports(role):
+            reports.append(report)
+            found = self._after_crash(report)
+            assert found in (OLD, NEW), (
+                f"activate must leave the old store or the new one, whole, but {_when(report)} there is neither:"
+                f" {found}"
+            )
+            seen.add("new" if found == NEW else "old")
+            generation = report["storage"]["generation"]
+            assert generation == (2 if found == NEW else 1), (
+                f"the generation must say which store is valid, but {_when(report)} it is {generation}, with the"
+                f" {'new' if found == NEW else 'old'} rows"
+            )
+        assert seen == {"old", "new"}, (
+            f"activate changes nothing on the disk: each of its crashes left the {seen} store"
+        )
+        return reports
+
+    def _reports(self, role: str) -> Iterator[dict[str, Any]]:
+        folder = quick_folder()
+        try:
+            with Child(role, self.spec(folder), module="crashes") as child:
+                while (report := child.says()) is not None:
+                    yield report
+        finally:
+            shutil.rmtree(folder)
+
+    def _found(self, report: dict[str, Any]) -> Rows:
+        """Return the rows that the next storage finds; check that a reader before it finds the same."""
+        assert not isinstance(report["where"], dict), f"it fails, without any crash: {report['where']}"
+        storage, reader = report["storage"], report["reader"]
+        if report["where"] is None:
+            assert "error" not in storage, f"it fails, without any crash: the next process that opens it: {storage}"
+        assert "error" not in storage, f"a crash must leave a store that can be used, but {_when(report)}: {storage}"
+        if "shared_readers" in self.capabilities():
+            none_yet = reader.get("error") == "StorageError" and not storage["rows"]
+            assert none_yet or reader.get("rows") == storage["rows"], (
+                f"a reader must find what the next writer finds, also {_when(report)} and before that writer has put"
+                f" anything in order, but it saw: {reader}"
+            )
+        return shown_rows(storage["rows"])
+
+    def _after_crash(self, report: dict[str, Any]) -> Rows:
+        """Return the rows found, and check that the next storage can do everything."""
+        found = self._found(report)
+        storage = report["storage"]
+        assert shown_rows(storage["rows_then"]) == NEW, (
+            f"a later activation must work, but {_when(report)} it did not"
+        )
+        assert storage["generation_then"] == storage["generation"] + 1, "a later activation must count one up"
+        return found
+
+
+def _when(report: dict[str, Any]) -> str:
+    where = report["where"]
+    return (
+        f"after a crash just before {where}" if where else "without any crash, when the process had ended by itself,"
+    )
+
+
+def _assert_whole(found: Rows, when: str) -> None:
+    known = [changed_rows(number) for number in range(len(changes()) + 1)]
+    assert found in known, (
+        f"a commit must be there whole or not at all, and so must those before it, but {when} there is a mixture:"
+        f" {_rows_short(found)}, where whole commits leave one of {[_rows_short(rows) for rows in known]}"
+    )
+
+
+def _assert_kept(there: int, committed: int, synced: int, at_risk: int | None, when: str) -> None:
+    assert there >= synced, (
+        f"sync must make durable what was committed before it: commit {synced} was synced, yet {when} only {there}"
+        " are there"
+    )
+    assert at_risk is None or there >= committed - at_risk, (
+        f"commits_at_risk is {at_risk}, but of {committed} commits {there} are there {when}; where only sync makes"
+        " commits durable, it must be None"
+    )
+
+
+def _assert_goes_on(report: dict[str, Any], found: Rows, when: str) -> None:
+    """Check that each of the two later processes added its row, and that the second one finds both."""
+    later = report["later"]
+    rule = f"what is committed and synced {when} must be kept too"
+    assert "error" not in later, f"{rule}, but the process after the next fails: {later}"
+    wanted = {**found, "lease": {b"first": b"later"}}
+    seen = shown_rows(later["rows"])
+    assert seen == wanted, f"{rule}, but the process after the next finds {_rows_short(seen)}"
+    wanted["lease"][b"second"] = b"later"
+    seen = shown_rows(later["rows_then"])
+    assert seen == wanted, f"{rule}, but closing and opening once more leaves {_rows_short(seen)}"
+
+
+def _assert_rows(answer: dict[str, Any], what: str, wanted: Rows, rule: str) -> None:
+    found = shown_rows(answer[what]) if what in answer else answer
+    assert found == wanted, f"{rule}, but {what} it saw: {found}"
+
+
+def _rows_short(rows: Rows) -> str:
+    shown = (
+        f"{table}/{key.decode()}={row.decode() if len(row) < 9 else f'{len(row)} bytes'}"
+        for table, held in rows.items()
+        for key, row in held.items()
+    )
+    return f"{{{', '.join(shown)}}}"

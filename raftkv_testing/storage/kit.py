@@ -1,0 +1,144 @@
+"""Common parts of the storage contract: creates the engine under test, and selects its tests.
+
+Tests that need a capability are marked `@needs("durable")`. For an engine that does not claim it, the test does not
+exist, instead of being skipped.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from importlib import import_module
+from pathlib import Path
+from typing import Any, ClassVar, TypeVar, get_args
+
+import msgspec
+import pytest
+
+from raftkv_core.errors import StorageError
+from raftkv_core.hookspecs import StoragePlugin
+from raftkv_core.interfaces.storage import TABLES, ReadTransaction, Restore, Storage, StorageCapability
+from raftkv_testing.storage.child import Rows, Spec
+
+__all__ = ["Rows", "StorageKit", "assert_rows", "contents", "fill", "needs", "quick_folder", "raises"]
+
+Test = TypeVar("Test", bound=Callable[..., Any])
+
+
+def needs(*capabilities: StorageCapability) -> Callable[[Test], Test]:
+    """Mark a test for engines that claim all of these capabilities under the tested settings."""
+
+    def mark(test: Test) -> Test:
+        test.needs_capabilities = frozenset(capabilities)  # type: ignore[attr-defined]
+        return test
+
+    return mark
+
+
+class StorageKit:
+    """Creates the engine under test. `raftkv_testing.storage` shows its use."""
+
+    plugin: ClassVar[StoragePlugin]
+    """The descriptor that the plugin registers."""
+    settings: ClassVar[Mapping[str, Any]] = {}
+    """The table `[storage.<name>]` of a configuration."""
+
+    capabilities_known: ClassVar[tuple[str, ...]] = get_args(StorageCapability)
+
+    def __init_subclass__(cls) -> None:
+        if not hasattr(cls, "plugin"):
+            return
+        held = cls.capabilities()
+        if unknown := held - set(cls.capabilities_known):
+            raise TypeError(f"{cls.__name__} claims {unknown}; known: {', '.join(cls.capabilities_known)}")
+        for name in dir(cls):
+            needed = getattr(getattr(cls, name), "needs_capabilities", held)
+            if not needed <= held:
+                setattr(cls, name, None)
+
+    @classmethod
+    def checked_settings(cls) -> msgspec.Struct:
+        """Validate the settings with the plugin's schema, as the core does."""
+        return msgspec.convert(dict(cls.settings), cls.plugin.settings)
+
+    @classmethod
+    def capabilities(cls) -> frozenset[StorageCapability]:
+        return cls.plugin.capabilities(cls.checked_settings())
+
+    @classmethod
+    def engine(cls) -> type[Storage]:
+        module, _, name = cls.plugin.load.partition(":")
+        found: type[Storage] = getattr(import_module(module), name)
+        return found
+
+    def make(self, directory: Path) -> Storage:
+        """Open the engine on `directory`. Call it again after closing to reopen."""
+        return self.engine()(directory, self.checked_settings())
+
+    def spec(self, directory: Path) -> Spec:
+        """Describe the engine for another process."""
+        schema = self.plugin.settings
+        return Spec(
+            self.plugin.load, f"{schema.__module__}:{schema.__qualname__}", dict(self.settings), str(directory)
+        )
+
+    @pytest.fixture
+    def directory(self, tmp_path: Path) -> Path:
+        """The storage's directory, which does not exist yet."""
+        return tmp_path / "storage"
+
+    @pytest.fixture
+    def storage(self, directory: Path) -> Iterator[Storage]:
+        """A new storage. It is closed after the test; the test may close it too."""
+        storage = self.make(directory)
+        yield storage
+        storage.close()
+
+
+def quick_folder() -> Path:
+    """Create a folder, in memory if possible, for tests that sync often without needing durability.
+
+    The caller removes it.
+    """
+    memory = Path("/dev/shm")  # noqa: S108
+    return Path(tempfile.mkdtemp(prefix="raftkv-test-", dir=memory if os.access(memory, os.W_OK) else None))
+
+
+@contextmanager
+def raises(error: type[Exception], rule: str) -> Iterator[None]:
+    """Like `pytest.raises`, but a failure names the rule of the contract that requires the error."""
+    try:
+        yield
+    except error:
+        return
+    except Exception as other:
+        raise AssertionError(f"{rule}: {error.__name__} is expected, not {other!r}") from other
+    raise AssertionError(f"{rule}: {error.__name__} is expected, but the call went through")
+
+
+def contents(source: Storage | Restore | ReadTransaction) -> Rows:
+    """Return all rows."""
+    if isinstance(source, ReadTransaction):
+        scanned = {table: dict(source.scan(table)) for table in TABLES}
+        return {table: rows for table, rows in scanned.items() if rows}
+    with source.read() as txn:
+        return contents(txn)
+
+
+def assert_rows(source: Storage | Restore | ReadTransaction, wanted: Rows, rule: str) -> None:
+    """Check that all rows are readable and equal `wanted`; `rule` is the rule of the contract."""
+    try:
+        found = contents(source)
+    except StorageError as error:
+        raise AssertionError(f"{rule}, but reading fails: {error!r}") from error
+    assert found == wanted, rule
+
+
+def fill(target: Storage | Restore, rows: Mapping[str, Mapping[bytes, bytes]]) -> None:
+    """Put rows in one commit."""
+    with target.write() as txn:
+        for table, added in rows.items():
+            txn.put_many(table, added.items())
+        txn.commit()

@@ -1,0 +1,220 @@
+"""Stops processes of the storage contract at every step, and kills them there.
+
+A process that dies leaves only its files. So there is one step for each state of the directory that is visible
+between two lines of code, or between two system calls in the standard library. For each step, a process runs in a new
+directory, stops at every line, and is killed once its parent sees that state. (The process must not check its own
+files: closing one would release its locks on it.)
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import sysconfig
+import zlib
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from types import FrameType
+from typing import Any, Final, NamedTuple, NoReturn
+
+import msgspec
+
+__all__ = ["DIED", "Appended", "Death", "Parent", "Process", "alone", "kill_at", "stop_before_each_line"]
+
+DIED: Final = "died without a word"
+
+_READ_WHOLE_BYTES: Final = 1 << 20
+"""Larger files are compared by size only; the reserve is one of them."""
+
+_STDLIB: Final = sysconfig.get_path("stdlib")
+_KIT: Final = str(Path(__file__).parents[1])
+_CHANGES: Final = frozenset({"open", "os.remove", "os.rename", "os.rmdir", "os.mkdir", "os.truncate", "os.link"})
+"""Audit events of the standard library before which the process stops."""
+
+_State = dict[str, tuple[int, int]]
+"""Size and checksum of each file, by name. Empty if there is no directory."""
+_FOLDER: Final = (-1, 0)
+
+
+# -------------------------------------------------------------------- forks
+
+
+class Parent:
+    """A fork's connection to its parent process."""
+
+    def __init__(self, ear: int, mouth: int) -> None:
+        self._ear = ear
+        self._mouth = mouth
+
+    def tell(self, answer: Any) -> None:
+        rest = msgspec.json.encode(answer) + b"\n"
+        while rest:
+            rest = rest[os.write(self._mouth, rest) :]
+
+    def tell_and_wait(self, answer: Any) -> None:
+        self.tell(answer)
+        if not os.read(self._ear, 1):
+            os._exit(1)
+
+
+class Process:
+    """Calls `run` in a fork. Its return value is the last document that the fork sends."""
+
+    def __init__(self, run: Callable[[Parent], Any]) -> None:
+        ear, self._mouth = os.pipe()
+        hearing, mouth = os.pipe()
+        self._pid = os.fork()
+        if not self._pid:
+            os.close(self._mouth)
+            os.close(hearing)
+            _live(Parent(ear, mouth), run)
+        os.close(ear)
+        os.close(mouth)
+        self._hearing = os.fdopen(hearing, "rb")
+
+    def says(self) -> Any:
+        """Return the next document from the fork."""
+        line = self._hearing.readline()
+        return msgspec.json.decode(line) if line else {"error": DIED}
+
+    def ask(self) -> Any:
+        """Let the fork continue, and return its next document."""
+        os.write(self._mouth, b"g")
+        return self.says()
+
+    def end(self) -> None:
+        os.kill(self._pid, signal.SIGKILL)
+        os.waitpid(self._pid, 0)
+        os.close(self._mouth)
+        self._hearing.close()
+
+
+def alone(run: Callable[[Parent], Any]) -> Any:
+    """Call `run` in a process that then dies without closing anything. Return its result or its error."""
+    process = Process(run)
+    said = process.says()
+    process.end()
+    return said
+
+
+def _live(parent: Parent, run: Callable[[Parent], Any]) -> NoReturn:
+    try:
+        parent.tell(run(parent))
+        os._exit(0)
+    except BaseException as error:  # noqa: BLE001
+        parent.tell({"error": type(error).__name__, "message": str(error)})
+        os._exit(1)
+
+
+# -------------------------------------------------------------------- steps
+
+
+class Appended(NamedTuple):
+    """The last change only extended `file`."""
+
+    file: Path
+    from_bytes: int
+    to_bytes: int
+
+    def cuts(self) -> list[int]:
+        """Return sizes that an unfinished write may leave."""
+        middle = (self.from_bytes + self.to_bytes) // 2
+        return sorted({self.from_bytes + 1, middle, self.to_bytes - 1} - {self.from_bytes, self.to_bytes})
+
+
+class Death(NamedTuple):
+    """`where`: the line before which the process was killed, None if it ended by itself, a dictionary if it failed.
+    `done`: its completed work; `done_before`: the same before the last change on the disk began."""
+
+    where: Any
+    done: Any = None
+    done_before: Any = None
+    appended: Appended | None = None
+
+
+def kill_at(step: int, writer: Process, directory: Path) -> Death:
+    """Kill the process once its directory has gone through `step` states, if there are so many. Before each line
+    (`stop_before_each_line`), the process reports its position and completed work; at its end, only the work."""
+    states = -1
+    before: _State = {}
+    done_before: Any = None
+    appended: Appended | None = None
+    said = writer.ask()
+    while isinstance(said, list):
+        state = _state(directory)
+        if states < 0 or state != before:
+            appended = _appended(directory, before, state) if states >= 0 else None
+            states, before = states + 1, state
+            if states == step:
+                writer.end()
+                return Death(said[0], said[1], done_before, appended)
+        done_before = said[1]
+        said = writer.ask()
+    writer.end()
+    return Death(said) if "error" in said else Death(None, said["done"])
+
+
+def stop_before_each_line(parent: Parent, done: object) -> None:
+    """Before each line of code outside the standard library, and before each change that the standard library makes
+    to files, report the position and completed work, and wait. The kit's own lines count, because an engine may have
+    no Python code."""
+
+    def look(where: str) -> None:
+        parent.tell_and_wait([where, done])
+
+    def in_frame(frame: FrameType, event: str, _argument: object) -> Any:
+        if event == "line":
+            name = frame.f_code.co_filename
+            look("the kit's next call" if name.startswith(_KIT) else f"{Path(name).name}:{frame.f_lineno}")
+        return in_frame
+
+    def on_call(frame: FrameType, _event: str, _argument: object) -> Any:
+        name = frame.f_code.co_filename
+        passed = name == __file__ or (name.startswith(("<", _STDLIB)) and "-packages" not in name)
+        return None if passed else in_frame
+
+    def audit(event: str, _arguments: object) -> None:
+        if event in _CHANGES:
+            look(event)
+
+    sys.addaudithook(audit)
+    sys.settrace(on_call)
+
+
+def _state(directory: Path) -> _State:
+    """Return everything that a new process could find in the directory."""
+    found: _State = {}
+    try:
+        for entry in os.scandir(directory):
+            path = directory / entry.name
+            if entry.is_dir(follow_symlinks=False):
+                inside = _state(path)
+                found.update({f"{entry.name}/{name}": content for name, content in inside.items()})
+            else:
+                with suppress(FileNotFoundError):  # a thread of the engine has just removed it
+                    size = entry.stat().st_size
+                    found[entry.name] = (size, zlib.crc32(path.read_bytes()) if size <= _READ_WHOLE_BYTES else 0)
+    except OSError:  # the directory does not exist (yet)
+        return {}
+    found[""] = _FOLDER
+    return found
+
+
+def _appended(directory: Path, before: _State, after: _State) -> Appended | None:
+    """Return the extension if that was the only change. Zeros do not count: they are preallocated, not written."""
+    changed = [name for name in before.keys() | after.keys() if before.get(name) != after.get(name)]
+    if len(changed) != 1 or changed[0] not in after:
+        return None
+    old_bytes, old_sum = before.get(changed[0], (0, 0))
+    new_bytes, _sum = after[changed[0]]
+    if not old_bytes < new_bytes <= _READ_WHOLE_BYTES:
+        return None
+    try:
+        content = (directory / changed[0]).read_bytes()
+    except FileNotFoundError:  # a thread of the engine has just removed it
+        return None
+    if zlib.crc32(content[:old_bytes]) != old_sum or not any(content[old_bytes:]):
+        return None
+    return Appended(Path(changed[0]), old_bytes, new_bytes)

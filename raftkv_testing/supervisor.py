@@ -1,0 +1,154 @@
+"""Runs the nodes of a `Store` (store.py). This process outlives the tests for long enough to clean up after them.
+
+    python -m raftkv_testing.supervisor 3      # number of nodes
+
+The first line of output lists the nodes' URLs. Then each line of input is a command, `start node1`, `wait node1`
+(until it serves), `stop node1` or `kill node1`, and each line of output its result: `null`, or an error text as JSON.
+After an empty line or the end of input, it kills all nodes and removes their folder. So this also happens if the
+tests are killed.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from raftkv_core.errors import RaftkvError
+from raftkv_core.registry import Registry
+from raftkv_server.cli.up.layout import Wanted, lay_out
+from raftkv_server.cli.up.member import Member
+from raftkv_server.process import socketdir
+from raftkv_server.process.datadir import Layout
+from raftkv_server.process.signals import Signals
+from raftkv_testing.ports import free_http_port
+
+__all__ = ["main"]
+
+COMMANDS: Final = 0
+"""File descriptor of standard input."""
+READY_S: Final = 60.0
+"""Seconds that a node may take until it serves."""
+
+
+class Keeper:
+    """Runs one cluster, in `root`."""
+
+    def __init__(self, root: Path, count: int) -> None:
+        self._registry = Registry.discover()
+        self._registry.transport("http")  # clients need it; raises PluginError with a remedy
+        wanted = Wanted(nodes=count, storage="memory", http_port=free_http_port(count))
+        self._nodes = {node.name: node for node in lay_out(root, wanted, self._registry, os.environ)}
+        self._members: dict[str, Member] = {}
+        self._asked: tuple[str, str, float] | None = None
+        """The pending command, the node's name and the deadline."""
+
+    def run(self, signals: Signals) -> None:
+        """Execute commands until there are no more."""
+        os.set_blocking(COMMANDS, False)
+        for name in self._nodes:
+            self._start(name)
+        _tell([dict(member.urls)["http"] for member in self._members.values()])
+        while not signals.stops and self._is_wanted():
+            self._step(signals, COMMANDS)
+
+    def close(self, signals: Signals) -> None:
+        """Kill all nodes and remove their files outside of `root`."""
+        for member in self._members.values():
+            member.force()
+        while not all(member.ended for member in self._members.values()):
+            self._step(signals)
+        for member in self._members.values():
+            member.close()
+            with suppress(OSError):  # the node removed it when it stopped
+                socketdir.remove(Layout(member.node.config.node.data_dir).socket_file.read_text().strip())
+
+    def _start(self, name: str) -> None:
+        member = Member(self._nodes[name], self._registry, restart=False)
+        member.start()
+        self._members[name] = member
+
+    def _step(self, signals: Signals, *descriptors: int) -> None:
+        members = self._members.values()
+        times = [member.wake_at for member in members]
+        signals.wait(
+            [*descriptors, *(descriptor for member in members for descriptor in member.descriptors)],
+            until=min((at for at in times if at is not None), default=None),
+        )
+        for member in members:
+            member.step(time.monotonic())
+
+    def _is_wanted(self) -> bool:
+        """Read the next command, if any, and answer a finished one. Return False at the end of all commands."""
+        with suppress(BlockingIOError):
+            commands = os.read(COMMANDS, 4_096).decode().splitlines()
+            if not commands or "" in commands:
+                return False
+            for command in commands:
+                if self._asked is not None:  # the client was interrupted and no longer waits
+                    _tell(None)
+                self._begin(*command.split())
+        if self._asked is not None and (answer := self._outcome(*self._asked)) is not None:
+            self._asked = None
+            _tell(answer or None)
+        return True
+
+    def _begin(self, command: str, name: str) -> None:
+        member = self._members[name]
+        self._asked = command, name, time.monotonic() + READY_S
+        if command == "stop":
+            member.stop()
+        elif command == "kill":
+            member.force()
+
+    def _outcome(self, command: str, name: str, until: float) -> str | None:
+        """Return an error text, "" for success, or None while the command is pending."""
+        member = self._members[name]
+        if command == "wait":
+            return self._fault(member, until)
+        if command == "start":
+            if member.ended:
+                member.close()
+                self._start(name)
+            is_leaving = self._members[name].row(time.monotonic()).state in ("stopping", "down")
+            return None if is_leaving else ""
+        return "" if member.ended else None
+
+    def _fault(self, member: Member, until: float) -> str | None:
+        """Return why the node does not serve, "" if it does, or None while it may still start."""
+        now = time.monotonic()
+        row = member.row(now)
+        if row.state == "ready":
+            return ""
+        if member.ended or now > until:
+            return "\n".join([f"{row.name} does not serve: {row.state} {row.detail}".strip(), *member.failures])
+        return None
+
+
+def _tell(answer: Any) -> None:
+    print(json.dumps(answer), flush=True)  # noqa: T201 - the parent process reads it
+
+
+def main(count: int) -> None:
+    with Signals() as signals:
+        root = Path(tempfile.mkdtemp(prefix="raftkv-test-"))
+        try:
+            keeper = Keeper(root, count)
+            try:
+                keeper.run(signals)
+            finally:
+                keeper.close(signals)
+        except RaftkvError as error:
+            _tell(str(error))
+        finally:
+            shutil.rmtree(root, ignore_errors=True)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

@@ -1,0 +1,120 @@
+"""A stand-in for the node, to which a transport's processes connect with `raftkv_server.frontend.worker.connect()`: a
+real node socket, with a `MachineStore` in place of proposer, consensus and log."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import sys
+import termios
+from collections.abc import Callable, Sequence
+from typing import Any, cast
+
+import structlog
+
+from raftkv_core.errors import RequestError
+from raftkv_server.ipc.calls import Calls
+from raftkv_server.node.reads.watched import Watched
+from raftkv_server.node.server import NodeServer, Services
+from raftkv_server.node.writes.batches import Batch, Sink
+from raftkv_server.reads.revision_notifier import RevisionNews
+from raftkv_testing.machine_store import MachineStore
+
+__all__ = ["StandInNode"]
+
+
+class _Admission:
+    """Passes commands from the node socket to the store."""
+
+    waiting_commands = 0
+    """Always 0, because every outcome is sent at once."""
+
+    def __init__(self, store: MachineStore, die: Callable[[], None]) -> None:
+        self._store = store
+        self._die = die
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def propose(self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float) -> None:
+        for number, command in enumerate(commands, token):
+            task = asyncio.get_running_loop().create_task(self._run(Batch(sink, number, [command], deadline)))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def _run(self, batch: Batch) -> None:
+        try:
+            outcome = await self._store.propose(batch.commands[0])
+        except RequestError as error:
+            batch.sink.failed(batch, error)
+        except Exception:  # noqa: BLE001 - any other exception counts as the death of the node
+            self._die()
+        else:
+            batch.sink.resolved(batch, [outcome])
+
+
+class _Barrier:
+    """Resolves reads at once, because applied entries are visible."""
+
+    def __init__(self, store: MachineStore) -> None:
+        self._store = store
+
+    def join(self, _level: str, _timeout_s: float) -> asyncio.Future[int]:
+        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        future.set_result(self._store.index)
+        return future
+
+
+class StandInNode:
+    """A node socket with the store behind it."""
+
+    def __init__(self, store: MachineStore) -> None:
+        admission = cast(Any, _Admission(store, self._die))
+        news = RevisionNews(store.revision)
+        watched = Watched(store.revision, lambda: store.revision, lambda: None)
+        self._server = NodeServer(
+            Services(
+                node_id="node1",
+                admission=admission,
+                proposer=admission,
+                barrier=cast(Any, _Barrier(store)),
+                news=news,
+                watched=watched,
+                calls=Calls(store),
+                begin_stream=store.backup,
+                worker_gone=lambda: None,
+                logger=structlog.wrap_logger(None, processors=[_drop]),
+            )
+        )
+        self._server.show(store.index, 1, 1)
+        store.on_moved.append(lambda: self._server.show(store.index, 1, 1))
+        self._server.stand(store.standing())
+        store.on_moved.append(lambda: self._server.stand(store.standing()))
+        store.on_moved.append(lambda: self._server.publish_leader_state(store.leader_monitor().state))
+        store.on_moved.append(lambda: news.announce(store.revision))
+        store.on_moved.append(lambda: watched.shown(store.revision, is_other_store=True))  # changed keys are unknown
+        self._before_death = 0
+        self.start = self._server.start
+        self.close = self._server.close
+
+    def _die(self) -> None:
+        """Close all connections, which looks like a dead node to workers."""
+        self._before_death = max(self._before_death, len(self._server.connections))
+        for connection in list(self._server.connections):
+            connection.abort()
+
+    def is_found(self) -> bool:
+        """Return whether as many connections as before the death are back and ready."""
+        return sum(map(_knows, self._server.connections)) >= self._before_death
+
+
+def _knows(connection: Any) -> bool:
+    """Return whether the worker was greeted and has read everything; before that, it reports the node as
+    unavailable."""
+    transport = connection._transport
+    if not connection.greeted or transport is None or transport.is_closing():
+        return False
+    unread = fcntl.ioctl(connection.descriptor, termios.TIOCOUTQ, b"\0\0\0\0")
+    return int.from_bytes(unread, sys.byteorder) == 0
+
+
+def _drop(*_line: Any) -> Any:
+    raise structlog.DropEvent

@@ -1,0 +1,155 @@
+"""The transport contract's view from outside: listening sockets, processes, and bytes on the wire."""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import resource
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from raftkv_core.addresses import Address
+from raftkv_testing.transport.client import ANSWER_S, open_socket
+
+__all__ = ["end_sending", "listening", "members", "memory_bytes", "numeric", "recorded"]
+
+_TCP_LISTEN: Final = "0A"
+_UNIX_ACCEPTS: Final = 0x10000
+
+
+def end_sending(connection: socket.socket) -> None:
+    """Close our sending side, unless the other end has already reset the connection."""
+    try:
+        connection.shutdown(socket.SHUT_WR)
+    except OSError as error:
+        if error.errno != errno.ENOTCONN:
+            raise
+
+
+def members(session: int, variable: str) -> set[int]:
+    """Return the processes of a session, and all others with the environment variable `NAME=value`."""
+    found = set()
+    for folder in Path("/proc").iterdir():
+        if not folder.name.isdecimal():
+            continue
+        with suppress(OSError):
+            fields = (folder / "stat").read_text(errors="replace").rpartition(")")[2].split()
+            is_there = fields[0] not in "ZX"
+            if is_there and (int(fields[3]) == session or _has(folder, variable)):
+                found.add(int(folder.name))
+    return found
+
+
+def _has(folder: Path, variable: str) -> bool:
+    with suppress(OSError):
+        return variable.encode() in (folder / "environ").read_bytes().split(b"\0")
+    return False
+
+
+def memory_bytes(pids: set[int]) -> int:
+    """Return the resident memory of the processes."""
+    pages = 0
+    for pid in pids:
+        with suppress(OSError):
+            pages += int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+    return pages * resource.getpagesize()
+
+
+def listening(pids: set[int]) -> set[Address]:
+    """Return the TCP and UNIX addresses on which the processes accept connections."""
+    own = set()
+    for pid in pids:
+        with suppress(OSError):
+            for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+                with suppress(OSError):
+                    own.add(str(descriptor.readlink()))
+    return {address for inode, address in _accepting() if f"socket:[{inode}]" in own}
+
+
+def _accepting() -> Iterator[tuple[str, Address]]:
+    """Yield inode and address of every listening socket in this network namespace."""
+    for table in ("tcp", "tcp6"):
+        for line in _rows(f"/proc/net/{table}"):
+            if line[3] == _TCP_LISTEN:
+                host, _, port = line[1].partition(":")
+                yield line[9], Address(_host(host), int(port, 16))
+    for line in _rows("/proc/net/unix"):
+        if int(line[3], 16) & _UNIX_ACCEPTS and len(line) > 7:
+            yield line[6], Address(f"unix:{line[7]}", -1)
+
+
+def _rows(path: str) -> list[list[str]]:
+    try:
+        return [line.split() for line in Path(path).read_text(errors="replace").splitlines()[1:]]
+    except FileNotFoundError:  # no IPv6 here
+        return []
+
+
+def _host(digits: str) -> str:
+    """Decode an address from the kernel's format: 32-bit words in the machine's byte order."""
+    words = [bytes.fromhex(digits[at : at + 8])[::-1] for at in range(0, len(digits), 8)]
+    return str(ipaddress.ip_address(b"".join(words)))
+
+
+def numeric(address: Address) -> Address:
+    """Convert an address to the form that `listening` returns."""
+    if address.port == -1:
+        return address
+    host = address.host if address.host not in ("", "*") else "0.0.0.0"  # noqa: S104 - compared with, not bound
+    return Address(str(socket.getaddrinfo(host, address.port, type=socket.SOCK_STREAM)[0][4][0]), address.port)
+
+
+class Wire:
+    """A proxy between a client and the transport that records the client's bytes."""
+
+    def __init__(self, target: Address) -> None:
+        self._target = target
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.address = Address(*self._listener.getsockname())
+        self._parts: list[bytes] = []
+        self._thread = threading.Thread(target=self._serve, name="raftkv-kit-wire", daemon=True)
+        self._thread.start()
+
+    @property
+    def sent(self) -> bytes:
+        return b"".join(self._parts)
+
+    def _serve(self) -> None:
+        """Serve a single client."""
+        with suppress(OSError):
+            client, _ = self._listener.accept()
+            with client, open_socket(self._target) as server:
+                client.settimeout(ANSWER_S)
+                back = threading.Thread(target=_pump, args=(server, client), daemon=True)
+                back.start()
+                while part := client.recv(65_536):
+                    self._parts.append(part)
+                    server.sendall(part)
+                server.shutdown(socket.SHUT_WR)
+                back.join(ANSWER_S)
+
+    def close(self) -> None:
+        with suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
+        self._listener.close()
+        self._thread.join(ANSWER_S)
+
+
+def _pump(source: socket.socket, sink: socket.socket) -> None:
+    with suppress(OSError):
+        while part := source.recv(65_536):
+            sink.sendall(part)
+
+
+@contextmanager
+def recorded(target: Address) -> Iterator[Wire]:
+    """Forward clients of `wire.address` to `target`, and record their bytes in `wire.sent`."""
+    wire = Wire(target)
+    try:
+        yield wire
+    finally:
+        wire.close()

@@ -1,0 +1,386 @@
+"""Configurations that would break a guarantee are refused, each with a remedy."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv_core.addresses import Address
+from raftkv_core.config import Resolution, load_config
+from raftkv_core.config.checks import capabilities, check_machine, insecure_listeners, listeners
+from raftkv_core.errors import ConfigError
+from raftkv_core.hookspecs import ConsensusPlugin, Listener, StoragePlugin, TransportPlugin
+from raftkv_core.registry import Registry
+from raftkv_testing.registry import registry_of
+
+MEMBERS = "cluster.members = { node1 = '127.0.0.1:8088', node2 = '127.0.0.1:8089' }\n"
+RAFT = "consensus.use = 'raft'\n"
+
+
+def registry(*bound: Listener) -> Registry:
+    """A replicated engine, a durable storage, and a transport that listens there."""
+    return registry_of(
+        ConsensusPlugin("raft", "a:B", lambda _settings: frozenset({"replicated", "membership"})),
+        StoragePlugin("lmdb", "a:B", lambda _settings: frozenset({"durable", "shared_readers"})),
+        TransportPlugin("http", command=lambda _settings: ["true"], listeners=lambda _settings: bound),
+    )
+
+
+def resolve(
+    tmp_path: Path, text: str, bound: Sequence[Listener] = (), options: Mapping[str, Any] | None = None
+) -> Resolution:
+    file = tmp_path / "raftkv.toml"
+    file.write_text(text)
+    return load_config(file, environ={}, options=options or {}, registry=registry(*bound))
+
+
+def refusal(tmp_path: Path, text: str, bound: Sequence[Listener] = ()) -> str:
+    with pytest.raises(ConfigError) as caught:
+        resolve(tmp_path, text, bound)
+    return str(caught.value).replace(str(tmp_path / "raftkv.toml"), "FILE")
+
+
+def test_several_members_need_an_engine_that_replicates(tmp_path: Path) -> None:
+    """Three nodes on solo would be three stores that do not know of each other."""
+    assert refusal(tmp_path, MEMBERS) == (
+        "cluster.members (FILE:1) names 2 members, but consensus 'solo' does not replicate; choose an engine that "
+        "does (`raftkv plugins`), or list one member"
+    )
+    assert len(resolve(tmp_path, MEMBERS + RAFT).config.cluster.members) == 2
+    assert resolve(tmp_path, "cluster.members = { node1 = '127.0.0.1:1' }").config.cluster.members
+
+
+def test_solo_cannot_join(tmp_path: Path) -> None:
+    """JOIN_ADDR would be ignored, and the node would be alone."""
+    assert "consensus 'solo' does not replicate, so the node cannot" in refusal(tmp_path, "node.join_addr = 'a:6000'")
+
+
+def test_a_node_begins_a_cluster_or_joins_one(tmp_path: Path) -> None:
+    """Both at once is a mistake that would make two clusters."""
+    text = RAFT + "node.bootstrap = true\nnode.join_addr = 'a:6000'"
+    assert refusal(tmp_path, text) == (
+        "node.bootstrap (FILE:2) starts a new cluster and node.join_addr (FILE:3) joins an existing one; "
+        "set only one of them"
+    )
+
+
+def test_a_member_is_among_the_members(tmp_path: Path) -> None:
+    """A node that is not listed would wait forever."""
+    text = MEMBERS + RAFT + "node.id = 'node3'"
+    said = refusal(tmp_path, text)
+    assert "node.id = 'node3' (FILE:3) is not in cluster.members (FILE:1): node1, node2." in said
+    assert said.endswith("leave cluster.members out")
+    assert resolve(tmp_path, text + "\nnode.join_addr = 'a:6000'")
+
+
+def test_members_have_addresses_of_their_own(tmp_path: Path) -> None:
+    """Two members at one address are one typing error."""
+    text = RAFT + "cluster.members = { node1 = 'a:1', node2 = 'a:1' }"
+    assert "node1 and node2 have the same address, a:1" in refusal(tmp_path, text)
+
+
+def test_a_cluster_syncs_its_log(tmp_path: Path) -> None:
+    """Without the sync a majority may forget its promises, so turning it off needs `log.unsafe`."""
+    text = MEMBERS + RAFT + "log.sync = false\n"
+    assert "log.sync = false (FILE:3) in a cluster: a power loss could undo" in refusal(tmp_path, text)
+    assert "log.sync = false" in refusal(tmp_path, RAFT + "node.join_addr = 'a:6000'\nlog.sync = false\n")
+    assert resolve(tmp_path, text + "log.unsafe = true").warnings == [
+        "log.sync = false: a power loss loses the newest acknowledged writes"
+    ]
+    assert resolve(tmp_path, "log.sync = false").config.log.sync is False
+
+
+@pytest.mark.parametrize("key", ["node.raft_bind", "node.raft_advertise", "node.join_addr"])
+@pytest.mark.parametrize("value", ["localhost", "a:b", "a:70000", "::1:80", "unix:/x", "a b:1"])
+def test_addresses_are_read_at_once(key: str, value: str, tmp_path: Path) -> None:
+    """A bad address is refused at start, not at the first connection."""
+    assert refusal(tmp_path, f"{RAFT}{key} = '{value}'").startswith(f"{key} (FILE:2): expected host:port")
+
+
+def test_addresses_of_members_are_read_too(tmp_path: Path) -> None:
+    """Every member checks the addresses of all members."""
+    text = RAFT + "cluster.members = { node1 = 'nowhere' }"
+    assert refusal(tmp_path, text).startswith("cluster.members.node1 (FILE:2): expected host:port")
+
+
+def test_first_values_of_replicated_settings_are_checked(tmp_path: Path) -> None:
+    """They would fail in the log of every node."""
+    assert "there is no setting 'history'" in refusal(tmp_path, "cluster.settings.history = 1")
+    assert "tick_ms is an integer from 100" in refusal(tmp_path, "cluster.settings.tick_ms = 1")
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ("127.0.0.1:80", "127.0.0.1:80"),
+        ("0.0.0.0:80", "127.0.0.1:80"),
+        (":80", "[::1]:80"),
+        ("localhost:80", "127.0.0.1:80"),
+        ("[::]:80", "10.0.0.1:80"),
+        ("unix:/run/a", "unix:/run/a"),
+        ("Host:80", "host:80"),
+    ],
+)
+def test_two_listeners_cannot_share_a_port(one: str, other: str, tmp_path: Path) -> None:
+    """The second one would fail, minutes after the first began to serve."""
+    bound = [Listener("main", one, insecure=True), Listener("management", other, insecure=True)]
+    assert "transport.http listener 'main' and transport.http listener 'management' both bind" in refusal(
+        tmp_path, "", bound
+    )
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ("127.0.0.1:80", "127.0.0.1:81"),
+        ("127.0.0.1:80", "127.0.0.2:80"),
+        ("127.0.0.1:0", "127.0.0.1:0"),
+        ("unix:/run/a", "unix:/run/b"),
+        ("unix:/run/a", "127.0.0.1:80"),
+    ],
+)
+def test_listeners_apart_are_fine(one: str, other: str, tmp_path: Path) -> None:
+    """Different ports, different addresses and system-chosen ports do not conflict."""
+    assert resolve(tmp_path, "", [Listener("main", one), Listener("management", other)]).warnings == []
+
+
+def test_members_have_ids_that_a_node_can_have(tmp_path: Path) -> None:
+    """A node of that name would be refused by its own file."""
+    assert "cluster.members (FILE:1): 'a b' is not a valid node id" in refusal(
+        tmp_path, "cluster.members = { 'a b' = '127.0.0.1:1' }"
+    )
+
+
+def test_the_raft_port_counts_where_it_is_bound(tmp_path: Path) -> None:
+    """A replicated engine listens there; solo does not."""
+    bound = [Listener("main", "127.0.0.1:8088")]
+    assert "node.raft_bind and transport.http listener 'main' both bind 127.0.0.1:8088" in refusal(
+        tmp_path, RAFT, bound
+    )
+    assert resolve(tmp_path, "", bound)
+
+
+def test_an_address_that_is_none_is_refused(tmp_path: Path) -> None:
+    """An empty address is refused too."""
+    said = refusal(tmp_path, "", [Listener("main", "")])
+    assert "transport.http listener 'main': expected host:port with a port from 0 to 65535, not ''" in said
+
+
+def test_a_remedy_is_one_that_the_transport_has(tmp_path: Path) -> None:
+    """This transport has no option to set, so the error suggests none."""
+    said = refusal(tmp_path, "", [Listener("main", "0.0.0.0:80")])
+    assert said.endswith("without a credential: bind it to 127.0.0.1")
+
+
+@pytest.mark.parametrize("bind", ["0.0.0.0:80", ":80", "10.0.0.1:80", "[::]:80", "example.org:80"])
+def test_nothing_listens_beyond_this_machine_unprotected(bind: str, tmp_path: Path) -> None:
+    """The exception is a network declared as trusted, which causes a warning at every start."""
+    assert "accepts clients from other machines without a credential" in refusal(
+        tmp_path, "", [Listener("main", bind)]
+    )
+    assert resolve(tmp_path, "", [Listener("main", bind, protected=True)]).warnings == []
+    assert resolve(tmp_path, "", [Listener("main", bind, insecure=True)]).warnings == [
+        f"listener http.main ({bind}) is open to the network without a credential (insecure = true)"
+    ]
+
+
+@pytest.mark.parametrize("bind", ["127.0.0.1:80", "localhost:80", "[::1]:80", "127.9.9.9:80", "unix:/run/x"])
+def test_loopback_needs_no_credential(bind: str, tmp_path: Path) -> None:
+    """A listener that only this machine can reach is open by default."""
+    resolution = resolve(tmp_path, "", [Listener("main", bind)])
+    assert resolution.warnings == []
+    assert insecure_listeners(resolution.config, registry(Listener("main", bind))) == []
+
+
+def test_peers_beyond_this_machine_know_a_secret(tmp_path: Path) -> None:
+    """Anyone who reached the port could join and take all data. So every engine needs the secret, unless the
+    configuration allows open access. Solo does not listen.
+    """
+    beyond = "node.raft_bind = '10.0.0.1:8088'\n"
+    assert refusal(tmp_path, RAFT + beyond) == (
+        "node.raft_bind = 10.0.0.1:8088 (FILE:2) accepts peers from other machines without a credential. "
+        "Set cluster.secret_file (`raftkv config secret` creates one), bind it to 127.0.0.1, or set "
+        "node.raft_insecure to true if the network is trusted"
+    )
+    assert resolve(tmp_path, RAFT + beyond + "cluster.secret_file = 'secret'").warnings == []
+    assert resolve(tmp_path, beyond).warnings == []
+    trusted = resolve(tmp_path, RAFT + beyond + "node.raft_insecure = true")
+    assert trusted.warnings == [
+        "listener raft (10.0.0.1:8088) is open to the network without a credential (insecure = true)"
+    ]
+    assert insecure_listeners(trusted.config, registry()) == ["raft (10.0.0.1:8088)"]
+
+
+def test_certificates_of_an_engine_stand_for_the_secret() -> None:
+    """An engine whose peers prove who they are in another way says so."""
+    raft = ConsensusPlugin("raft", "a:B", lambda _: frozenset({"replicated"}), protected=lambda _settings: True)
+    options = {"consensus.use": "raft", "node.raft_bind": "10.0.0.1:8088", "storage.use": "memory"}
+    assert load_config(None, environ={}, options=options, registry=registry_of(raft)).warnings == []
+
+
+HTTP_TOKEN, ETCD_TOKEN = {"transport.http.token_file": "tokens"}, {"transport.etcd.token_file": "tokens"}
+ETCD_TLS = {"transport.etcd.tls_cert_file": "cert", "transport.etcd.tls_key_file": "key"}
+ETCD_CERTIFICATES = {**ETCD_TLS, "transport.etcd.tls_client_ca_file": "ca"}
+TCP = {"consensus.use": "sidecar", "consensus.sidecar.tcp": True}
+
+
+@pytest.mark.http
+@pytest.mark.etcd
+@pytest.mark.sidecar
+@pytest.mark.parametrize(
+    ("options", "open_tables"),
+    [
+        ({}, []),
+        (HTTP_TOKEN, ["transport.etcd"]),
+        (ETCD_TOKEN, ["transport.http"]),
+        (HTTP_TOKEN | ETCD_TOKEN, []),
+        (HTTP_TOKEN | {"transport.etcd.access": "names"}, []),
+        (HTTP_TOKEN | {"transport.use": ["http"]}, []),
+        (ETCD_TLS, []),
+        (HTTP_TOKEN | ETCD_TLS, ["transport.etcd"]),
+        (HTTP_TOKEN | ETCD_CERTIFICATES, []),
+        (ETCD_CERTIFICATES, ["transport.http"]),
+        ({"transport.http.join_token_file": "tokens"}, []),
+        (ETCD_TOKEN | {"transport.http.join_token_file": "tokens"}, ["transport.http"]),
+        (HTTP_TOKEN | TCP, ["transport.etcd", "consensus.sidecar"]),
+        (HTTP_TOKEN | ETCD_TOKEN | TCP | {"consensus.sidecar.token_file": "tokens"}, []),
+    ],
+)
+def test_a_way_around_a_credential_is_warned_of(options: Mapping[str, Any], open_tables: list[str]) -> None:
+    """Each table that lets everybody in while another asks for a credential is named, with the key to set."""
+    options = {"transport.use": ["http", "etcd"], **options}
+    warnings = load_config(None, environ={}, options=options, registry=Registry.discover([])).warnings
+    for table, warning in zip(open_tables, warnings, strict=True):
+        assert re.fullmatch(rf"{table} lets EVERYBODY in as an admin at 127.*; set {table}.token_file, .*", warning)
+
+
+def test_a_transport_with_settings_of_its_own_is_judged_by_its_listeners() -> None:
+    """A plugin need not have `access` or `token_file`."""
+
+    def transport(name: str, bind: str, *, protected: bool) -> TransportPlugin:
+        return TransportPlugin(
+            name, command=lambda _: ["true"], listeners=lambda _: [Listener("main", bind, protected)]
+        )
+
+    known = registry_of(transport("a", "127.0.0.1:1", protected=True), transport("b", "127.0.0.1:2", protected=False))
+    options = {"transport.use": ["a", "b"], "storage.use": "memory"}
+    assert load_config(None, environ={}, options=options, registry=known).warnings == [
+        "transport.b lets EVERYBODY in as an admin at 127.0.0.1:2, although transport.a asks for a credential; "
+        "protect it too, or turn it off"
+    ]
+
+
+def test_open_listeners_are_listed() -> None:
+    """The status shows them."""
+    bound = (Listener("main", "0.0.0.0:80", insecure=True), Listener("admin", "127.0.0.1:81"))
+    config = load_config(None, environ={}, options={}, registry=registry(*bound)).config
+    assert insecure_listeners(config, registry(*bound)) == ["http.main (0.0.0.0:80)"]
+    assert [name for name, _listener in listeners(config, registry(*bound))] == ["http", "http"]
+
+
+@pytest.mark.parametrize(
+    ("options", "delivered"),
+    [
+        ({}, {"durable", "shared_readers", "linearizable_reads", "lease_reads", "simulatable"}),
+        ({"log.sync": False}, {"shared_readers", "linearizable_reads", "lease_reads", "simulatable"}),
+        ({"storage.use": "memory"}, {"linearizable_reads", "lease_reads", "simulatable"}),
+        ({"consensus.use": "raft"}, {"durable", "shared_readers", "replicated", "membership"}),
+    ],
+)
+def test_capabilities_are_what_the_whole_delivers(options: Mapping[str, Any], delivered: set[str]) -> None:
+    """A durable storage gives no durability if the log does not sync."""
+    known = registry()
+    config = load_config(None, environ={}, options=options, registry=known).config
+    assert capabilities(config, known) == delivered
+
+
+def test_an_address_knows_its_parts() -> None:
+    """IPv6 addresses have brackets, in input and output."""
+    assert Address.parse("[::1]:80") == ("::1", 80)
+    assert Address.parse("example.org:80") == ("example.org", 80)
+    assert Address.parse("unix:/run/x").is_loopback
+
+
+def test_who_joins_under_no_address_is_told_what_to_set(tmp_path: Path) -> None:
+    """Members would refuse it, again and again, and only then say why."""
+    joining = RAFT + "[node]\njoin_addr = '10.0.0.1:6000'\nraft_insecure = true\nraft_bind = '0.0.0.0:8088'\n"
+    assert any(
+        "cannot connect to 0.0.0.0:8088; set node.raft_adv" in each for each in resolve(tmp_path, joining).warnings
+    )
+    joining += "raft_advertise = '10.0.0.4:8088'\n"
+    assert not any("cannot connect" in each for each in resolve(tmp_path, joining).warnings)
+
+
+def test_what_a_start_would_get_is_not_got_by_a_check(tmp_path: Path) -> None:
+    """An engine that can build its program does so before a node starts; a check only reports that it is missing."""
+    program = tmp_path / "program"
+
+    def check(_settings: Any) -> None:
+        if not program.exists():
+            raise ConfigError("the program is not there")
+
+    engine = ConsensusPlugin(
+        "raft", "a:B", lambda _settings: frozenset(), check=check, prepare=lambda _settings: program.touch()
+    )
+    known = registry_of(engine)
+    config = load_config(
+        None, environ={}, options={"consensus.use": "raft", "transport.use": []}, registry=known
+    ).config
+    with pytest.raises(ConfigError, match="the program is not there"):
+        check_machine(config, known, prepare=False)
+    check_machine(config, known, prepare=True)
+    assert program.exists()
+
+
+@pytest.mark.parametrize("bind", ["0.0.0.0:8088", "[::]:8088", ":8088"])
+def test_a_founder_without_an_address_is_warned(bind: str, tmp_path: Path) -> None:
+    """It would record the wildcard, at which later members reach themselves."""
+    founding = RAFT + f"cluster.secret_file = 's'\nnode.bootstrap = true\nnode.raft_bind = '{bind}'\n"
+    assert resolve(tmp_path, founding).warnings == [
+        f"other members cannot connect to {bind}; set node.raft_advertise to an address that they can reach"
+    ]
+    assert resolve(tmp_path, founding + "node.raft_advertise = 'node1:8088'").warnings == []
+    assert resolve(tmp_path, founding + "cluster.members = { node1 = 'node1:8088' }").warnings == []
+    assert resolve(tmp_path, founding + f"cluster.members = {{ node1 = '{bind}' }}").warnings == [
+        f"other members cannot connect to {bind}; give node1 a reachable address in cluster.members"
+    ]
+
+
+@pytest.mark.http
+@pytest.mark.pysyncobj
+def test_one_message_names_all_that_a_container_lacks() -> None:
+    """A start with only the image's variables fails, and setting the variables that it names fixes the next one."""
+    image = {
+        "RAFTKV_NODE__RAFT_BIND": "0.0.0.0:8088",
+        "RAFTKV_CONSENSUS__USE": "pysyncobj",
+        "RAFTKV_TRANSPORT__HTTP__BIND": "0.0.0.0:8080",
+        "RAFTKV_TRANSPORT__HTTP__MANAGEMENT_BIND": "0.0.0.0:6000",
+    }
+    with pytest.raises(ConfigError) as caught:
+        load_config(None, environ=image, registry=Registry.discover())
+    switches = dict.fromkeys(re.findall(r"(RAFTKV_\w+) to true", str(caught.value)), "true")
+    assert load_config(None, environ={**image, **switches}, registry=Registry.discover()).config.node.bootstrap
+    for other in ("CLUSTER__SECRET_FILE", "TRANSPORT__HTTP__TOKEN_FILE", "NODE__RAFT_ADVERTISE"):
+        assert f"RAFTKV_{other}" in str(caught.value)
+
+
+@pytest.mark.http
+@pytest.mark.sidecar
+def test_the_sidecars_ports_are_checked_like_listeners() -> None:
+    """They must not open a way around names, nor take the port of another listener."""
+
+    def load(**more: str) -> Resolution:
+        environ = {f"RAFTKV_{key}": value for key, value in more.items()}
+        options = {"consensus.use": "sidecar", "consensus.sidecar.tcp": True}
+        return load_config(None, environ=environ, options=options, registry=Registry.discover())
+
+    assert load().warnings == []
+    with pytest.raises(ConfigError, match=r"set consensus\.sidecar\.token_file"):
+        load(TRANSPORT__HTTP__ACCESS="names")
+    assert load(TRANSPORT__HTTP__ACCESS="names", CONSENSUS__SIDECAR__TOKEN_FILE="tokens").warnings == []
+    with pytest.raises(ConfigError, match="both bind"):
+        load(TRANSPORT__HTTP__BIND="127.0.0.1:50051")

@@ -1,0 +1,142 @@
+"""A plugin can be one Python file that the configuration names."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftkv_core.config import load_config
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_server.cli import main
+from raftkv_testing.deployment import Deployment, wait_for
+from raftkv_testing.ports import free_ports
+from tools.docs.check import ROOT
+
+PLUGIN = """
+from raftkv_storage_memory.memory_storage import MemoryStorage
+from raftkv_core.hookspecs import CommandPlugin, StoragePlugin, hookimpl
+
+class Mine(MemoryStorage):
+    pass
+
+def greet():
+    print("hello from a file")
+
+@hookimpl
+def raftkv_register_storage(register):
+    register(StoragePlugin("mine", "my_plugin:Mine", lambda settings: frozenset()))
+
+@hookimpl
+def raftkv_register_commands(register):
+    register(CommandPlugin("greet", "my_plugin:greet"))
+"""
+ROUTE = """
+from raftkv_transport_http_falcon.hookspecs import HttpRoute
+
+class Hello:
+    def __init__(self, store):
+        pass
+
+    async def on_get(self, req, resp):
+        resp.text = "hello"
+
+@hookimpl(optionalhook=True)
+def raftkv_register_http_routes(register):
+    register(HttpRoute("/hello", "my_plugin:Hello"))
+"""
+
+
+@pytest.fixture(autouse=True)
+def _forget_the_module() -> Iterator[None]:
+    yield
+    sys.modules.pop("my_plugin", None)
+
+
+def configured(folder: Path, text: str, code: str = PLUGIN, name: str = "my_plugin.py") -> Path:
+    (folder / name).write_text(code)
+    (folder / "raftkv.toml").write_text(text)
+    return folder / "raftkv.toml"
+
+
+@pytest.mark.parametrize("text", ['plugins = ["./my_plugin.py"]', '[plugins]\nfiles = ["my_plugin.py"]'])
+def test_a_file_is_a_plugin(text: str, tmp_path: Path) -> None:
+    """Its path starts from the configuration's folder, and `load` names it by its own name."""
+    registry = Registry.discover()
+    file = configured(tmp_path, f'{text}\n[storage]\nuse = "mine"')
+    config = load_config(file, environ={}, registry=registry).config
+    assert config.plugin_files == [str(tmp_path / "my_plugin.py")]
+    assert registry.load(registry.storage(config.storage.name)).__name__ == "Mine"
+
+
+def test_commands_find_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """`raftkv plugins --config` lists it, and the environment variable brings its own commands."""
+    assert main(["plugins", "--json", "--config", str(configured(tmp_path, 'plugins = ["my_plugin.py"]'))]) == 0
+    rows = [row for row in json.loads(capsys.readouterr().out) if row["distribution"].endswith("my_plugin.py")]
+    assert [(row["name"], row["status"]) for row in rows] == [("mine", "ok"), ("greet", "ok")]
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RAFTKV_PLUGINS__FILES", "my_plugin.py")
+    assert main(["greet"]) == 0
+    assert capsys.readouterr().out == "hello from a file\n"
+    assert main(["config", "check", "raftkv.toml"]) == 0  # named twice, it does not conflict with itself
+
+
+@pytest.mark.parametrize(
+    ("name", "code", "reason"),
+    [
+        ("my_plugin.py", "\n1 / 0", "ZeroDivisionError: division by zero (line 2)"),
+        ("my_plugin.py", "\n\ndef", "SyntaxError: invalid syntax (my_plugin.py, line 3)"),
+        ("my_plugin.py", "import not_installed", "module 'not_installed' is missing; install it"),
+        ("my_plugin.py", "", "it implements no hook; mark one with @hookimpl of raftkv_core.hookspecs"),
+        ("json.py", PLUGIN, "it would hide the module 'json'"),
+        ("my-plugin.py", PLUGIN, "name it like a Python module"),
+        ("my_plugin.txt", PLUGIN, "name it like a Python module"),
+    ],
+    ids=["raises", "syntax", "import", "no hook", "hides", "dash", "suffix"],
+)
+def test_a_broken_file_stops_the_start(name: str, code: str, reason: str, tmp_path: Path) -> None:
+    """The error names the configuration's line, the file and the fault."""
+    file = configured(tmp_path, f'plugins = ["{name}"]', code, name)
+    with pytest.raises(ConfigError) as caught:
+        load_config(file, environ={}, registry=Registry.discover())
+    assert str(caught.value).startswith(f"{file}:1: plugin {tmp_path / name}: {reason}")
+
+
+@pytest.mark.parametrize(
+    ("text", "remedy"),
+    [
+        ('plugins = ["elsewhere.py"]', "there is no such file; correct the path"),
+        ('[node]\nplugins = ["my_plugin.py"]', "above the first table"),
+        ('plugins = ["my_plugin.py"]\n[plugins]\ndisabled = []', "as `files = "),
+    ],
+)
+def test_a_misplaced_line_says_where_it_belongs(text: str, remedy: str, tmp_path: Path) -> None:
+    """TOML puts a key into the table above it, and allows no name twice."""
+    with pytest.raises(ConfigError, match=remedy):
+        load_config(configured(tmp_path, text), environ={}, registry=Registry.discover())
+
+
+@pytest.mark.http
+@pytest.mark.long
+def test_every_process_of_a_node_finds_it(tmp_path: Path) -> None:
+    """The node runs its storage engine, the HTTP workers its route, and other workers a transport of one file."""
+    node = Deployment(tmp_path, storage="mine")
+    shutil.copy(ROOT / "docs/examples/raftkv-transport-lines/raftkv_transport_lines.py", tmp_path / "lines.py")
+    (tmp_path / "lines.py").write_text((tmp_path / "lines.py").read_text().replace("raftkv_transport_lines", "lines"))
+    text = node.config.read_text().replace('use = ["http"]', 'use = ["http", "lines"]')
+    lines = f'[transport.lines]\nbind = "127.0.0.1:{free_ports(1)[0]}"\nworkers = 1'
+    configured(tmp_path, f'plugins = ["my_plugin.py", "lines.py"]\n{text}{lines}', PLUGIN + ROUTE)
+    with node.started():
+        assert node.status()["storage"] == "mine"
+        assert node.request("PUT", "/v1/kv/a", b"1").status == 204
+        assert node.request("GET", "/v1/kv/a").body == b"1"
+        assert node.request("GET", "/hello").body == b"hello"
+        wait_for(lambda: any("listening at" in line and "lines" in line for line in node.output().splitlines()), "it")
+        assert node.stop() == 0

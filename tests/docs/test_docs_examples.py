@@ -1,0 +1,57 @@
+"""Every example of the documentation runs and prints what its page shows (`tools/docs/examples.py`)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tools.docs.check import ROOT, documents
+from tools.docs.examples import RUN, Reader, blocks
+from tools.testing.needs import PLUGINS
+
+ELSEWHERE = {"docs/plugins.md": "tests/packaging/test_outside_plugin.py"}
+"""Pages that install things, and who follows them."""
+
+LONG = (
+    *("tutorial.md", "operations.md", "http-api.md"),
+    *("coordination.md", "command-line.md", "client.md", "etcd.md", "security.md"),
+)
+"""They start nodes as README.md does."""
+
+PAGES = [
+    page
+    for page in documents()
+    if any(block.language in RUN for block in blocks(page)) and str(page.relative_to(ROOT)) not in ELSEWHERE
+]
+
+
+def case(page: Path) -> Any:
+    marks = [pytest.mark.needs("curl")] if "$ curl " in page.read_text("utf-8") else []
+    marks += [pytest.mark.needs("etcdctl")] if "$ etcdctl " in page.read_text("utf-8") else []
+    whose = [name for name, plugin in PLUGINS.items() if ROOT / plugin.directory in page.parents]
+    marks += [getattr(pytest.mark, name) for name in whose]
+    if page.name in LONG:
+        marks.append(pytest.mark.long)
+    return pytest.param(page, marks=marks, id=str(page.relative_to(ROOT)))
+
+
+@pytest.mark.lmdb
+@pytest.mark.http
+@pytest.mark.pysyncobj
+@pytest.mark.sidecar
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("page", [case(page) for page in PAGES])
+def test_the_examples_of_a_page_hold(page: Path, tmp_path: Path) -> None:
+    """Commands, answers, configuration and code are as a reader will find them."""
+    with Reader(tmp_path) as reader:
+        reader.follow(page)
+
+
+def test_the_pages_that_people_begin_with_are_among_them() -> None:
+    """A page that is moved is not forgotten, nor who follows one."""
+    names = {str(page.relative_to(ROOT)) for page in PAGES}
+    assert {"README.md", "docs/tutorial.md", "docs/http-api.md", "docs/configuration.md"} <= names
+    for page, test in ELSEWHERE.items():
+        assert page.rpartition("/")[2] in (ROOT / test).read_text("utf-8")

@@ -1,0 +1,161 @@
+"""docs/operations.md and docs/command-line.md match the product's files, metrics, messages, exit codes, commands."""
+
+from __future__ import annotations
+
+import ast
+import re
+import socket
+from collections.abc import Iterator
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+
+from raftkv_core.config.cluster_secret import make_secret
+from raftkv_core.registry import Registry
+from raftkv_server.cli.errors import ExitCode
+from raftkv_server.cli.plugin import COMMANDS
+from raftkv_testing.deployment import DEADLINE_S, Deployment
+from tools.docs.check import ROOT
+from tools.docs.generated import built
+
+OPERATIONS = (ROOT / "docs/operations.md").read_text("utf-8")
+COMMAND_LINE = (ROOT / "docs/command-line.md").read_text("utf-8")
+RULES = (ROOT / "config/prometheus-rules.yml").read_text("utf-8")
+SOURCES = "".join(
+    path.read_text("utf-8")
+    for folder in ("raftkv_core", "raftkv_server", "plugins")
+    for path in sorted([*(ROOT / folder).rglob("*.py"), *(ROOT / folder).rglob("*.go")])
+    if "tests" not in path.parts and not path.name.endswith("_test.go")
+)
+
+
+def messages(text: str) -> list[str]:
+    """Return the messages in the first column of the tables. A cell may have several."""
+    cells = re.findall(r"^\| (`.+?`(?:, `.+?`)*) \|", text, re.MULTILINE)
+    return [message for cell in cells for message in re.findall(r"`(.+?)`", cell)]
+
+
+MESSAGES = messages(OPERATIONS.partition("## When a node does not start")[2])
+
+REFUSALS = {"DataDirectoryError", "DirectoryFull", "DirectoryLocked", "IdentityMismatch", "LogDamaged"}
+
+
+def part(text: str, title: str) -> str:
+    return re.split(r"^##+ ", text.partition(f"# {title}\n")[2], maxsplit=1, flags=re.MULTILINE)[0]
+
+
+@pytest.mark.lmdb
+@pytest.mark.http
+@pytest.mark.long
+def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
+    """The table lists exactly the metrics that nodes show, on either engine."""
+    shown = {"raftkv_node_behind_s"}  # only a node with peers shows it
+    for storage in ("lmdb", "memory"):
+        with Deployment(tmp_path / storage, storage=storage).started() as node:
+            node.request("PUT", "/v1/kv/a", b"1")
+            text = node.request("GET", "/metrics").body.decode()
+            shown |= {name for line, name in re.findall(r"^(# TYPE (\S+) )", text, re.MULTILINE)}
+    assert set(re.findall(r"`(raftkv_\w+)`", part(OPERATIONS, "Metrics"))) == shown
+    shown.add("raftkv_node_figures_consensus_certificate_left_seconds")  # with TLS; the sidecar's tests see it
+    for name in re.findall(r"raftkv_(?:node|http)_\w+", OPERATIONS + RULES):
+        assert name in shown, name
+
+
+@pytest.mark.lmdb
+@pytest.mark.http
+@pytest.mark.long
+def test_every_file_is_there_and_no_other(tmp_path: Path) -> None:
+    """The table lists exactly the files of a data directory in use."""
+    with Deployment(tmp_path, storage="lmdb").started() as node:
+        names = {f"{path.name}/" if path.is_dir() else path.name for path in node.data.iterdir()}
+        running = {path.name for path in (node.data / "run").iterdir()}
+    table = part(OPERATIONS, "Files")
+    assert set(re.findall(r"^\| `([^`]+)` \|", table, re.MULTILINE)) == names
+    (of_run,) = re.findall(r"^\| `run/` \| (.+) \|$", table, re.MULTILINE)
+    assert set(re.findall(r"`([^`]+)`", of_run)) == running
+
+
+@pytest.mark.parametrize("message", MESSAGES)
+def test_every_message_exists(message: str) -> None:
+    """Each documented message appears in the source."""
+    everything = re.sub(r"\"\s*\+?\s*\n\s*f?\"", "", SOURCES)  # join split literals, in Python or Go
+    for fragment in filter(None, (piece.strip() for piece in message.split("…"))):
+        assert fragment in everything, fragment
+
+
+def refusals() -> Iterator[str]:
+    """Yield the messages with which the code refuses a data directory, with `…` for the variable parts."""
+    folders = [ROOT / "raftkv_server" / name for name in ("process", "wal", "node")]
+    for path in sorted(path for folder in folders for path in folder.glob("*.py")):
+        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in REFUSALS:
+                parts = node.args[0].values if isinstance(node.args[0], ast.JoinedStr) else node.args[:1]
+                text = "".join(str(part.value) if isinstance(part, ast.Constant) else "…" for part in parts)
+                if text != "…":  # put together elsewhere
+                    yield text
+
+
+def test_every_refusal_of_a_directory_is_explained() -> None:
+    """An operator finds a remedy for every reason why a node refuses its directory."""
+    documented = messages(part(OPERATIONS, "Exit status 3: the data directory"))
+    for text in refusals():
+        found = any(all(piece.strip() in text for piece in message.split("…")) for message in documented)
+        assert found or text.startswith("…;"), text
+
+
+def test_messages_are_looked_at() -> None:
+    """The tests above really find the tables and the messages in the source."""
+    assert len(MESSAGES) > 20
+    assert len(list(refusals())) > 15
+
+
+def test_every_alert_is_explained() -> None:
+    """The table has a remedy for each alert, and lists no others."""
+    table = part(OPERATIONS, "The first alarm")
+    assert set(re.findall(r"`(Raftkv\w+)`", table)) == set(re.findall(r"alert: (\w+)", RULES))
+
+
+@pytest.mark.http
+@pytest.mark.long
+@pytest.mark.parametrize("late", ["port", "secret"])
+def test_the_unit_restarts_a_node_that_came_too_early(late: str, tmp_path: Path) -> None:
+    """The unit retries indefinitely after the exit status of a start without its port or secret file."""
+    unit = dict(re.findall(r"^(Restart\w*)=(.+)$", OPERATIONS, re.MULTILINE))
+    assert unit["Restart"] == "on-failure"
+    assert 5 * int(unit["RestartSec"]) > 10, "by default systemd gives up after five starts in ten seconds"
+    secret = tmp_path / "secret"
+    node = Deployment(tmp_path, storage="memory", extra=f'[cluster]\nsecret_file = "{secret}"')
+    if late != "secret":
+        make_secret(secret)
+    with socket.create_server(("127.0.0.1", node.port)) if late == "port" else nullcontext():
+        node.start(wait=False)
+        status = node.process.wait(DEADLINE_S)
+    node.process = None
+    assert str(status) not in ["0", *unit["RestartPreventExitStatus"].split()]
+    make_secret(secret)
+    with node.started():
+        assert node.stop() == 0
+
+
+def test_every_exit_code_is_there() -> None:
+    """The page's table matches the one in the code."""
+    documented = re.findall(r"^\| (\d+) \| (.+) \|$", part(COMMAND_LINE, "Exit codes"), re.MULTILINE)
+    assert {int(code) for code, _meaning in documented} == set(ExitCode)
+    for code, meaning in documented:
+        assert f"| {code} | {meaning} |" in SOURCES
+
+
+def test_every_command_of_the_core_is_there() -> None:
+    """The overview says what each is for."""
+    for command in COMMANDS:
+        assert re.search(rf"^\| .+ \| .*`raftkv {command.name}(?: \w+)?`", COMMAND_LINE, re.MULTILINE), command.name
+
+
+@pytest.mark.lmdb
+@pytest.mark.http
+def test_every_command_is_in_the_built_reference() -> None:
+    """With all plugins installed, each command has a section; a group has one per subcommand."""
+    reference = built(COMMAND_LINE)
+    for command in Registry.discover().commands():
+        assert re.search(rf"^### `raftkv {command.name}(?: \w+)?`$", reference, re.MULTILINE), command.name

@@ -1,0 +1,164 @@
+"""What the distributions say about themselves is true of the tree, and they say the same."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from packaging.markers import Environment, default_environment
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from tools.packaging.distributions import client, distributions
+from tools.testing.interpreters import SUPPORTED, dotted
+from tools.testing.needs import PLUGINS
+
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
+
+ROOT = Path(__file__).resolve().parents[2]
+CORE, *PLUGIN_DISTRIBUTIONS = distributions(ROOT)
+CLIENT = client(ROOT)
+EACH = pytest.mark.parametrize("distribution", [CORE, CLIENT, *PLUGIN_DISTRIBUTIONS], ids=lambda each: each.name)
+EACH_PLUGIN = pytest.mark.parametrize("plugin", PLUGIN_DISTRIBUTIONS, ids=lambda each: each.name)
+EACH_PYTHON = pytest.mark.parametrize("version", [dotted(version) for version in SUPPORTED])
+
+
+def pins(version: str) -> dict[str, str]:
+    lines = (ROOT / f"constraints/py{version}.txt").read_text().splitlines()
+    split = (line.split("==") for line in lines if not line.startswith("#"))
+    return {canonicalize_name(name): release for name, release in split}
+
+
+def environment(version: str) -> Environment:
+    """The markers as that Python on Linux sees them."""
+    values = default_environment()
+    values.update(python_version=version, python_full_version=f"{version}.0", sys_platform="linux")
+    return values
+
+
+@EACH_PLUGIN
+def test_one_version(plugin: Any) -> None:
+    """All distributions carry one version, and a plugin's asks for the product of its own minor version."""
+    assert plugin.version == CORE.version
+    minor = ".".join(CORE.version.split(".")[:2])
+    assert plugin.project["dependencies"] == [f"raftkv~={minor}.0"]
+
+
+def test_the_client_needs_nothing() -> None:
+    """Its own distribution is of the product's version and sources, and brings no other with it."""
+    assert CLIENT.version == CORE.version
+    assert CLIENT.project["dependencies"] == []
+    assert set(CLIENT.project["optional-dependencies"]["cli"]) <= set(CORE.project["dependencies"])
+    assert CLIENT.packages == {name: folder for name, folder in CORE.packages.items() if name in CLIENT.packages}
+    assert {path.parent for path in CLIENT.directory.rglob("*.py")} == set(CLIENT.packages.values())
+
+
+@EACH_PLUGIN
+def test_names_follow_from_the_folder(plugin: Any) -> None:
+    """plugins/X is distribution raftkv-X with import package raftkv_X, which comes with the product, and a README."""
+    folder = plugin.directory.name
+    assert plugin.name == f"raftkv-{folder.replace('_', '-')}"
+    assert CORE.packages[f"raftkv_{folder}"] == plugin.directory / f"raftkv_{folder}"
+    assert f"raftkv_{folder}.plugin" in CORE.project["entry-points"]["raftkv.v1"].values()
+    assert (plugin.directory / "README.md").is_file()
+    assert list((plugin.directory / "tests").glob("test_*.py"))
+
+
+@EACH_PLUGIN
+def test_a_file_has_one_owner(plugin: Any) -> None:
+    """What two distributions install, the first that is uninstalled takes from the other; an entry point of both is
+    a conflict."""
+    assert plugin.packages == {}
+    assert "entry-points" not in plugin.project
+
+
+@pytest.mark.parametrize("package", CORE.roots)
+def test_packages_are_those_of_the_tree(package: str) -> None:
+    """Every folder with modules is named in `packages`, is a package with types, and nothing else is named."""
+    tree = CORE.roots[package]
+    folders = {path.parent for path in tree.rglob("*.py")}
+    assert [folder for folder in folders if not (folder / "__init__.py").exists()] == []
+    assert {folder for name, folder in CORE.packages.items() if name.partition(".")[0] == package} == folders
+    assert (tree / "py.typed").is_file()
+
+
+@EACH
+def test_metadata_is_declared(distribution: Any) -> None:
+    """Each is for Python 3.10 and newer, under the MIT licence, with a readme."""
+    assert (distribution.directory / "LICENSE").read_text() == (ROOT / "LICENSE").read_text()
+    assert distribution.project["requires-python"] == f">={dotted(SUPPORTED[0])}"
+    assert distribution.project["license"] == "MIT"
+    assert distribution.project["readme"] == "README.md"
+    assert distribution.project["description"]
+
+
+def test_classifiers_name_the_supported_pythons() -> None:
+    """What the index shows is what the matrix tests."""
+    shown = re.findall(r"Python :: (3\.\d+)", " ".join(CORE.project["classifiers"]))
+    assert shown == [dotted(version) for version in SUPPORTED]
+
+
+def test_requirements_install_everything() -> None:
+    """`pip install -r requirements.txt` installs the repository, and so everything."""
+    assert (ROOT / "requirements.txt").read_text().splitlines() == ["-e ."]
+
+
+def test_every_plugin_is_tested_and_type_checked() -> None:
+    """A new plugin cannot be forgotten in the environments, in the markers, or by mypy."""
+    folders = [each.directory.relative_to(ROOT).as_posix() for each in PLUGIN_DISTRIBUTIONS]
+    assert folders == sorted(plugin.directory for plugin in PLUGINS.values())
+    tox = (ROOT / "tox.ini").read_text()
+    assert f"    TEST_REQUIRE = {','.join(PLUGINS)}\n" in tox
+    mypy = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["mypy"]
+    for each in PLUGIN_DISTRIBUTIONS:
+        folder = each.directory.relative_to(ROOT).as_posix()
+        assert f"$MYPY_CONFIG_FILE_DIR/{folder}" in mypy["mypy_path"]
+        assert f"{folder}/raftkv_{each.directory.name}" in mypy["files"]
+
+
+@EACH_PYTHON
+def test_constraints_are_plain_pins(version: str) -> None:
+    """A pin is `name==version`: no URL, no path, no option, so it works with any index."""
+    header, *lines = (ROOT / f"constraints/py{version}.txt").read_text().splitlines()
+    assert header == "# Chosen by `make constraints`; not edited by hand."
+    assert [line for line in lines if not re.fullmatch(r"[a-z0-9-]+==[0-9][0-9a-z.]*", line)] == []
+
+
+@EACH_PYTHON
+def test_constraints_pin_what_is_asked_for(version: str) -> None:
+    """Every dependency, of users and of developers, is pinned to a release that satisfies it."""
+    groups = tomllib.loads((ROOT / "pyproject.toml").read_text())["dependency-groups"]
+    asked = [each for group in groups.values() for each in group if isinstance(each, str)]
+    for distribution in (CORE, *PLUGIN_DISTRIBUTIONS):
+        asked += distribution.project["dependencies"]
+        asked += [each for extra in distribution.project.get("optional-dependencies", {}).values() for each in extra]
+    pinned = pins(version)
+    own = {each.name for each in (CORE, *PLUGIN_DISTRIBUTIONS)}
+    for requirement in map(Requirement, asked):
+        name = canonicalize_name(requirement.name)
+        if name in own or (requirement.marker and not requirement.marker.evaluate(environment(version))):
+            continue
+        assert name in pinned, f"{name} is not pinned: run `make constraints`"
+        assert requirement.specifier.contains(pinned[name]), f"{name}: run `make constraints`"
+
+
+@pytest.mark.parametrize("name", [".ci/run", "tools/venv.sh"])
+def test_scripts_can_be_run(name: str) -> None:
+    """A fresh clone has them executable."""
+    assert (ROOT / name).stat().st_mode & 0o111 == 0o111
+
+
+def test_ci_runs_what_people_run() -> None:
+    """`.ci/run` is `make test` and nothing else of weight."""
+    lines = (ROOT / ".ci/run").read_text().splitlines()
+    assert [line for line in lines if line and not line.startswith("#")] == [
+        "set -euo pipefail",
+        'cd "$(dirname "${BASH_SOURCE[0]}")/.."',
+        "exec make test",
+    ]

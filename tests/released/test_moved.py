@@ -1,0 +1,85 @@
+"""Every module of release 0.1.2 (`modules-4.txt`) is still importable, through `raftkv_core/_moved.py`."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+import raftkv_core
+from raftkv_core._moved import MOVED, RENAMED
+from tests.released.test_offered import OFFERED
+
+MODULES = Path(__file__).with_name("modules-4.txt").read_text().split()
+
+
+def python(*words: str, cwd: Path) -> str:
+    done = subprocess.run(
+        [sys.executable, "-W", "error", *words], capture_output=True, text=True, cwd=cwd, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_every_released_module_imports_without_a_warning(tmp_path: Path) -> None:
+    """In a new process, so that no new path was imported before. The table has no other paths."""
+    modules = [name for name in MODULES if not name.endswith("__main__")]
+    python("-c", "\n".join(f"import {name}" for name in modules), cwd=tmp_path)
+    assert MOVED.keys() <= {*MODULES}
+
+
+@pytest.mark.parametrize("package", sorted({name.partition(".")[0] for name in MOVED}))
+def test_an_old_path_may_be_the_first_import(tmp_path: Path, package: str) -> None:
+    """Importing its package installs the table."""
+    python("-c", f"import {next(name for name in MOVED if name.startswith(package))}", cwd=tmp_path)
+
+
+def test_offered_names_are_the_same_objects_under_both_paths() -> None:
+    """So `isinstance` and `except` work between old and new code."""
+    checked = 0
+    for section, lines in OFFERED.items():
+        old = section.partition(" ")[2]
+        for line in lines if section.startswith("python") and old in MOVED else ():
+            name = line.replace("(", " ").replace(".", " ").split()[0]
+            new = getattr(import_module(MOVED[old]), RENAMED.get(old, {}).get(name, name))
+            assert getattr(import_module(old), name) is new, (old, name)
+            checked += 1
+    assert checked > 100
+
+
+def test_packages_that_were_split_serve_all_their_parts() -> None:
+    """By `from package import module`, and as attributes."""
+    from raftkv_core.builtin import plugin
+    from raftkv_core.machine import commands, state
+
+    assert (commands.__name__, state.__name__) == ("raftkv_core.commands", "raftkv_server.fsm.state")
+    assert {"COMMANDS", "raftkv_register_storage", "raftkv_register_consensus"} <= {*dir(plugin)}
+    with pytest.raises(ImportError):
+        from raftkv_core.machine import nothing  # noqa: F401
+
+
+@pytest.mark.parametrize("module", ["raftkv_core.cli", "raftkv_core.cli.__main__"])
+def test_old_paths_run_as_programs(tmp_path: Path, module: str) -> None:
+    """Released plugins and scripts start processes with `python -m`."""
+    assert raftkv_core.__version__ in python("-m", module, "version", cwd=tmp_path)
+
+
+@pytest.mark.parametrize("new_too", [False, True])
+def test_pytest_loads_the_kit_by_its_old_name(pytester: pytest.Pytester, new_too: bool) -> None:
+    """Once, also beside the new name, and failures of the suites still show their values."""
+    pytester.makeconftest(
+        f"pytest_plugins = {['raftkv_core.testing.plugin', 'raftkv_testing.plugin'][: 1 + new_too]}"
+    )
+    pytester.makepyfile(
+        """
+        from raftkv_core.testing import storage_basics
+
+        def test_it(pytestconfig):
+            assert pytestconfig.pluginmanager.has_plugin("raftkv-contracts")
+            assert "@pytest_ar" in vars(storage_basics)
+        """
+    )
+    pytester.runpytest_subprocess("-W", "error", "-p", "no:schemathesis").assert_outcomes(passed=1)

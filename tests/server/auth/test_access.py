@@ -1,0 +1,180 @@
+"""Which callers are admitted, and what happens when their credentials or rights are withdrawn."""
+
+import asyncio
+
+import pytest
+
+from raftkv_core import commands
+from raftkv_core.errors import Refused, Unavailable
+from raftkv_server.auth import Forbidden, Unauthorized, subject_of
+from raftkv_server.auth import user_cache as following
+from raftkv_server.auth.token_files import TokenFile
+from raftkv_server.locks import Who
+
+
+@pytest.fixture
+def token_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(TokenFile, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(following, "REVIEW_S", 0.01)
+    path = tmp_path / "tokens"
+    path.write_text("old\n")
+    return path
+
+
+async def test_an_open_listener_ignores_credentials(teams):
+    """Every caller is an admin, and commands carry no name."""
+    store = teams.access.door().enter(teams.tokens["red"])
+    store.require("admin")
+    await store.propose(commands.put(b"blue/a", b""))
+    assert teams.store.commands == [commands.put(b"blue/a", b"")]
+
+
+async def test_a_token_file_gives_admins_and_admits_names(token_file, teams):
+    """When a token leaves the file, its caller's store and running watch raise Unauthorized."""
+    door = teams.access.door(token_file=str(token_file))
+    assert door.enter(teams.tokens["red"]).name == "red"
+    admin = door.enter(b"old")
+    admin.require("admin")
+    watching = asyncio.ensure_future(anext(admin.watch(teams.store.revision)))
+    await teams.until(lambda: teams.store.asked)
+    token_file.write_text("another\n")
+    for request in (watching, admin.propose(commands.put(b"a", b""))):
+        with pytest.raises(Unauthorized):
+            await request
+    with pytest.raises(Unauthorized, match="unknown token"):
+        teams.door.enter(b"another")
+
+
+async def test_a_certificate_counts_only_without_a_token(teams):
+    """A subject belongs to one name, and a wrong token is refused even with a valid certificate."""
+    await teams.names.add("red", subject="red.example", token=False)
+    subject = subject_of({"subject": ((("organizationName", "x"),), (("commonName", "red.example"),))})
+    assert teams.door.enter(b"", subject).name == "red"
+    assert teams.door.enter(teams.tokens["blue"], subject).name == "blue"
+    for token, said in ((b"rkv_wrong", subject), (b"red.example", ""), (b"", "red"), (b"", "")):
+        with pytest.raises(Unauthorized):
+            teams.door.enter(token, said)
+    with pytest.raises(Refused, match="leads to red"):
+        await teams.names.add("blue", subject=subject)
+    await teams.names.remove("red", subject=True)
+    with pytest.raises(Unauthorized):
+        teams.door.enter(b"", subject)
+    assert subject_of(None) == subject_of({"subject": ((("commonName", "a"), ("commonName", "b")),)}) == ""
+
+
+async def test_tokens_rotate_without_a_failed_request(teams):
+    """A write with the new token is applied once, even if the old token is removed while it is in flight."""
+    old = (await teams.names.list())["names"][1]["tokens"][0]["id"]
+    new = await teams.add("red")
+    teams.store.hold()
+    writes = [asyncio.ensure_future(store.propose(commands.add(b"red/n", 1))) for store in (teams.red, new)]
+    await teams.until(lambda: len(teams.store.held) == 2)
+    teams.store.apply(commands.name_remove("red", token_id=bytes.fromhex(old)))
+    teams.store.release()
+    refused, outcome = await asyncio.gather(*writes, return_exceptions=True)
+    assert isinstance(refused, Unauthorized)
+    assert (outcome.payload, teams.store.value(b"red/n")) == (1, b"1")
+
+
+@pytest.mark.parametrize(("what", "error"), [({"write": ["red/*"]}, Forbidden), ({}, Unauthorized)])
+async def test_requests_on_their_way_do_not_outlive_the_right(teams, what, error):
+    """Reads give no answer, and writes that were checked before are not applied."""
+    red = teams.red
+    teams.store.hold()
+    requests = [
+        asyncio.ensure_future(request)
+        for request in (
+            red.get(b"red/a"),
+            red.get_many([b"red/a"]),
+            red.range(b"red/", b"red0"),
+            red.changes(0, start=b"red/", end=b"red0"),
+            red.propose(commands.put(b"red/a", b"")),
+            red.propose(commands.txn([], [commands.op_get(b"red/a")])),
+        )
+    ]
+    await teams.until(lambda: len(teams.store.held) == len(requests))
+    number = teams.store.apply(commands.name_remove("red", **what)).payload
+    assert await teams.store.names_unconfirmed(number, timeout_s=60) == []
+    teams.store.release()
+    assert {type(each) for each in await asyncio.gather(*requests, return_exceptions=True)} == {error}
+    assert teams.store.record(b"red/a") is None
+
+
+async def test_a_name_that_is_made_again_does_not_revive_old_tokens(teams):
+    """The old token and the old store both stay unauthorized."""
+    old_store, old_token = teams.red, teams.tokens["red"]
+    await teams.names.remove("red")
+    await teams.add("red", write=["*"])
+    with pytest.raises(Unauthorized):
+        teams.door.enter(old_token)
+    with pytest.raises(Unauthorized):
+        await old_store.get(b"red/a")
+
+
+async def test_watches_and_waits_end_with_their_right(teams):
+    """They raise Forbidden at once. The waiter's claim is removed, and other watches continue."""
+    locks = teams.red.claims(b"locks")
+    holder = await locks.claim("red-job", Who(), ttl_ms=600_000)
+    waiter = asyncio.ensure_future(locks.claim("red-job", Who(), ttl_ms=600_000, wait_s=600))
+    await teams.until(lambda: teams.store.revision == 2)
+    ending = [
+        waiter,
+        asyncio.ensure_future(locks.changed("red-job", holder.token, 600)),
+        asyncio.ensure_future(anext(teams.red.watch(2, start=b"locks/red", end=b"locks/ree", heartbeat_s=600))),
+    ]
+    other = asyncio.ensure_future(anext(teams.red.watch(2, start=b"red/", end=b"red0", heartbeat_s=600)))
+    await teams.until(lambda: [what for what, _options in teams.store.asked].count("changes") >= 3)
+    await teams.names.remove("red", write=["locks/red*"])
+    assert {type(each) for each in await asyncio.gather(*ending, return_exceptions=True)} == {Forbidden}
+    await teams.until(lambda: teams.store.revision == 3)
+    assert [key for key, _record in (await teams.store.range(b"", None)).rows] == [holder.key]
+    assert (await other).changes == []
+
+
+async def test_a_slow_watcher_gets_nothing_after_its_right(teams):
+    """A watcher that was busy when its right was withdrawn gets an error instead of the next page."""
+    teams.store.put(b"config/a", b"")
+    pages = teams.red.watch(0, start=b"config/", end=b"config0")
+    await anext(pages)
+    await teams.names.remove("red", read=["config/*"])
+    teams.store.put(b"config/b", b"")
+    with pytest.raises(Forbidden):
+        await anext(pages)
+
+
+async def test_a_node_that_is_cut_off_refuses_names(token_file, teams):
+    """Even stale reads and running watches fail until a leader is back. Token files and monitors still work."""
+    door = teams.access.door(token_file=str(token_file))
+    watching = asyncio.ensure_future(anext(teams.red.watch(0, start=b"red/", end=b"red0", heartbeat_s=600)))
+    await teams.add("monitor", metrics=True)
+    await teams.add("curious", metrics=True, read=["a"])
+    teams.store.is_cut_off = True
+    for request in (watching, teams.red.get(b"red/a", level="stale")):
+        with pytest.raises(Unavailable, match="cannot confirm"):
+            await request
+    for name in ("red", "curious"):
+        with pytest.raises(Unavailable):
+            door.enter(teams.tokens[name])
+    door.enter(teams.tokens["monitor"]).require("metrics")
+    with pytest.raises(Unauthorized):
+        door.enter(b"wrong")
+    await door.enter(b"old").get(b"a", level="stale")
+    teams.store.is_cut_off = False
+    await teams.add("green")
+    await teams.red.get(b"red/a")
+
+
+async def test_refusals_cannot_flood_the_audit_log(teams, monkeypatch):
+    """The next line counts the omitted refusals, no line has the token, and refusals of names are still logged."""
+    for second, count in ((1.0, 25), (2.0, 1)):
+        monkeypatch.setattr(following, "boottime", lambda second=second: second)
+        for _ in range(count):
+            with pytest.raises(Unauthorized):
+                teams.door.enter(b"almost-a-secret", address="192.0.2.1")
+        with pytest.raises(Forbidden):
+            teams.red.require("admin")
+    await teams.until(lambda: len(teams.store.audited) == 13)
+    logged = [(event["name"], event["left_out"]) for event in teams.store.audited]
+    assert logged == [*[("", 0)] * 10, ("red", 0), ("", 15), ("red", 0)]
+    assert "192.0.2.1" in str(teams.store.audited)
+    assert "almost" not in str(teams.store.audited)

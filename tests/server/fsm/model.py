@@ -1,0 +1,560 @@
+"""The data model as plainly as it can be written: every version of every key is kept for ever.
+
+The state machine is compared with this after every step. The two share only the numbers of operations and statuses:
+rows are packed again from the table in `records.py`, so a change of format shows.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections.abc import Iterator
+from struct import pack
+from typing import Any, NamedTuple
+
+import msgpack
+
+from raftkv_core.commands import Op, Operator, Outcome, Status, Target
+from raftkv_core.interfaces.transport import Change, Record
+
+__all__ = ["Model", "Version"]
+
+_COMPARE = {
+    Operator.EQUAL: operator.eq,
+    Operator.NOT_EQUAL: operator.ne,
+    Operator.LESS: operator.lt,
+    Operator.GREATER: operator.gt,
+}
+
+
+class Version(NamedTuple):
+    """One value that a key had."""
+
+    create: int
+    mod: int
+    version: int
+    sub: int
+    value: bytes
+    attributes: dict[str, str] | None
+    lease: int = 0
+
+    def row(self) -> bytes:
+        numbers = self.create, self.mod, self.version, self.lease, self.sub
+        head = pack(">BBQQQQI", 1, bool(self.attributes), *numbers)
+        if self.attributes:
+            packed = msgpack.packb(dict(sorted(self.attributes.items())))
+            head += pack(">H", len(packed)) + packed
+        return head + self.value
+
+    def record(self) -> Record:
+        return Record(self.create, self.mod, self.version, self.lease, self.value, self.attributes or None)
+
+
+class Event(NamedTuple):
+    revision: int
+    sub: int
+    key: bytes
+    new: Version | None
+    old: Version | None
+
+    def history_bytes(self) -> int:
+        """Seven bytes of framing, the table key, the head of a change, the key and what it replaced."""
+        return 7 + 12 + 25 + len(self.key) + (len(self.old.row()) if self.old else 0)
+
+    def change(self) -> Change:
+        return Change(
+            self.revision,
+            self.sub,
+            self.key,
+            self.new.record() if self.new else None,
+            self.old.record() if self.old else None,
+        )
+
+
+class Remembered(NamedTuple):
+    data: bytes
+    expiry: int
+    revision: int
+    payload: Any
+    turn: int = 0
+    """The turn of the last command under this name; 0 if there is only one."""
+
+
+class Lease(NamedTuple):
+    """`own` marks a lease that belongs to a single key. An `expiry` of 0 means that it is ending."""
+
+    ttl: int
+    expiry: int
+    own: bool
+
+
+class _Refused(Exception):
+    def __init__(self, status: Status) -> None:
+        super().__init__(status)
+        self.status = status
+
+
+class Model:
+    def __init__(
+        self,
+        *,
+        keys_max: int = 1_024,
+        bytes_max: int = 16 << 20,
+        tick_removes: int = 256,
+        wide: tuple[int, int, int] = (100_000, 48 << 20, 400_000),
+    ) -> None:
+        self.wide_keys_max, self.wide_bytes_max, self.examined_max = wide
+        self.keys_max = keys_max
+        self.bytes_max = bytes_max
+        self.tick_removes = tick_removes
+        self.events: list[Event] = []
+        self.live: dict[bytes, Version] = {}
+        self.revision = 0
+        self.compacted = 0
+        self.began = 0
+        self.clock_ms = 0
+        self.cluster_id = b""
+        self.history_id = b""
+        self.next_history_id = b""
+        """Set when it is sealed."""
+        self.settings: dict[str, int] = {}
+        self.intervals: list[int] = []
+        """Each `tick_ms` since the last tick."""
+        self.members: dict[str, tuple[tuple[int, ...], bool, dict[str, tuple[str, ...]]]] = {}
+        self.dedupe: dict[bytes, Remembered] = {}
+        self.leases: dict[int, Lease] = {}
+        self.grace: int | None = None
+        """The clock when a history began on old leases."""
+        self.has_format_5 = False
+        self._begin()
+
+    # ---------------------------------------------------------------- what a client reads
+
+    def at(self, revision: int) -> dict[bytes, Version]:
+        """All keys as they were at `revision`."""
+        state: dict[bytes, Version] = {}
+        for event in self.events:
+            if event.revision <= revision:
+                if event.new is None:
+                    state.pop(event.key, None)
+                else:
+                    state[event.key] = event.new
+        return state
+
+    def after(self, revision: int) -> list[Event]:
+        return [event for event in self.events if event.revision > revision]
+
+    def kept_bytes(self) -> int:
+        return sum(event.history_bytes() for event in self.after(self.compacted))
+
+    def dedupe_bytes(self) -> int:
+        """Seven bytes of framing, the key; format, flags, hash and expiry; the answer, and 9 for a turn."""
+        return sum(
+            7 + len(key) + 18 + len(msgpack.packb([known.revision, known.payload])) + 9 * (known.turn > 0)
+            for key, known in self.dedupe.items()
+        )
+
+    # ---------------------------------------------------------------- commands
+
+    def execute(self, data: bytes, term: int, *, valid: bool = True) -> Outcome:
+        """Carry out one command; `valid` False: the caller knows that it is malformed."""
+        if not valid:
+            return Outcome(Status.INVALID, self.revision)
+        op, idempotency_key, *arguments = msgpack.unpackb(data, strict_map_key=False)
+        if not self.history_id and op != Op.GENESIS:
+            return Outcome(Status.NO_GENESIS, self.revision)
+        turn = 0
+        if op == Op.IN_TURN:
+            op, idempotency_key, *arguments = idempotency_key
+            turn = int(idempotency_key.partition(b";turn=")[2])
+            data = data[2:]
+        name, _, last = (idempotency_key or b"").rpartition(b";turn=")
+        named = self.dedupe.get(name)
+        if named is not None and named.turn and last in (b"1", b"2"):
+            turn = int(last)
+        known = self.dedupe.get(idempotency_key)
+        begins = known is None
+        if turn and (known is None or (named is not None and named.turn)):
+            idempotency_key, known, begins = name, named, named is None
+            passed = turn > 1 if named is None else named.turn > turn
+            if passed and not self.next_history_id:
+                return Outcome(Status.TURN_PASSED, self.revision)
+            if named is not None and named.turn != turn and (named.turn or self.next_history_id):
+                known = None
+        if self.next_history_id and known is None:
+            return Outcome(Status.SEALED, self.revision)
+        if idempotency_key is not None:
+            if begins and (
+                len(self.dedupe) >= self.settings["dedupe_keys"]
+                or self.dedupe_bytes() >= self.settings["dedupe_bytes"]
+            ):
+                return Outcome(Status.DEDUPE_FULL, self.revision)
+            if known is not None and known.data != data:
+                return Outcome(Status.IDEMPOTENCY_MISMATCH, self.revision)
+            if known is not None:
+                return Outcome(Status.OK, known.revision, known.payload, True)
+        self._begin()
+        before = dict(self.leases)
+        try:
+            payload = self._carry_out(op, arguments, term)
+        except _Refused as refused:
+            self.leases = before
+            return Outcome(refused.status, self.revision)
+        if self._events:
+            self.revision += 1
+            self.live = self._live
+            self.events += self._events
+        if self._events or op in (Op.SETTINGS, Op.COMPACT):
+            self._forget_history()
+        if idempotency_key is not None:
+            self._remember(idempotency_key, data, payload, turn)
+        return Outcome(Status.OK, self.revision, payload)
+
+    def _begin(self) -> None:
+        self._live = dict(self.live)
+        self._events: list[Event] = []
+        self._touched: list[int] = []
+        self._compared = self._examined = 0
+        self._most = self.keys_max, self.bytes_max
+
+    def _carry_out(self, op: int, arguments: list[Any], term: int) -> Any:
+        if op == Op.PUT:
+            return self._put(*arguments)
+        if op == Op.DELETE:
+            return self._delete(*arguments)
+        if op in (Op.TXN, Op.TXN_LEASED):
+            return self._txn(*arguments)
+        if op == Op.TXN_WIDE:
+            self._most = self.wide_keys_max, self.wide_bytes_max
+            return self._follow(*self._decide(*arguments))
+        if op == Op.ADVERTISE:
+            return self._advertise(*arguments)
+        if op in (Op.PUT_LEASED, Op.ADD):
+            return {Op.PUT_LEASED: self._put_leased, Op.ADD: self._add}[op](*arguments)
+        if op == Op.LEASE_GRANT:
+            return self._grant(*arguments, own=False)
+        if op == Op.LEASE_KEEPALIVE:
+            return [self._keep_alive(lease) for lease in arguments[0]]
+        if op == Op.LEASE_REVOKE:
+            return self._revoke(*arguments)
+        if op == Op.EXPIRE:
+            return self._expire(*arguments)
+        if op == Op.COMPACT:
+            return self._compact(*arguments)
+        if op == Op.SETTINGS:
+            self.settings.update(arguments[0])
+            self.intervals.append(self.settings["tick_ms"])
+            return None
+        if op == Op.REPORT:
+            return self._report(*arguments)
+        if op == Op.TICK:
+            return self._tick(*arguments, term)
+        if op == Op.FORMAT_5:
+            self.has_format_5 = True
+            return None
+        if op == Op.CHECK:
+            return None  # only the nodes compare these
+        if op == Op.GENESIS:
+            return self._genesis(*arguments)
+        if op == Op.SEAL and arguments == [self.history_id]:
+            raise _Refused(Status.INVALID)
+        if op == Op.SEAL:
+            (self.next_history_id,) = arguments
+            return None
+        raise AssertionError(op)
+
+    def _touch(self, old: Version | None, more: int = 0) -> None:
+        self._touched.append(more + (len(old.row()) if old else 0))
+        if len(self._touched) > self._most[0] or sum(self._touched) > self._most[1]:
+            raise _Refused(Status.TOO_LARGE)
+
+    def _event(self, key: bytes, new: Version | None) -> None:
+        old = self._live.pop(key, None)
+        if new is not None:
+            self._live[key] = new
+        self._events.append(Event(self.revision + 1, len(self._events), key, new, old))
+        if old and old.lease and old.lease != (new.lease if new else 0) and self.leases[old.lease].own:
+            del self.leases[old.lease]
+
+    def _put(self, key: bytes, value: bytes, lease: int, attributes: Any, want: bool) -> Any:
+        if lease:
+            raise _Refused(Status.LEASE_NOT_FOUND)
+        return self._write(key, value, 0, attributes, want)
+
+    def _put_leased(self, key: bytes, value: bytes, lease: int, ttl: int, attributes: Any, want: bool) -> Any:
+        if ttl:
+            self._grant(lease, ttl, own=True)
+        elif not self._lives(lease) or (self.leases[lease].own and self._keys_of(lease) != [key]):
+            raise _Refused(Status.LEASE_NOT_FOUND)
+        return self._write(key, value, lease, attributes, want)
+
+    def _add(self, key: bytes, delta: int) -> int:
+        old = self._live.get(key) or Version(0, 0, 0, 0, b"0", None)
+        digits = old.value.removeprefix(b"-")
+        if not (1 <= len(digits) <= 19 and set(digits) <= set(b"0123456789")):
+            raise _Refused(Status.NOT_A_NUMBER)
+        total = int(old.value) + delta
+        if not -(2**63) <= total < 2**63:
+            raise _Refused(Status.NOT_A_NUMBER)
+        self._write(key, str(total).encode(), old.lease, old.attributes, False)
+        return total
+
+    def _write(self, key: bytes, value: bytes, lease: int, attributes: Any, want: bool, more: int = 0) -> Any:
+        old = self._live.get(key)
+        self._touch(old, more)
+        revision = self.revision + 1
+        create, version = (old.create, old.version + 1) if old else (revision, 1)
+        self._event(key, Version(create, revision, version, len(self._events), value, attributes, lease))
+        return old.row() if want and old else None
+
+    def _keys(self, key: bytes, end: bytes | None) -> list[bytes]:
+        if end is None:
+            return [key] if key in self._live else []
+        return sorted(k for k in self._live if k >= key and (end == b"" or k < end))
+
+    def _delete(self, key: bytes, end: bytes | None, want: bool) -> Any:
+        rows = []
+        for found in self._keys(key, end):
+            old = self._live[found]
+            self._touch(old)
+            self._event(found, None)
+            rows.append([found, old.row()])
+        return [len(rows), rows if want else None]
+
+    def _get(self, key: bytes, end: bytes | None, limit: int) -> Any:
+        keys = self._keys(key, end)
+        if limit and end is not None:
+            keys = keys[:limit]
+        for found in keys:
+            self._touch(self._live[found])
+        return [[found, self._live[found].row()] for found in keys]
+
+    def _txn(self, compares: list[Any], then: list[Any], otherwise: list[Any]) -> Any:
+        succeeded = all(self._holds(*compare) for compare in compares)
+        payloads = []
+        for op, *arguments in then if succeeded else otherwise:
+            carry_out = {
+                Op.PUT: self._put,
+                Op.DELETE: self._delete,
+                Op.GET: self._get,
+                Op.PUT_LEASED: self._put_leased,
+                Op.ADD: self._add,
+            }
+            payloads.append(carry_out[op](*arguments))
+        return [succeeded, payloads]
+
+    def _holds(self, key: bytes, target: int, how: int, operand: Any) -> bool:
+        version = self._live.get(key)
+        self._compared += len(version.row()) if version else 0
+        if self._compared > self.bytes_max:
+            raise _Refused(Status.TOO_LARGE)
+        return self._compare(version, target, how, operand)
+
+    def _compare(self, version: Version | None, target: int, how: int, operand: Any) -> bool:
+        if target == Target.VALUE:
+            if version is None:
+                return how == Operator.NOT_EQUAL
+            return bool(_COMPARE[Operator(how)](version.value, operand))
+        numbers = (version.create, version.mod, version.version, version.lease) if version else (0, 0, 0, 0)
+        actual = dict(zip((Target.CREATE, Target.MOD, Target.VERSION, Target.LEASE), numbers, strict=True))
+        return bool(_COMPARE[Operator(how)](actual[Target(target)], operand))
+
+    # ---------------------------------------------------------------- wide transactions
+
+    def _decide(self, compares: list[Any], then: list[Any], otherwise: list[Any]) -> tuple[bool, list[Any]]:
+        succeeded = all(self._all_hold(*compare) for compare in compares)
+        chosen = then if succeeded else otherwise
+        return succeeded, [[op, *(self._decide(*rest) if op == Op.TXN_WIDE else rest)] for op, *rest in chosen]
+
+    def _all_hold(self, key: bytes, target: int, how: int, operand: Any, end: bytes | None = None) -> bool:
+        if self._keys(key, end):
+            return all(self._compare(each, target, how, operand) for _key, each in self._examine(key, end, 0))
+        return not (end is not None and target == Target.VALUE) and self._compare(None, target, how, operand)
+
+    def _follow(self, succeeded: bool, operations: list[Any]) -> Any:
+        carry_out = {
+            Op.TXN_WIDE: self._follow,
+            Op.PUT: self._put,
+            Op.PUT_LEASED: self._put_leased,
+            Op.PUT_KEEPING: self._put_keeping,
+            Op.ADD: self._add,
+            Op.DELETE: self._delete_range,
+            Op.DELETE_RANGE: self._delete_range,
+            Op.RANGE: self._range,
+            Op.GET: lambda key, end, limit: self._range(key, end, 0, limit or None, False, False)[0],
+        }
+        return [succeeded, [carry_out[op](*arguments) for op, *arguments in operations]]
+
+    def _examine(self, key: bytes, end: bytes | None, revision: int) -> Iterator[tuple[bytes, Version]]:
+        """The keys at `revision`. Each key costs one, also if it was deleted in the kept history, and each of its
+        changes since that revision costs one more."""
+        kept = [event for event in self.events + self._events if revision and event.revision > self.compacted]
+        then = self.at(revision) if revision else self._live
+        for found in sorted({*self._live, *(event.key for event in kept)}):
+            if found == key if end is None else key <= found and (not end or found < end):
+                self._examined += 1 + sum(event.key == found and event.revision > revision for event in kept)
+                if self._examined > self.examined_max:
+                    raise _Refused(Status.TOO_LARGE)
+                if found in then:
+                    yield found, then[found]
+
+    def _range(self, key: bytes, end: bytes | None, revision: int, limit: Any, keys_only: bool, count: bool) -> Any:
+        if revision > self.revision:
+            raise _Refused(Status.FUTURE_REVISION)
+        if revision and revision < self.compacted:
+            raise _Refused(Status.COMPACTED)
+        rows, left_out = [], 0
+        for found, version in self._examine(key, end, revision):
+            if len(rows) == limit:
+                left_out += 1
+                if not count:
+                    break
+            else:
+                shown = version._replace(value=b"") if keys_only else version
+                self._touch(shown, 1 + len(found))
+                rows.append([found, shown.row()])
+        return [rows, left_out > 0, len(rows) + left_out if count else None]
+
+    def _delete_range(self, key: bytes, end: bytes | None, want: bool) -> Any:
+        rows, _more, _count = self._range(key, end, 0, None, False, False)
+        for found, _row in rows:
+            self._event(found, None)
+        return [len(rows), rows if want else None]
+
+    def _put_keeping(self, key: bytes, value: bytes | None, lease: int | None, want: bool) -> Any:
+        if key not in self._live:
+            raise _Refused(Status.KEY_NOT_FOUND)
+        if lease and (not self._lives(lease) or (self.leases[lease].own and self._keys_of(lease) != [key])):
+            raise _Refused(Status.LEASE_NOT_FOUND)
+        old = self._live[key]
+        lease = old.lease if lease is None else lease
+        if value is None:
+            return self._write(key, old.value, lease, old.attributes, want, len(old.value))
+        return self._write(key, value, lease, None, want)
+
+    # ---------------------------------------------------------------- leases
+
+    def _lives(self, lease: int) -> bool:
+        return lease in self.leases and self.leases[lease].expiry > 0
+
+    def _keys_of(self, lease: int) -> list[bytes]:
+        return sorted(key for key, version in self._live.items() if version.lease == lease)
+
+    def _expiry(self, ttl: int, since: int) -> int:
+        """A whole interval may have passed since the last tick, and the clock may run 1 % fast."""
+        return since + ttl + math.ceil(ttl / 100) + self.settings["tick_ms"]
+
+    def _grant(self, lease: int, ttl: int, *, own: bool) -> None:
+        if lease in self.leases:
+            raise _Refused(Status.LEASE_EXISTS)
+        self.leases[lease] = Lease(ttl, self._expiry(ttl, self.clock_ms), own)
+
+    def _keep_alive(self, lease: int) -> int:
+        if not self._lives(lease):
+            return 0
+        known = self.leases[lease]
+        self.leases[lease] = known._replace(expiry=self._expiry(known.ttl, self.clock_ms))
+        return known.ttl
+
+    def _revoke(self, lease: int) -> int:
+        if not self._lives(lease):
+            raise _Refused(Status.LEASE_NOT_FOUND)
+        return self._end(lease)
+
+    def _expire(self, lease: int, seen: int) -> int:
+        known = self.leases.get(lease)
+        if known is None or known.expiry != seen:
+            return 0
+        if known.expiry and self.grace is not None:
+            known = known._replace(expiry=max(known.expiry, self._expiry(known.ttl, self.grace)))
+            self.leases[lease] = known
+        return self._end(lease) if known.expiry <= self.clock_ms else 0
+
+    def _end(self, lease: int) -> int:
+        """Remove as many of the lease's keys as one command may."""
+        keys = self._keys_of(lease)
+        if self.has_format_5:
+            self._most = self.wide_keys_max, self.wide_bytes_max
+        gone = 0
+        while keys[gone:] and gone < self._most[0]:
+            if sum(len(self._live[key].row()) for key in keys[: gone + 1]) > self._most[1]:
+                break
+            gone += 1
+        if gone < len(keys):
+            self.leases[lease] = self.leases[lease]._replace(expiry=0)
+        for key in keys[:gone]:
+            self._touch(self._live[key])
+            self._event(key, None)
+        if gone == len(keys):
+            self.leases.pop(lease, None)
+        return gone
+
+    # ---------------------------------------------------------------- the store itself
+
+    def _compact(self, revision: int) -> None:
+        if revision > self.revision:
+            raise _Refused(Status.FUTURE_REVISION)
+        if revision < self.compacted:
+            raise _Refused(Status.COMPACTED)
+        self.compacted = revision
+
+    def _forget_history(self) -> None:
+        """Compact one revision after another, until both limits are met."""
+        while (
+            self.revision - self.compacted > self.settings["history_revisions"]
+            or self.kept_bytes() > self.settings["history_bytes"]
+        ):
+            self.compacted += 1
+
+    def _report(self, node_id: str, formats: list[int], low_space: bool, gone: bool) -> None:
+        if gone:
+            self.members.pop(node_id, None)
+        else:
+            self.members[node_id] = (tuple(formats), low_space, self.members.get(node_id, (0, 0, {}))[2])
+
+    def _advertise(self, node_id: str, transport: str, urls: list[str]) -> None:
+        if node_id not in self.members:
+            raise _Refused(Status.INVALID)
+        self.members[node_id][2][transport] = tuple(urls)
+        if not urls:
+            del self.members[node_id][2][transport]
+
+    def _genesis(
+        self, cluster: bytes, history: bytes, _form: int, settings: dict[str, int], base_revision: int, _base: Any
+    ) -> None:
+        if self.history_id:
+            raise _Refused(Status.NO_GENESIS)
+        self.cluster_id, self.history_id = cluster, history
+        self.settings = dict(settings)
+        self.intervals = [settings["tick_ms"]]
+        self.grace = self.clock_ms if self.leases else self.grace
+        self.revision = self.compacted = self.began = base_revision
+
+    def _tick(self, term: int, interval_ms: int, entry_term: int) -> None:
+        if term != entry_term:
+            return
+        self.clock_ms += min(interval_ms, *self.intervals)
+        self.intervals = [self.settings["tick_ms"]]
+        expired = sorted((r.expiry, key) for key, r in self.dedupe.items() if r.expiry <= self.clock_ms)
+        for _expiry, key in expired[: self.tick_removes]:
+            del self.dedupe[key]
+
+    def _remember(self, key: bytes, data: bytes, payload: Any, turn: int) -> None:
+        if len(msgpack.packb([self.revision, payload])) > self.settings["dedupe_outcome_bytes"]:
+            payload = None
+        expiry = self.clock_ms + self.settings["dedupe_ttl_ms"] + self.settings["tick_ms"]
+        if turn:
+            known = self.dedupe.get(key)
+            lasts = known is not None and known.expiry >= expiry
+            expiry = known.expiry if lasts else expiry + self.settings["dedupe_ttl_ms"]
+        self.dedupe[key] = Remembered(data, expiry, self.revision, payload, turn)
+
+    def begin_new_history(self) -> None:
+        """Change the data as a restore does before the next genesis."""
+        self.history_id = self.cluster_id = self.next_history_id = b""
+        self.members = {}
+        self.compacted = self.revision
+
+    def continue_after_seal(self) -> None:
+        """Change the data as a change of engine does."""
+        self.history_id, self.next_history_id = self.next_history_id, b""

@@ -1,0 +1,115 @@
+"""The end of a lease, below format 5 and from it on."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv_core import commands as c
+from raftkv_core.commands import Status
+from raftkv_core.commands.principal import author_of, head_of
+from tests.server.fsm.harness import Node, genesis, small_bounds
+from tests.server.fsm.model import Model
+
+RED = author_of("red", 1)
+
+
+def attach(count: int, value: bytes = b"", lease: int = 7) -> list[bytes]:
+    puts = [c.op_put(b"%d/%05d" % (lease, number), value, lease=lease) for number in range(count)]
+    size = 1 if value else 1_000
+    return [c.txn([], puts[first : first + size]) for first in range(0, count, size)]
+
+
+@pytest.mark.parametrize("is_revoked", [True, False])
+@pytest.mark.parametrize(("first", "removed"), [([], 1_024), ([c.format_5()], 3_000)])
+def test_a_large_lease_ends_in_one_revision_from_format_5_on(
+    begun: Node, first: list[bytes], removed: int, is_revoked: bool
+) -> None:
+    """Apply pauses meanwhile. Below format 5 the result is that of release 0.1.2."""
+    machine = begun.machine
+    begun.do(*first, c.lease_grant(7, 1), *attach(3_000), c.tick(1, 1_000), c.tick(1, 1_000))
+    revision = machine.revision
+    entry = begun.entry([c.lease_revoke(7) if is_revoked else c.expire(*machine.leases.due(1)[0])])
+    results = machine.apply(entry.index - 1, [entry], may_pause=True)
+    if first:
+        assert (results, machine.revision, machine.begin_commit()) == ([], revision, None)
+        results = [machine.resume()]
+    assert results[0].outcomes[0][:3] == (Status.OK, revision + 1, removed)
+    assert (machine.state.keys, machine.state.leases) == (3_000 - removed, not first)
+
+
+@pytest.mark.parametrize(("count", "value", "rounds"), [(8, b"", [8]), (19, b"", [8, 8, 3]), (7, b"x" * 260, [4, 3])])
+def test_beyond_the_wide_limits_expiry_removes_the_rest(
+    begun: Node, count: int, value: bytes, rounds: list[int]
+) -> None:
+    """The lease is unusable after the first round, and the model agrees."""
+    model = Model(keys_max=6, bytes_max=700, wide=(8, 1_200, 14))
+    model.execute(genesis(), 1)
+    sent = [c.format_5(), c.lease_grant(7, 9_000), *(c.put(b"%d" % key, value, lease=7) for key in range(count))]
+    sent += [c.lease_revoke(7), c.lease_keepalive([7]), *[c.expire(7, 0)] * (len(rounds) - 1)]
+    with small_bounds():
+        outcomes = begun.do(*sent)
+    assert outcomes == [model.execute(command, 1) for command in sent]
+    assert [outcome.payload for outcome in outcomes[count + 2 :]] == [rounds[0], [0], *rounds[1:]]
+    assert (begun.machine.state.keys, begun.machine.state.leases) == (0, 0)
+
+
+@pytest.mark.parametrize(
+    ("count", "size", "needs"), [(1_024, 0, False), (1_025, 0, True), (16, 10**6, False), (17, 10**6, True)]
+)
+def test_only_a_lease_beyond_the_older_limits_needs_format_5(begun: Node, count: int, size: int, needs: bool) -> None:
+    """Exactly then, a revoke in the older format leaves keys."""
+    for command in (c.lease_grant(7, 9_000), *attach(count, bytes(size))):
+        begun.do(command)
+    assert begun.machine.leases.needs_format_5(7) == needs
+    begun.do(c.lease_revoke(7))
+    assert (begun.machine.state.keys > 0) == needs
+
+
+@pytest.mark.parametrize("others", range(3))
+def test_a_lease_can_be_looked_at_while_a_refused_transaction_is_undone(begun: Node, others: int) -> None:
+    """A pause may come between the rows of one key; `others` shifts it."""
+    machine = begun.machine
+    begun.do(c.lease_grant(7, 9_000), *attach(20))
+    puts = [c.op_put(b"new/%d" % number, b"", lease=7) for number in range(700)]
+    puts += [c.op_put(b"other/%d" % number, b"") for number in range(others)]
+    entry = begun.entry([c.txn([], [*puts, c.op_range(b"a", revision=99)])])
+    assert machine.apply(entry.index - 1, [entry], may_pause=True) == []
+    while (applied := machine.resume()) is None:
+        assert not machine.leases.needs_format_5(7)
+    assert applied.outcomes[0].status == Status.FUTURE_REVISION
+
+
+@pytest.mark.parametrize("key", [None, b"once", b"me;turn=1"])
+def test_a_retry_is_recognised_across_the_switch(begun: Node, key: bytes | None) -> None:
+    """It gets the first outcome if it has an idempotency key."""
+    revoke = c.lease_revoke(7, idempotency_key=key)
+    *_, first, _, again = begun.do(c.lease_grant(7, 9_000), *attach(3), revoke, c.format_5(), revoke)
+    assert again == first._replace(replayed=True) if key else again.status == Status.LEASE_NOT_FOUND
+
+
+def test_a_name_cannot_revoke_a_key_outside_its_rules(begun: Node) -> None:
+    """It may still renew the lease, an admin may revoke it, and so may the name once the key is gone."""
+    red, machine = head_of(RED), begun.machine
+    begun.do(c.name_add("red", write=["red/*"]))
+    for lease in (6, 7, 8):
+        begun.do(red + c.lease_grant(lease, 9_000), red + c.put(b"red/%d" % lease, b"", lease=lease))
+        assert not machine.leases.needs_format_5(lease, machine.names.authors[RED])
+        begun.do(c.put(b"secret/%d" % lease, b"", lease=lease))
+    assert machine.leases.needs_format_5(7, machine.names.authors[RED])
+    assert not machine.leases.needs_format_5(7)
+    released, _, refused, renewed = begun.do(
+        red + c.lease_revoke(6), c.format_5(), red + c.lease_revoke(7), red + c.lease_keepalive([7])
+    )
+    assert (released.payload, refused.status, renewed.payload) == (2, Status.FORBIDDEN, [9_000])
+    assert machine.state.keys == 4
+    ended = begun.do(c.lease_revoke(8), c.delete(b"secret/7"), red + c.lease_revoke(7))
+    assert (ended[0].payload, ended[2].payload, machine.state.keys) == (2, 1, 0)
+
+
+def test_the_format_travels_with_the_data(begun: Node) -> None:
+    """A member that restarts or installs a stream follows the same rules as the others."""
+    begun.do(c.format_5())
+    begun.commit()
+    begun.restart()
+    begun.install(begun.stream())
+    assert begun.machine.state.form == 5

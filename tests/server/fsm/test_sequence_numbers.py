@@ -1,0 +1,137 @@
+"""A client's writes take turns: each is applied once, and never after the next one."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import msgpack
+import pytest
+
+from raftkv_core import commands
+from raftkv_core.commands import Outcome, Status
+from raftkv_core.commands.sequence_numbers import INNER
+from tests.server.fsm.harness import Node
+
+
+def add(turn: int, delta: int = 1, name: bytes = b"c") -> bytes:
+    return commands.add(b"n", delta, idempotency_key=b"%s;turn=%d" % (name, turn))
+
+
+def put(turn: int, value: bytes, name: bytes = b"c") -> bytes:
+    return commands.put(b"a", value, idempotency_key=b"%s;turn=%d" % (name, turn))
+
+
+def one(node: Node, command: bytes) -> Outcome:
+    (outcome,) = node.do(command)
+    return outcome
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+def test_a_retry_is_answered_and_a_late_copy_refused(begun: Node, restarted: bool) -> None:
+    """Each of a client's consecutive writes is applied once, whenever its copies arrive."""
+    for turn in (1, 2, 3):
+        first = one(begun, add(turn))
+        assert (first.payload, first.replayed) == (turn, False)
+        if restarted:
+            begun.commit()
+            begun.restart()
+        assert one(begun, add(turn)) == first._replace(replayed=True)
+    assert [one(begun, add(turn)).status for turn in (1, 2)] == [Status.TURN_PASSED] * 2
+    assert one(begun, add(7)).payload == 4
+
+
+def test_puts_of_many_clients_in_one_entry(begun: Node) -> None:
+    """The fast path for puts handles retries, late copies and two turns of one client in the same entry."""
+    names = [b"%d" % number for number in range(5)]
+    begun.do(*[put(1, b"1", name) for name in names])
+    outcomes = begun.do(
+        *[put(2, b"2", name) for name in names], put(2, b"2", b"3"), put(3, b"3", b"3"), put(2, b"2", b"3")
+    )
+    assert [outcome.revision for outcome in outcomes] == [6, 7, 8, 9, 10, 9, 11, 11]
+    assert [outcome.replayed for outcome in outcomes] == [False] * 5 + [True, False, False]
+    assert outcomes[-1].status == Status.TURN_PASSED
+
+
+def test_one_row_is_remembered_for_all(begun: Node) -> None:
+    """A client can therefore write without limit, and does not crowd out others."""
+    begun.do(commands.settings({"dedupe_keys": 2}), add(1))
+    for turn in range(2, 500):
+        assert one(begun, put(turn, b"")).status == Status.OK
+    assert begun.machine.state.dedupe_keys == 1
+    assert one(begun, add(1, name=b"d")).status == Status.OK
+    assert one(begun, add(1, name=b"e")).status == Status.DEDUPE_FULL
+
+
+def test_a_turn_of_which_nothing_is_known_is_refused(begun: Node) -> None:
+    """The write may have been applied and forgotten. The client starts over, and knows how to handle that."""
+    assert one(begun, add(2)).status == Status.TURN_PASSED
+    assert one(begun, add(1)).status == Status.OK
+
+
+def test_the_time_counts_from_the_last_turn(begun: Node) -> None:
+    """A client is remembered for at least the full time, and at most twice that plus two intervals."""
+    begun.do(commands.settings({"dedupe_ttl_ms": 3_000, "tick_ms": 1_000}), add(1))
+    for turn in range(2, 12):
+        begun.do(commands.tick(1, 1_000))
+        assert one(begun, put(turn, b"")).status == Status.OK
+    for _ in range(3):
+        begun.do(commands.tick(1, 1_000))
+        assert one(begun, put(11, b"")).replayed
+    begun.do(*[commands.tick(1, 1_000)] * 5)
+    assert begun.machine.state.dedupe_keys == 0
+
+
+def test_a_command_that_came_alone_is_known_in_its_turn(begun: Node) -> None:
+    """While older members exist, a command travels without its turn; its retry may have one."""
+    assert one(begun, add(1)[INNER:]).payload == 1
+    assert one(begun, add(1)).replayed
+    begun.do(add(1, name=b"d"), put(2, b"x", b"d")[INNER:])
+    assert one(begun, put(2, b"x", b"d")).replayed
+
+
+def test_what_was_sealed_answers_only_retries(begun: Node) -> None:
+    """A sealed store answers retries of turns as it does for other idempotency keys."""
+    begun.do(add(1), add(2))
+    begun.do(commands.seal(b"next" * 4))
+    assert [one(begun, add(turn)).status for turn in (1, 2, 3)] == [Status.SEALED, Status.OK, Status.SEALED]
+
+
+@pytest.mark.parametrize("key", [b"c;turn=", b";turn=1", b"c;turn=0", b"c;turn=1 ", b"c;turn=-1", b"c;turn=a"])
+def test_a_key_that_names_no_turn_is_an_ordinary_one(begun: Node, key: bytes) -> None:
+    """Such a key may be a coincidence, so each is remembered separately, whatever turns came before."""
+    begun.do(add(1))
+    command = commands.put(b"a", b"", idempotency_key=key)
+    assert [one(begun, command).replayed for _ in range(2)] == [False, True]
+    assert begun.machine.state.dedupe_keys == 2
+
+
+def test_no_older_release_opens_what_came_as_a_turn(begun: Node) -> None:
+    """An older release cannot read such an entry, even if the key turned out to be an ordinary one."""
+    begun.do(commands.put(b"a", b"", idempotency_key=b"c;turn=left"))
+    assert begun.machine.state.form == 3
+
+
+def test_a_number_beyond_all_turns_is_an_ordinary_key(begun: Node) -> None:
+    """Any client may send such a key, even with another client's name, and no node may fail on it."""
+    begun.do(add(1))
+    for number in (1 << 63, 1 << 64, 10**30):
+        assert [one(begun, add(number)).replayed for _ in range(2)] == [False, True]
+    assert one(begun, add(2)).payload == 5
+
+
+def test_many_puts_in_turn_are_carried_out_together(begun: Node) -> None:
+    """The fast path takes all of them; one by one they would cost three times as much."""
+    names = [b"%d" % number for number in range(20)]
+    begun.do(*[put(1, b"1", name) for name in names])
+    machine = begun.machine
+    with mock.patch.object(machine, "execute", wraps=machine.execute) as one_by_one:
+        begun.do(*[put(2, b"2", name) for name in names])
+    assert one_by_one.call_count == 0
+
+
+def test_a_name_longer_than_any_row_is_malformed(begun: Node) -> None:
+    """No storage engine could look up such a name."""
+    for size in (122, 600):
+        key = msgpack.packb(b"c" * size + b";turn=1")
+        command = put(1, b"", b"k").replace(msgpack.packb(b"k;turn=1"), key)
+        assert one(begun, command).status == Status.INVALID

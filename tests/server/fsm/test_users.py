@@ -1,0 +1,95 @@
+"""Names are part of the replicated state, and commands that carry one are applied alike on every member."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv_core import commands as c
+from raftkv_core.commands import Op, Status
+from raftkv_core.commands.principal import BY_HEAD, author_of, head_of
+from raftkv_core.errors import StreamInvalid
+from raftkv_server.fsm import users as names
+from raftkv_server.fsm.storage.meta import NAMES_KEY
+from raftkv_server.fsm.storage.recount import miscounts
+from tests.server.fsm.harness import Node
+
+RED, BLUE, GONE = (head_of(author_of(*each)) for each in (("red", 1), ("blue", 2), ("red", 9)))
+TEAMS = (c.name_add("red", write=["*"]), c.name_add("blue", write=["*"]))
+
+_KEYS = st.sampled_from([b"a", b"b"])
+_ONCE = st.sampled_from([None, None, b"x", *(b"me;turn=%d" % turn for turn in range(1, 5))])
+_COMMANDS = st.one_of(
+    st.builds(c.put, _KEYS, st.just(b"1"), idempotency_key=_ONCE),
+    st.builds(c.put, _KEYS, st.just(b"2"), idempotency_key=_ONCE),
+    st.builds(c.put, _KEYS, st.just(b"3"), lease=st.just(7), ttl_ms=st.sampled_from([0, 900])),
+    st.builds(c.add, _KEYS, st.just(1), idempotency_key=_ONCE),
+    st.sampled_from([c.lease_keepalive([7]), c.lease_revoke(7), c.tick(1, 1_000), c.delete(b"a")]),
+    st.just(c.txn([], c.op_puts([b"%d" % number for number in range(9)], [b""] * 9))),
+)
+
+
+@given(st.lists(st.tuples(st.sampled_from([b"", RED, RED, BLUE, GONE]), _COMMANDS), min_size=1, max_size=25))
+def test_shortcuts_and_restarts_change_nothing(storages, sent):
+    """Runs of puts give the rows of single commands, and a member that restarts counts idempotency keys alike."""
+    settings = {"dedupe_keys": 4, "dedupe_ttl_ms": 1_000}
+    sent = [head + command for head, command in sent]
+    with Node(storages) as quick, Node(storages) as slow, pytest.MonkeyPatch.context() as patch:
+        for node in (quick, slow):
+            node.begin(settings)
+            node.do(*TEAMS)
+        outcomes = quick.do(*sent)
+        patch.setattr("raftkv_server.fsm.apply.put_run", lambda *_: [])
+        patch.setattr("raftkv_server.fsm.apply.put_together", lambda *_: False)
+        for command, outcome in zip(sent, outcomes, strict=True):
+            assert slow.do(command) == [outcome]
+            slow.commit()
+            slow.restart(slow.machine.applied.index)
+        assert (quick.machine.digest, quick.machine.digest_local) == (slow.machine.digest, slow.machine.digest_local)
+
+
+def test_a_store_keeps_its_format_until_a_name_is_made(begun):
+    """A refused change or command does not raise it."""
+    refused = begun.do(c.name_remove("red"), RED + c.put(b"a", b""))
+    assert [outcome.status for outcome in refused] == [Status.NO_SUCH_NAME, Status.RIGHTS_CHANGED]
+    assert (begun.machine.state.form, begun.machine.names.row) == (2, b"")
+    begun.do(*TEAMS)
+    assert begun.machine.state.form == 4
+
+
+def test_names_travel_in_streams_and_count_in_the_digest(begun, storages):
+    """A stream carries names, the owners of leases, and the longest idempotency key of the longest name."""
+    before = begun.machine.digest_local
+    long = head_of(author_of("n" * 64, 3))
+    begun.do(*TEAMS, c.name_add("n" * 64, write=["*"]))
+    assert begun.machine.digest_local != before
+    begun.do(long + c.lease_grant(7, 9_000, idempotency_key=b"k" * 128))
+    with Node(storages) as other:
+        other.install(begun.stream())
+        assert other.machine.names.row == begun.machine.names.row
+        sent = (long + c.lease_grant(7, 9_000, idempotency_key=b"k" * 128), RED + c.lease_revoke(7))
+        assert [(each.status, each.replayed) for each in other.do(*sent)] == [(0, True), (Status.FORBIDDEN, False)]
+        other.commit()
+        with other.storage.read() as txn:
+            assert list(miscounts(txn)) == []
+    with begun.storage.write() as txn:
+        txn.put("meta", NAMES_KEY, begun.machine.names.row.replace(b"red", b"rex"))
+        txn.commit()
+    with Node(storages) as other, pytest.raises(StreamInvalid):
+        other.install(begun.stream())
+
+
+def test_a_full_list_of_names_can_still_shrink(begun, monkeypatch):
+    """At the size limit, additions are refused and removals succeed. The rules of one name are limited too."""
+    begun.do(*TEAMS)
+    assert begun.do(c.name_add("red", read=[f"{n}" for n in range(256)]))[0].status == Status.TOO_LARGE
+    monkeypatch.setattr(names, "NAMES_BYTES_MAX", 10)
+    statuses = [each.status for each in begun.do(c.name_add("green"), c.name_remove("red", write=["*"]))]
+    assert statuses == [Status.TOO_LARGE, Status.OK]
+
+
+@pytest.mark.parametrize("command", [BY_HEAD, BY_HEAD + b"\0" + c.put(b"a", b""), RED, RED + RED + c.put(b"a", b"")])
+def test_a_malformed_author_is_refused(begun, command):
+    """It never stops the node, and never passes for a command without a name."""
+    begun.do(*TEAMS)
+    assert begun.do(command)[0].status == Status.INVALID
+    assert BY_HEAD[1] == Op.BY

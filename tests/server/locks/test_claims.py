@@ -1,0 +1,366 @@
+"""Locks, elections and semaphores as claims: holders, the order of waiters, and cleanup of abandoned claims."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any
+
+import msgpack
+import pytest
+
+from raftkv_core import commands
+from raftkv_core.commands import Op, Status
+from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Refused, StorageError, Unavailable
+from raftkv_server.locks import Claim, Claims, Held, Who
+from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.simulation.virtual import run_virtual
+
+Work = Callable[[MachineStore, Claims], Coroutine[Any, Any, None]]
+
+
+def on_a_store(work: Work) -> None:
+    async def run() -> None:
+        store = MachineStore()
+        await work(store, Claims(store, b"locks"))
+        await asyncio.sleep(60)
+        await store.close()
+
+    run_virtual(run())
+
+
+def keys(store: MachineStore) -> set[bytes]:
+    """Return all keys in the store."""
+    present: dict[bytes, bool] = {}
+    for change in store.all_changes(0):
+        present[change.key] = change.record is not None
+    return {key for key, there in present.items() if there}
+
+
+async def claim(claims: Claims, name: str = "a", *, wait_s: float = 1_000.0, holders: int = 1) -> Claim:
+    return await claims.claim(name, Who(holder="me", holders=holders), ttl_ms=9_000, wait_s=wait_s)
+
+
+def test_a_lock_has_one_holder_and_goes_to_who_waited_longest() -> None:
+    """Waiters get the lock in order of arrival, each with a higher token than the one before."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        got: list[tuple[int, Claim]] = []
+
+        async def take(number: int) -> None:
+            got.append((number, await claim(claims)))
+
+        tasks = []
+        for number in range(5):
+            tasks.append(asyncio.ensure_future(take(number)))
+            await asyncio.sleep(1)
+        for number in range(5):
+            await asyncio.sleep(1)
+            assert [each for each, _claim in got] == list(range(number + 1))
+            assert await claims.release("a", got[-1][1].lease)
+        tokens = [held.token for _number, held in got]
+        assert tokens == sorted(set(tokens))
+        await asyncio.gather(*tasks)
+
+    on_a_store(work)
+
+
+def test_who_does_not_wait_hears_who_holds_it_and_writes_nothing() -> None:
+    """A client that polls for a held lock causes only reads."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        held = await claim(claims)
+        revision = store.revision
+        with pytest.raises(Held, match="held by me") as raised:
+            await claim(claims, wait_s=0)
+        assert [each.lease for each in raised.value.by] == [held.lease]
+        assert store.revision == revision
+
+    on_a_store(work)
+
+
+def test_a_claim_that_is_given_up_leaves_nothing() -> None:
+    """A claim is removed after a timeout, a cancellation, or a write with an unknown outcome."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        held = await claim(claims)
+        with pytest.raises(Held):
+            await claim(claims, wait_s=5)
+        for moments in range(6):
+            waiting = asyncio.ensure_future(claim(claims))
+            for _ in range(moments):
+                await asyncio.sleep(0)
+            waiting.cancel()
+            await asyncio.wait([waiting])
+        await asyncio.sleep(1)
+        store.error_once = OutcomeUnknown("who knows")
+        with pytest.raises(OutcomeUnknown):
+            await claim(claims)
+        await asyncio.sleep(1)
+        assert keys(store) == {held.key}
+
+    on_a_store(work)
+
+
+def test_a_request_that_is_sent_again_finds_its_claim() -> None:
+    """After a lost answer, the retry neither sees its own claim as another holder nor waits behind it."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        for wait_s in (0.0, 5.0):
+            first, again = [
+                await claims.claim("a", Who(), ttl_ms=9_000, wait_s=wait_s, lease=0x5D1C) for _ in range(2)
+            ]
+            assert first.token == again.token
+            with pytest.raises(Held, match="held by another client"):
+                await claim(claims, wait_s=0)
+            await claims.release("a", first.lease)
+
+    on_a_store(work)
+
+
+def test_a_claim_stays_with_who_asked_again_when_the_first_request_ends() -> None:
+    """If the first request is cancelled or has an unknown outcome, the retry keeps the lock, on any node."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        async def ask(at: Claims) -> Claim:
+            while True:
+                with suppress(Unavailable):  # the claim was removed just now
+                    return await at.claim("a", Who(), ttl_ms=9_000, wait_s=99, lease=0x5D1C)
+
+        other = Claims(store, b"locks")
+        for at in (claims, other):
+            store.error_once = OutcomeUnknown("who knows")
+            with pytest.raises(OutcomeUnknown):
+                await ask(claims)
+            won = await ask(at)
+            await asyncio.sleep(30)
+            assert keys(store) == {won.key}
+            await claims.release("a", won.lease)
+        held = await claim(claims)
+        first = asyncio.ensure_future(ask(claims))
+        await asyncio.sleep(1)
+        again = asyncio.ensure_future(ask(other))
+        await asyncio.sleep(1)
+        first.cancel()
+        await asyncio.sleep(1)
+        await claims.release("a", held.lease)
+        assert keys(store) == {(await again).key}
+
+    on_a_store(work)
+
+
+def test_a_claim_is_kept_alive_while_its_request_waits() -> None:
+    """The node renews a waiting claim three times per time to live. After the answer, the client must do it."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        held = await claim(claims)
+        waiting = asyncio.ensure_future(claim(claims))
+        store.commands.clear()
+        await asyncio.sleep(30.5)
+        alive = [said for said in map(msgpack.unpackb, store.commands) if said[0] == Op.LEASE_KEEPALIVE]
+        assert len(alive) == 10
+        await claims.release("a", held.lease)
+        won = await waiting
+        assert alive[0][2] == [won.lease]
+        store.commands.clear()
+        await asyncio.sleep(30)
+        assert store.commands == []
+
+    on_a_store(work)
+
+
+@pytest.mark.parametrize("error", [StorageError("this read transaction was given up"), Unavailable("away")])
+def test_claims_outlive_a_failure_of_storage(error: Exception) -> None:
+    """Storage drops snapshots when its map grows. Waiters still notice a release, and abandoned claims are still
+    removed, so that they block nobody."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        held = await claim(claims)
+        leaving, waiting = (asyncio.ensure_future(claim(claims)) for _ in range(2))
+        await asyncio.sleep(1)
+        store.error = error
+        store.put(b"other", b"")
+        leaving.cancel()
+        await asyncio.sleep(1)
+        store.error = None
+        await asyncio.sleep(1)
+        assert len(keys(store)) == 3
+        store.apply(commands.delete(held.key))
+        await asyncio.sleep(1)
+        assert keys(store) == {b"other", (await waiting).key}
+
+    on_a_store(work)
+
+
+def test_who_waits_at_a_node_that_is_cut_off_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A cut-off node still shows the old holder, so the waiter gets an error and can ask another node."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        await claim(claims)
+        waiting = asyncio.ensure_future(claim(claims))
+        await asyncio.sleep(20)
+        assert not waiting.done()
+
+        async def cut_off(_command: bytes, *, timeout_s: float = 5.0) -> Any:
+            await asyncio.sleep(timeout_s)
+            raise OutcomeUnknown("no majority answers")
+
+        monkeypatch.setattr(store, "propose", cut_off)
+        with pytest.raises(Unavailable, match="removed or expired"):
+            await asyncio.wait_for(waiting, 30)
+
+    on_a_store(work)
+
+
+def test_a_claim_that_somebody_removed_is_no_claim_any_more() -> None:
+    """The request fails, instead of waiting forever or holding the lock next to another holder."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        held = await claim(claims)
+        waiting = asyncio.ensure_future(claim(claims))
+        await asyncio.sleep(1)
+        (key,) = keys(store) - {held.key}
+        store.apply(commands.delete(key))
+        await claims.release("a", held.lease)
+        with pytest.raises(Unavailable, match="removed or expired"):
+            await waiting
+
+    on_a_store(work)
+
+
+def test_names_do_not_touch_each_other() -> None:
+    """Names are independent, even if one is the other plus a slash and more text."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        names = ["a", "a/b", "a%2Fb", "A", "a/"]
+        held = [await claim(claims, name, wait_s=0) for name in names]
+        assert len({each.key for each in held}) == len(names)
+        for name, each in zip(names, held, strict=True):
+            assert [standing.lease for standing in await claims.standing(name)] == [each.lease]
+        for wrong in ("", "x" * 480):
+            with pytest.raises(InvalidRequest):
+                await claim(claims, wrong)
+
+    on_a_store(work)
+
+
+def test_a_key_that_is_no_claim_is_named() -> None:
+    """A user's key, or a claim that a plain put detached from its lease, makes the holder unknowable."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        held = await claim(claims)
+        store.put(held.key, b"mine now")
+        with pytest.raises(Refused, match="is among the claims") as raised:
+            await claim(claims, wait_s=0)
+        assert raised.value.code == "foreign_key"
+        assert held.key.decode() in str(raised.value)
+
+    on_a_store(work)
+
+
+def test_a_semaphore_has_as_many_holders_as_everybody_says() -> None:
+    """Any holder's release frees a place. A claim with a different number of places is refused."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        first, second = [await claim(claims, holders=2, wait_s=0) for _ in range(2)]
+        with pytest.raises(Held):
+            await claim(claims, holders=2, wait_s=0)
+        with pytest.raises(Held, match="existing claims allow 2 holders, not 3"):
+            await claim(claims, holders=3, wait_s=0)
+        with pytest.raises(Held, match="existing claims allow 2 holders, not 3"):
+            await claim(claims, holders=3, wait_s=9)
+        waiting = asyncio.ensure_future(claim(claims, holders=2))
+        await asyncio.sleep(1)
+        assert not waiting.done()
+        await claims.release("a", first.lease)
+        third = await waiting
+        assert {each.lease for each in await claims.standing("a")} == {second.lease, third.lease}
+
+    on_a_store(work)
+
+
+def test_observers_hear_of_each_new_holder() -> None:
+    """Observers see the first holder, the next one, and then that there is none."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        assert await claims.changed("a", 0, 5) == []
+        observing = asyncio.ensure_future(claims.changed("a", 0, 1_000))
+        await asyncio.sleep(1)
+        held = await claim(claims)
+        assert [each.token for each in await observing] == [held.token]
+        observing = asyncio.ensure_future(claims.changed("a", held.token, 1_000))
+        await asyncio.sleep(1)
+        assert not observing.done()
+        await claims.release("a", held.lease)
+        assert await observing == []
+        assert not await claims.release("a", held.lease)
+
+    on_a_store(work)
+
+
+def test_a_long_line_costs_little(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A release wakes only the next waiter, and all observers together read the claims once or twice."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        looks = 0
+        look = store.range
+
+        async def counted(*arguments: Any, **options: Any) -> Any:
+            nonlocal looks
+            looks += 1
+            return await look(*arguments, **options)
+
+        holding = [await claim(claims, holders=2) for _ in range(2)]
+        waiting = [asyncio.ensure_future(claim(claims, holders=2)) for _ in range(50)]
+        observing = [asyncio.ensure_future(claims.changed("a", holding[0].token, 1_000)) for _ in range(50)]
+        await asyncio.sleep(1)
+        monkeypatch.setattr(store, "range", counted)
+        for number in range(10):
+            await claims.release("a", holding[number].lease)
+            await asyncio.sleep(1)
+            holding += [each.result() for each in waiting if each.done() and each.result() not in holding]
+            assert len(holding) == number + 3
+        assert all(each.done() for each in observing)
+        assert looks < 30
+        for task in waiting:
+            task.cancel()
+
+    on_a_store(work)
+
+
+def test_a_place_that_becomes_free_while_a_claim_looks_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The claim's read is older than the release, and the release arrives before the claim starts to wait."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        held = await claim(claims)
+        look = store.range
+
+        async def slow(*arguments: Any, **options: Any) -> Any:
+            found = await look(*arguments, **options)
+            await asyncio.sleep(5)
+            return found
+
+        monkeypatch.setattr(store, "range", slow)
+        waiting = asyncio.ensure_future(claim(claims))
+        await asyncio.sleep(7)  # its second read is in progress
+        await claims.release("a", held.lease)
+        await asyncio.wait_for(waiting, 30)
+
+    on_a_store(work)
+
+
+def test_a_lock_of_etcds_own_kind_counts() -> None:
+    """etcd's clients use the same layout for claims, with an ordinary lease and a different value."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        assert store.apply(commands.lease_grant(0x5D1C, 9_000)).status == Status.OK
+        store.apply(commands.put(b"locks/a/5d1c", b"", lease=0x5D1C))
+        with pytest.raises(Held):
+            await claim(claims, wait_s=0)
+        waiting = asyncio.ensure_future(claim(claims))
+        await asyncio.sleep(1)
+        store.apply(commands.lease_revoke(0x5D1C))
+        assert (await waiting).token > 1
+
+    on_a_store(work)

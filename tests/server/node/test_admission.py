@@ -1,0 +1,281 @@
+"""Which commands clients may propose."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import pairwise
+from types import SimpleNamespace
+
+import msgpack
+import pytest
+
+from raftkv_core import commands
+from raftkv_core.commands import Outcome
+from raftkv_core.commands.cluster_settings import DEFAULTS
+from raftkv_core.commands.sequence_numbers import INNER
+from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError, Unavailable
+from raftkv_server.fsm.storage.meta import State
+from raftkv_server.node.writes.admission import Admission
+from raftkv_server.node.writes.batches import Batch
+
+
+class Queue:
+    """Stands in for the proposer."""
+
+    def __init__(self) -> None:
+        self.batches: list[Batch] = []
+
+    def add(self, batch: Batch) -> None:
+        self.batches.append(batch)
+
+    @property
+    def taken(self) -> dict[int, bytes]:
+        return {
+            number: command for batch in self.batches for number, command in enumerate(batch.commands, batch.token)
+        }
+
+
+class Sink:
+    def __init__(self) -> None:
+        self.errors: dict[int, RequestError] = {}
+
+    def resolved(self, batch: Batch, outcomes: list[Outcome]) -> None: ...
+
+    def failed(self, batch: Batch, error: RequestError) -> None:
+        for number in range(batch.token, batch.token + len(batch.commands)):
+            self.errors[number] = error
+
+
+class Bench:
+    def __init__(
+        self,
+        *,
+        value_bytes: int = 1 << 20,
+        low: str | None = None,
+        takes_claims: bool = True,
+        sealed: bool = False,
+        known: tuple[bytes, int] = (b"", 0),
+        form: int = 3,
+    ) -> None:
+        self.queue, self.sink = Queue(), Sink()
+        self.check = SimpleNamespace(faulty="")
+        self.admission = Admission(
+            self.queue,
+            SimpleNamespace(is_sealed=sealed, remembers=lambda key, turn: (key, turn) == known, state=State()),
+            SimpleNamespace(
+                may_refuse=low is not None, growth_refused=lambda: low, takes_claims=lambda: takes_claims
+            ),
+            self.check,
+            SimpleNamespace(add=lambda batch, _lease, _author: self.queue.add(batch)),
+            value_bytes=value_bytes,
+            check_format=self._check_format,
+        )
+        self.form = form
+
+    def _check_format(self, form: int) -> None:
+        if form > self.form:
+            raise Refused("node2 is running an older release", code="upgrade_first")
+
+    def propose(self, *encoded: bytes) -> None:
+        self.admission.propose(self.sink, 100, encoded, 5.0)
+
+
+def test_puts_are_taken_as_the_batch_they_are() -> None:
+    """The common case: one batch in, one batch out, every command weighing 1."""
+    bench = Bench()
+    bench.propose(commands.put(b"a", b"1"), commands.put(b"b", b"2"))
+    [batch] = bench.queue.batches
+    assert (batch.token, len(batch.commands), batch.weights) == (100, 2, None)
+
+
+def test_nothing_new_is_proposed_to_a_sealed_store() -> None:
+    """A new command would only be refused. One with an idempotency key may be a retry, and must get its answer."""
+    bench = Bench(sealed=True)
+    bench.propose(commands.put(b"a", b"1"), commands.delete(b"a"), commands.put(b"b", b"2", idempotency_key=b"i"))
+    assert bench.queue.taken == {102: commands.put(b"b", b"2", idempotency_key=b"i")}
+    assert {number: error.code for number, error in bench.sink.errors.items()} == {100: "sealed", 101: "sealed"}
+
+
+def test_a_faulty_node_admits_nothing() -> None:
+    """A faulty node would give wrong answers, so it refuses each command with that reason."""
+    bench = Bench()
+    bench.check.faulty, bench.check.refusal = "node1 differs", lambda: Unavailable("node1 differs", code="faulty")
+    bench.propose(commands.put(b"a", b"1"), commands.delete(b"a"))
+    assert bench.queue.taken == {}
+    assert {number: error.code for number, error in bench.sink.errors.items()} == {100: "faulty", 101: "faulty"}
+
+
+def test_commands_are_weighed_by_what_they_may_replace() -> None:
+    """A range may replace as much as the format allows, a transaction as many records as it has operations."""
+    bench = Bench()
+    bench.propose(
+        commands.put(b"a", b"1"),
+        commands.delete(b"a", b"z"),
+        commands.txn([], [commands.op_put(b"k", b"v")] * 3),
+        commands.compact(1),
+    )
+    [batch] = bench.queue.batches
+    assert batch.weights == [1, 16, 3, 1]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        commands.tick(1, 1_000),
+        commands.report("node1", [1], low_space=False),
+        commands.check("node1", 1, (1, 2)),
+        commands.genesis(b"c" * 16, b"h" * 16, DEFAULTS),
+    ],
+)
+def test_what_only_nodes_say_is_refused(command: bytes) -> None:
+    """A transport cannot move the clock, speak for a member or begin a history."""
+    bench = Bench()
+    bench.propose(commands.put(b"a", b"1"), command, commands.put(b"b", b"2"))
+    assert list(bench.queue.taken) == [100, 102]
+    assert bench.sink.errors[101].code == "internal_command"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        b"",
+        b"\x01",
+        b"\x95\x01",
+        b"\x95\x03\xc0\x01",
+        *(
+            msgpack.packb(said)
+            for said in (
+                7,
+                [3, None, 1, 2],
+                [3, None, [], [[1, b"a", 5, 0, None, False]], []],
+                [3, None, [], [[1, b"a"]], []],
+                [1, None, b"a", None, 0, None, False, b"x" * 2_000_000],
+                [4, None, -1],
+                [5, None, {"tick_ms": 1}],
+            )
+        ),
+    ],
+)
+def test_what_is_no_command_is_refused_alone(command: bytes) -> None:
+    """Malformed bytes never reach the log, and the commands beside them do."""
+    bench = Bench()
+    good = commands.delete(b"a")
+    bench.propose(good, command, good)
+    taken = bench.queue.taken
+    assert taken[100] == taken[102] == good
+    if 101 not in taken:  # a truncated put that passes here gets the outcome INVALID at apply
+        assert isinstance(bench.sink.errors[101], InvalidRequest)
+
+
+def test_a_lower_limit_of_this_node_holds_for_every_kind_of_write() -> None:
+    """`limits.value_bytes` counts the value, in puts and in transactions."""
+    bench = Bench(value_bytes=10)
+    bench.propose(
+        commands.put(b"a", b"x" * 10),
+        commands.put(b"a", b"x" * 11),
+        commands.txn([], [], [commands.op_put(b"a", b"x" * 11)]),
+    )
+    assert list(bench.queue.taken) == [100]
+    assert {error.code for error in bench.sink.errors.values()} == {"value_too_large"}
+
+
+def test_an_oversized_command_is_refused() -> None:
+    """A command longer than the format allows is refused, however it was encoded."""
+    bench = Bench()
+    bench.propose(msgpack.packb([3, None, b"x" * (3 << 20), [], []]))
+    assert bench.sink.errors[100].code == "command_too_large"
+
+
+def test_without_space_what_grows_is_refused_and_what_shrinks_passes() -> None:
+    """Puts and transactions that may put get 507. Deletes and compaction pass, because they free space."""
+    bench = Bench(low="node2 is low on space")
+    bench.propose(
+        commands.put(b"a", b"1"),
+        commands.delete(b"a"),
+        commands.txn([], [commands.op_delete(b"a")], [commands.op_put(b"a", b"1")]),
+        commands.txn([], [commands.op_delete(b"a")]),
+        commands.compact(3),
+    )
+    assert list(bench.queue.taken) == [101, 103, 104]
+    assert isinstance(bench.sink.errors[100], NoSpace)
+    assert isinstance(bench.sink.errors[102], NoSpace)
+    assert "node2" in str(bench.sink.errors[100])
+
+
+def test_without_space_locks_change_hands() -> None:
+    """Leases and claims pass, as they are small and end by themselves. Other keys among them are refused."""
+    claim, name = commands.op_put(b"locks/job/5d1c", b"{}", lease=0x5D1C, ttl_ms=9), b"locks/job/5d1c"
+    asked = [
+        commands.put(name, b"{}", lease=0x5D1C, ttl_ms=9),
+        commands.txn([], [claim]),
+        commands.txn([], [claim, commands.op_put(b"a", b"1")]),
+        commands.put(name, b"{}"),
+        commands.put(name, b"{}", lease=7, ttl_ms=9),
+        commands.put(name, b"x" * 1025, lease=0x5D1C, ttl_ms=9),
+        commands.lease_grant(7, 9),
+        commands.add(name, 1),
+        commands.lease_keepalive([7]),
+        commands.txn([], [commands.op_add(name, 1)]),
+        commands.txn([], [claim, commands.op_range(b"locks/job/", b"locks/job0")]),
+    ]
+    bench = Bench(low="node2 is low on space", form=4)
+    bench.propose(*asked)
+    assert list(bench.queue.taken) == [100, 101, 106, 108, 110]
+    bench = Bench(low="node2 is low on space", takes_claims=False, form=4)
+    bench.propose(*asked)
+    assert list(bench.queue.taken) == [108], "there are too many"
+
+
+def test_without_space_an_empty_store_gets_its_first_revision() -> None:
+    """etcd's clients need one for their locks. A key that would stay is refused."""
+    bench = Bench(low="node2 is low on space")
+    put = commands.op_put(b"a", b"")
+    bench.propose(*(commands.txn([], [put, commands.op_delete(key)]) for key in (b"a", b"b")))
+    assert (list(bench.queue.taken), list(bench.sink.errors)) == ([100], [101])
+
+
+def test_without_space_what_was_done_is_still_answered() -> None:
+    """A retry of an applied command stores nothing, and must not get "not applied"."""
+    bench = Bench(low="node2 is low on space", known=(b"done", 0))
+    bench.propose(*(commands.put(b"a", b"1", idempotency_key=key) for key in (b"done", b"new")))
+    assert list(bench.queue.taken) == [100]
+    assert isinstance(bench.sink.errors[101], NoSpace)
+    bench = Bench(low="node2 is low on space", known=(b"c;turn=2", 2))
+    bench.propose(*(commands.put(b"a", b"1", idempotency_key=b"c;turn=%d" % turn) for turn in (2, 3)))
+    assert list(bench.queue.taken) == [100]
+    assert isinstance(bench.sink.errors[101], NoSpace)
+
+
+def test_members_that_do_not_know_turns_get_the_command_alone() -> None:
+    """The command has its own idempotency key, so a retry is safe before, during and after an upgrade."""
+    wrapped = (
+        commands.put(b"a", b"1", idempotency_key=b"c;turn=1"),
+        commands.delete(b"a", idempotency_key=b"d;turn=1"),
+    )
+    for form, sent in ((2, [command[INNER:] for command in wrapped]), (3, wrapped)):
+        for commands_sent in ((0,), (0, 1)):
+            bench = Bench(form=form)
+            bench.propose(*(wrapped[place] for place in commands_sent))
+            assert list(bench.queue.taken.values()) == [sent[place] for place in commands_sent]
+    bench = Bench(form=2)
+    bench.propose(wrapped[0], b"")  # a transport's fault keeps the first from being taken out
+    assert [bench.sink.errors[token].code for token in (100, 101)] == ["upgrade_first", "malformed"]
+
+
+def test_large_commands_are_checked_over_several_turns(virtual) -> None:
+    """The event loop runs in between, and each command is queued once, under its own number."""
+    large = commands.txn([], [commands.op_delete(b"a")] * 1_024, [commands.op_delete(b"b")] * 1_024)
+
+    async def work() -> None:
+        bench = Bench()
+        bench.propose(*[large] * 20, b"", large)
+        bench.admission.propose(bench.sink, 200, [large] * 20, 5.0)
+        counts = [0, len(bench.queue.taken)]
+        for _ in range(20):
+            await asyncio.sleep(0)
+            counts.append(len(bench.queue.taken))
+        assert max(after - before for before, after in pairwise(counts)) == 4
+        assert sorted(bench.queue.taken) == [*range(100, 120), 121, *range(200, 220)]
+        assert (sum(len(batch.commands) for batch in bench.queue.batches), list(bench.sink.errors)) == (41, [120])
+
+    virtual(work())

@@ -1,0 +1,182 @@
+"""The contents of a backup, and the revisions of a store that was restored from one."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+from unittest.mock import ANY
+
+import pytest
+from raftkv_storage_memory.memory_storage import MemoryStorage
+
+from raftkv_core import commands
+from raftkv_core.config import Config
+from raftkv_core.errors import ConfigError, Unavailable
+from raftkv_core.interfaces.consensus import Member
+from raftkv_core.registry import Registry
+from raftkv_server.fsm.snapshots.epochs import (
+    REVISIONS_A_SECOND,
+    SHORT_REVISIONS_A_SECOND,
+    base_revision,
+    begin_new_history,
+)
+from raftkv_server.fsm.storage.meta import read_meta
+from raftkv_server.node.storage import backup as copies
+from raftkv_server.node.storage import revisions
+from raftkv_server.node.storage.backup import backup, restore
+from tests.integration.recovering import add, do_recover, make_config, running
+
+pytestmark = pytest.mark.timeout(120)
+
+SHORT = 10**14
+"""Lua writes numbers from here on with an exponent."""
+
+
+def quiet(_done: int, _total: int) -> None:
+    """Ignore progress."""
+
+
+async def write(config: Config) -> int:
+    """Put a key, and return its revision, which a lock would hand out as a token."""
+    async with running(config) as node:
+        return (await node.store.propose(commands.put(b"key", b"value"))).revision
+
+
+def saved(folder: Path) -> Path:
+    """Return the backup of a store with one key."""
+    config, file = make_config(folder / "saved", "solo"), folder / "backup"
+
+    async def save() -> None:
+        async with running(config) as node:
+            await node.store.propose(commands.put(b"key", b"value"))
+            await backup(config, file, quiet)
+
+    asyncio.run(save())
+    return file
+
+
+@pytest.mark.parametrize(
+    "engine",
+    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+)
+def test_a_member_that_is_cut_off_gives_no_backup_unless_asked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, engine: str
+) -> None:
+    """A cut-off node may lack acknowledged writes. On request it makes a backup that says since when. While it
+    reaches a majority, the backup has every acknowledged write."""
+    config, other = (make_config(tmp_path / name, engine, node_id=name) for name in ("node1", "node2"))
+    file = tmp_path / "backup"
+
+    async def work() -> None:
+        async with running(config) as node:
+            adding = asyncio.ensure_future(add(node, Member("node2", other.node.raft_bind)))
+            async with running(other):
+                await adding
+                for number in range(3):
+                    written = await node.store.propose(commands.put(b"key", b"%d" % number))
+                    header, label = await backup(other, file, quiet)
+                    assert header.revision == written.revision, "the follower has what was acknowledged before"
+                    assert label is not None
+                    assert label.complete_s == label.made_s
+            monkeypatch.setattr(copies, "CONFIRM_WITHIN_S", 0.5)
+            with pytest.raises(Unavailable, match=r"node1 may lack acknowledged writes.*--stale"):
+                await backup(config, file, quiet)
+            label = (await backup(config, file, quiet, stale=True)).label
+            assert label is not None
+            assert label.complete_s is not None
+            assert label.complete_s <= label.made_s
+            node.parts.catching_up._complete_at = None  # as after a restart
+            assert (await backup(config, file, quiet, stale=True)).label == (ANY, None)
+
+    asyncio.run(work())
+
+
+def test_a_backup_that_is_restored_twice_gives_no_token_twice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A clock that is behind is refused before anything is written. Giving the revision that the first store
+    reached works, whatever the clock says."""
+    file = saved(tmp_path)
+    first, second = make_config(tmp_path / "first", "solo"), make_config(tmp_path / "second", "solo")
+    restore(first, Registry.discover(), file, quiet)
+    token = asyncio.run(write(first))
+    with monkeypatch.context() as patch:
+        patch.setattr(revisions.time, "time", lambda: 1_000_000_000)
+        with pytest.raises(ConfigError, match=r"2001-09-09 .*--min-revision"):
+            restore(second, Registry.discover(), file, quiet)
+    assert not Path(second.node.data_dir).exists()
+    ahead = token + 3_600 * REVISIONS_A_SECOND  # for this history the clock is an hour behind
+    restore(second, Registry.discover(), file, quiet, min_revision=ahead)
+    assert asyncio.run(write(second)) > ahead
+
+
+@pytest.mark.pysyncobj
+def test_a_recovery_by_a_clock_that_is_behind_is_refused(tmp_path: Path) -> None:
+    """The data was restored at a later clock time, so another recovery could reuse the same revisions."""
+    solo, file = make_config(tmp_path / "solo", "solo"), tmp_path / "backup"
+
+    async def save() -> None:
+        async with running(solo):
+            await backup(solo, file, quiet)
+
+    asyncio.run(save())
+    config = make_config(tmp_path / "data", "pysyncobj")
+    ahead = int(time.time() + 3_600) * REVISIONS_A_SECOND
+    restore(config, Registry.discover(), file, quiet, min_revision=ahead)
+    reached = asyncio.run(write(config))
+    with pytest.raises(ConfigError, match="--min-revision"):
+        do_recover(config, [])
+    assert asyncio.run(write(config)) == reached + 1
+    assert do_recover(config, [], min_revision=2 * reached) is not None
+    assert asyncio.run(write(config)) > 2 * reached
+
+
+@pytest.mark.parametrize(
+    "engine",
+    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+)
+def test_short_revisions_stay_short_and_rise(tmp_path: Path, engine: str) -> None:
+    """They follow the clock through a restore, a restart and a recovery. Without the option they become long, and
+    then cannot be made short again."""
+    config, began_s = make_config(tmp_path / "data", engine), int(time.time())
+    restore(config, Registry.discover(), saved(tmp_path), quiet, short=True)
+    restored = asyncio.run(write(config))
+    assert began_s * SHORT_REVISIONS_A_SECOND < restored < SHORT
+    do_recover(config, [], short=True)
+    recovered = asyncio.run(write(config))
+    assert restored + 1 < recovered < SHORT
+    do_recover(config, [])
+    long = asyncio.run(write(config))
+    assert long > began_s * REVISIONS_A_SECOND
+    with pytest.raises(ConfigError, match=rf"above {long}, .*Leave out --short-revisions"):
+        do_recover(config, [], short=True)
+    assert asyncio.run(write(config)) == long + 1
+
+
+def test_short_revisions_respect_the_minimum(tmp_path: Path) -> None:
+    """One that is too high for them is refused before anything is written."""
+    config, file = make_config(tmp_path / "data", "solo"), saved(tmp_path)
+    with pytest.raises(ConfigError, match=r"cannot stay below 10\^14"):
+        restore(config, Registry.discover(), file, quiet, min_revision=SHORT - 1, short=True)
+    assert not Path(config.node.data_dir).exists()
+    restore(config, Registry.discover(), file, quiet, min_revision=8 * 10**13, short=True)
+    assert 8 * 10**13 < asyncio.run(write(config)) < SHORT
+
+
+def test_short_revisions_of_a_later_restore_are_higher_whatever_the_year(tmp_path: Path) -> None:
+    """The same backup gives no token twice, and a clock that is centuries ahead does not make them long."""
+    with MemoryStorage(tmp_path, None).write() as txn:
+        begin_new_history(txn, short=True)
+        identity = read_meta(txn).identity
+    first, second, last = (base_revision(7, identity, now_s) for now_s in (1.8e9, 1.8e9 + 60, 1e11))
+    assert second - first == 60 * 16_384
+    assert second < last <= SHORT - 10**13
+
+
+def test_short_revisions_that_are_ahead_of_the_clock_are_refused() -> None:
+    """The cluster wrote faster than they allow for, so an earlier restore of this data may have got further."""
+    ahead = int(time.time() + 3_600) * SHORT_REVISIONS_A_SECOND
+    with pytest.raises(ConfigError, match="--min-revision"):
+        revisions.check_revisions(ahead, min_revision=None, short=True)
+    revisions.check_revisions(ahead, min_revision=None, short=False)

@@ -1,0 +1,65 @@
+"""A node that lacks committed entries is not ready, and reports how many it lacks."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+from raftkv_core.errors import Unavailable
+from raftkv_core.interfaces.consensus import Position
+from raftkv_server.node.reads.catching_up import CatchingUp
+from raftkv_testing.simulation.virtual import run_virtual
+
+
+class Cluster:
+    """The cluster as this node's engine reports it, and the node's own progress."""
+
+    def __init__(self) -> None:
+        self.committed: int | None = None
+        self.machine: Any = SimpleNamespace(applied=Position(0, 0))
+        loop = asyncio.get_running_loop()
+        clock: Any = SimpleNamespace(monotonic=loop.time, boottime=loop.time, sleep=asyncio.sleep)
+        self.catching_up = CatchingUp(self.machine, self, clock, alone=False)  # type: ignore[arg-type]
+        self.task = loop.create_task(self.catching_up.run())
+
+    async def read_index(self, _level: str, _timeout_s: float) -> int:
+        if self.committed is None:
+            raise Unavailable("no leader")
+        return self.committed
+
+    def status(self) -> Any:
+        """A follower hears of commits only as far as its own log goes."""
+        return SimpleNamespace(commit_index=self.machine.applied.index)
+
+    async def after(self, seconds: float, applied: int) -> tuple[str, int]:
+        self.machine.applied = Position(applied, 1)
+        await asyncio.sleep(seconds)
+        return self.catching_up.reason(), self.catching_up.lag
+
+
+def test_a_restarted_node_is_ready_when_it_has_what_it_missed() -> None:
+    """Replaying its own log is not enough, nor is falling behind new writes. The same holds after an absence."""
+
+    async def told() -> None:
+        cluster = Cluster()
+        assert await cluster.after(1.0, 120) == ("catching up", 0)
+        cluster.committed = 900
+        assert await cluster.after(0.1, 120) == ("catching up: 120 of 900", 780)
+        assert await cluster.after(5.0, 440) == ("catching up: 440 of 900", 460)
+        cluster.committed = 2_000
+        assert await cluster.after(0.1, 900) == ("catching up: 900 of 2000", 1_100)
+        assert await cluster.after(0.1, 2_000) == ("", 0)
+        cluster.committed = 2_010  # new writes alone do not make it unready
+        assert await cluster.after(0.9, 2_010) == ("", 0)
+        cluster.committed = 5_000
+        assert await cluster.after(2.0, 2_010) == ("", 2_990)  # a disk may be busy
+        assert await cluster.after(3.0, 2_010) == ("catching up: 2010 of 5000", 2_990)
+        cluster.task.cancel()
+
+    run_virtual(told())
+
+
+def test_a_lone_node_lacks_nothing() -> None:
+    """Solo has nobody to ask."""
+    assert CatchingUp(None, None, None, alone=True).reason() == ""  # type: ignore[arg-type]

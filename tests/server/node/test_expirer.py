@@ -1,0 +1,122 @@
+"""The leader ends expired leases."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from raftkv_storage_memory.memory_storage import MemoryStorage
+
+from raftkv_core import commands
+from raftkv_core.commands import Outcome
+from raftkv_core.commands.decode import decode_command
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.node.writes.leader_tasks import Expirer
+
+
+def test_all_that_is_over_goes_however_much_it_is(tmp_path: Any, tape: Any, virtual: Any) -> None:
+    """This works for more leases than one batch, and for a lease with more keys than one command removes.
+    Followers end none, and a renewed lease stays."""
+
+    async def work() -> None:
+        machine = StateMachine(MemoryStorage(tmp_path, None))
+        machine.apply(0, [tape.genesis()])
+
+        def apply(*said: bytes) -> Outcome:
+            (applied,) = machine.apply(tape.index, [tape.entry(*said)])
+            expirer.poll()
+            return applied.outcomes[-1]
+
+        def propose(command: bytes, _timeout_s: float, _weight: int) -> asyncio.Future[Outcome]:
+            future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+            asyncio.get_running_loop().call_soon(lambda: future.set_result(apply(command)))
+            return future
+
+        expirer = Expirer(machine, propose, lambda: False)
+        for lease in range(1, 601):
+            apply(commands.lease_grant(lease, 1_000), commands.put(b"%d" % lease, b"", lease=lease))
+        for first in range(0, 3_000, 100):
+            apply(*(commands.put(b"many%d" % key, b"", lease=7) for key in range(first, first + 100)))
+        for _ in range(3):
+            apply(commands.tick(1, 1_000))
+        apply(commands.lease_keepalive([9]))
+        await asyncio.sleep(1)
+        assert machine.state.leases == 600
+        expirer.led(True)
+        expirer.poll()
+        await asyncio.sleep(1)
+        assert (machine.state.leases, machine.state.keys) == (1, 1)
+
+    virtual(work())
+
+
+def test_a_lease_waits_for_no_other_that_ends_slowly(tmp_path: Any, tape: Any, virtual: Any) -> None:
+    """A slow lease delays only itself, and small ones share an entry: a lease weighs as much as its keys."""
+
+    async def work() -> None:
+        machine = StateMachine(MemoryStorage(tmp_path, None))
+        machine.apply(0, [tape.genesis()])
+        loop = asyncio.get_running_loop()
+        weights: dict[int, int] = {}
+
+        def propose(command: bytes, _timeout_s: float, weight: int) -> asyncio.Future[Outcome]:
+            future: asyncio.Future[Outcome] = loop.create_future()
+            lease = decode_command(command)[2]
+            weights[lease] = weight
+            if lease != 5_000:
+                loop.call_soon(lambda: future.set_result(apply(command)))
+            return future
+
+        def apply(*said: bytes) -> Outcome:
+            (applied,) = machine.apply(tape.index, [tape.entry(*said)])
+            return applied.outcomes[-1]
+
+        keys = {5_000: 0, 5_001: 1, 5_002: 3, 5_003: 40}
+        for lease, count in keys.items():
+            attached = [commands.put(b"%d-%d" % (lease, key), b"", lease=lease) for key in range(count)]
+            apply(commands.lease_grant(lease, 1_000), *attached)
+        for first in range(6_000, 11_000, 100):
+            leases = range(first, first + 100)
+            apply(*(commands.put(b"%d" % lease, b"", ttl_ms=1_000, lease=lease) for lease in leases))
+        for _ in range(3):
+            apply(commands.tick(1, 1_000))
+        expirer = Expirer(machine, propose, lambda: False)
+        expirer.led(True)
+        expirer.poll()
+        await asyncio.sleep(1)
+        assert (machine.state.leases, machine.state.keys) == (1, 0)
+        assert [weights.pop(lease) for lease in keys] == [1, 1, 3, 40]
+        assert set(weights.values()) == {1}
+
+    virtual(work())
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_read_by_all", "revisions", "form"), [(1_024, True, 1, 3), (2_100, True, 1, 5), (2_100, False, 3, 3)]
+)
+def test_a_large_lease_raises_the_format_to_expire_at_once(
+    machine: StateMachine, tape: Any, virtual: Any, keys: int, is_read_by_all: bool, revisions: int, form: int
+) -> None:
+    """A smaller one does not, and beside an older member it ends in parts."""
+
+    def apply(*said: bytes) -> Outcome:
+        return machine.apply(tape.index, [tape.entry(*said)])[0].outcomes[-1]
+
+    def propose(command: bytes, _timeout_s: float, _weight: int) -> asyncio.Future[Outcome]:
+        future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        asyncio.get_running_loop().call_soon(lambda: future.set_result(apply(command)))
+        return future
+
+    async def work() -> None:
+        expirer = Expirer(machine, propose, lambda: is_read_by_all and machine.state.form < 5)
+        expirer.led(True)
+        expirer.poll()
+        await asyncio.sleep(1)
+
+    apply(commands.lease_grant(7, 1))
+    for key in range(keys):
+        apply(commands.put(b"%d" % key, b"", lease=7))
+    apply(commands.tick(1, 1_000), commands.tick(1, 1_000))
+    virtual(work())
+    assert (machine.state.keys, machine.revision - keys, machine.state.form) == (0, revisions, form)

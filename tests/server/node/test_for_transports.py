@@ -1,0 +1,129 @@
+"""What `Store` offers for protocols like etcd's: standing, client URLs, backups, and watches at the limits."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftkv_core import commands
+from raftkv_core.errors import Compacted, InvalidRequest
+from raftkv_server.fsm.snapshots.snapshot import read_header
+from tests.server.node.conftest import Run
+
+URLS = ["http://127.0.0.1:2379"]
+
+
+def test_answers_bring_the_standing(run: Run, connected: Any) -> None:
+    """A worker knows term, history and compacted revision without asking, and an error names the revision."""
+
+    async def work() -> None:
+        async with connected() as (node, store):
+            for command in (commands.put(b"a", b"1"), commands.put(b"a", b"2"), commands.compact(2)):
+                await store.propose(command)
+            for each in (store, node.store):
+                with pytest.raises(Compacted) as refused:
+                    await each.get(b"a", revision=1)
+                assert refused.value.compacted == 2
+                standing, status = each.standing(), await node.store.status()
+                assert standing == (status["term"], bytes.fromhex(status["history_id"]), 2)
+
+    run(work())
+
+
+def test_client_urls_raise_the_format_only_when_advertised(run: Run, connected: Any, eventually: Any) -> None:
+    """Until then an upgrade can be undone. Reports about space leave the URLs alone."""
+
+    async def work() -> None:
+        async with connected() as (node, store):
+            machine = node.parts.machine
+            await eventually(lambda: machine.members)
+            node.parts.advertiser.poll()
+            await store.propose(commands.put(b"a", b""))
+            assert (await store.client_urls("etcd"), machine.state.form) == ({}, 2)
+            with pytest.raises(InvalidRequest, match="printable"):
+                await store.advertise("etcd", ["http://a\n"])
+            await store.advertise("etcd", URLS)
+            await eventually(lambda: machine.state.form == 4)
+            await node.parts.proposer.propose(commands.report("node1", [1, 3, 4, 5], low_space=False), 60.0)
+            assert machine.members["node1"].urls == {"etcd": tuple(URLS)}
+            assert await store.client_urls("etcd") == {"node1": URLS}
+
+    run(work())
+
+
+def test_client_urls_wait_for_older_members_and_end_with_their_transport(
+    run: Run, start_node: Any, eventually: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nothing is proposed while a member cannot read it. After a restart without the transport they are withdrawn."""
+
+    async def work() -> None:
+        async with start_node() as node:
+            machine = node.parts.machine
+            with monkeypatch.context() as older:
+                older.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", (1, 3))
+                node.parts.space.poll()
+                await eventually(lambda: "node1" in machine.members and machine.members["node1"].formats == (1, 3))
+                await node.store.advertise("etcd", URLS)
+                await node.store.propose(commands.put(b"a", b""))
+                assert machine.state.form == 2
+            node.parts.space.poll()
+            await eventually(lambda: machine.members["node1"].urls)
+        async with start_node() as node:
+            await eventually(lambda: not node.parts.machine.members["node1"].urls)
+
+    run(work())
+
+
+def test_a_transport_can_take_a_backup(run: Run, connected: Any) -> None:
+    """A backup works both in a worker and in the node process."""
+
+    async def work() -> None:
+        async with connected() as (node, store):
+            await store.propose(commands.put(b"a", b"the value"))
+            for each in (store, node.store):
+                stream = await each.backup()
+                data = b"".join([chunk async for chunk in stream.chunks()])
+                await stream.close()
+                assert (len(data), read_header(data).revision) == (stream.length_bytes, 1)
+                assert b"the value" in data
+
+    run(work())
+
+
+def test_the_longest_key_can_be_watched_from_the_past(run: Run, connected: Any) -> None:
+    """Its range ends with one more byte than any key has. Other long bounds are refused."""
+
+    async def work() -> None:
+        async with connected() as (_node, store):
+            key = b"k" * 480
+            await store.propose(commands.put(key, b""))
+            await store.get(key)
+            pages = store.watch(0, start=key, end=key + b"\0")
+            assert [change.key for change in (await anext(pages)).changes] == [key]
+            await pages.aclose()
+            with pytest.raises(InvalidRequest, match="481 bytes"):
+                await store.changes(0, start=key, end=key + b"k")
+
+    run(work())
+
+
+def test_the_changes_of_the_compacted_revision_survive(run: Run, connected: Any) -> None:
+    """Its puts come with their values at that revision and its deletes too, whatever became of the keys later."""
+
+    async def work() -> None:
+        async with connected() as (_node, store):
+            await store.propose(commands.txn([], commands.op_puts([b"gone", b"older"], [b"0", b"0"])))
+            both = [commands.op_put(b"put", b"1"), commands.op_delete(b"gone")]
+            await store.propose(commands.txn([], both))
+            await store.propose(commands.compact(2))
+            await store.propose(commands.txn([], [commands.op_put(b"gone", b"2"), commands.op_delete(b"put")]))
+            await store.get(b"k")
+            page = await store.changes(1, from_compacted=True)
+            found = [(each.key, each.record and each.record.value, each.previous) for each in page.changes]
+            assert (found, page.revision) == ([(b"put", b"1", None), (b"gone", None, None)], 2)
+            for refused in store.changes(1), store.changes(0, from_compacted=True):
+                with pytest.raises(Compacted):
+                    await refused
+
+    run(work())

@@ -1,0 +1,382 @@
+"""A new node keeps asking to join until it is a member."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+import struct
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+import uvloop
+
+from raftkv_core.config import Config
+from raftkv_core.errors import ConfigError, IdentityMismatch
+from raftkv_core.interfaces.consensus import Entry, EntryKind
+from raftkv_core.registry import Registry
+from raftkv_server.node import join, runtime
+from raftkv_server.node.join import Joiner
+from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.process.datadir import DataDirectory
+from raftkv_testing.ports import free_ports
+
+Run = Callable[[Coroutine[Any, Any, Any]], Any]
+CERTIFICATE = Path(__file__).parents[3] / "plugins" / "transport_http_falcon" / "tests" / "certificate.pem"
+CLUSTER = "c" * 32
+JOINED = f"HTTP/1.1 200 OK\r\nRaftkv-Cluster-Id: {CLUSTER}\r\nContent-Length: 19\r\n\r\nJoined successfully".encode()
+REFUSED = b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 19\r\n\r\nthere is no leader\n"
+
+_SERVING = ("_accept_connection2", "_serve")
+"""Tasks of asyncio's server, and of the one below."""
+
+
+class Member:
+    """A management listener that gives these answers, one per connection, and then repeats the last. An empty answer
+    stands for a dead machine, which neither answers nor closes the connection.
+    """
+
+    def __init__(self, *answers: bytes) -> None:
+        self.answers = list(answers)
+        self.requests: list[str] = []
+
+    async def start(self, tls: ssl.SSLContext | None = None) -> str:
+        self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0, ssl=tls)
+        return f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(asyncio.IncompleteReadError):  # a stopping node aborts its request
+            self.requests.append((await reader.readuntil(b"\r\n\r\n")).decode())
+            answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
+            writer.write(answer)
+            if not answer:
+                await reader.read()
+        writer.close()
+
+    async def close(self) -> None:
+        """Close once all clients are gone. asyncio leaks a connection that it accepts while its server closes, and a
+        later test would get the warning.
+        """
+        while serving := [task for task in asyncio.all_tasks() if task.get_coro().__name__ in _SERVING]:
+            await asyncio.wait(serving)
+        self._server.close()
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(join, "AGAIN_S", 0.001)
+
+
+def joining(config: Config, address: str) -> Config:
+    config.node.id, config.node.join_addr, config.node.raft_advertise = "node4", address, "10.0.0.4:8088"
+    return config
+
+
+def test_it_is_asked_for_until_it_is_in(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
+    """Refusals, garbage and truncated answers are each logged once. After joining, the node stores the
+    cluster's id.
+    """
+
+    async def work() -> None:
+        member = Member(REFUSED, REFUSED, b"220 mail.example ready\r\n\r\n", b"HTTP/1.1 200 OK\r\nContent-", JOINED)
+        config = joining(config_of(tmp_path), await member.start())
+        with DataDirectory.open(config, environ={}) as data:
+            await Joiner(config, data, logger).run()
+            assert data.identity.cluster_id == CLUSTER
+        await member.close()
+        assert len(member.requests) == 5
+        assert member.requests[0].startswith(
+            "GET /join?peerID=node4&peerAddress=10.0.0.4%3A8088&clusterID= HTTP/1.1\r\n"
+        )
+        reasons = [fields["reason"] for level, _event, fields in logger.lines if level == "warning"]
+        assert len(reasons) == 3
+        assert reasons[0] == "there is no leader"
+        assert logger.said("is a member now")
+
+    run(work())
+
+
+@pytest.mark.pysyncobj
+def test_a_node_that_was_fed_and_does_not_count_asks_again(
+    run: Run,
+    config_of: Any,
+    logger: Any,
+    tmp_path: Path,
+    eventually: Any,
+    start_node: Any,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A node that restarts with its copy of the store still joins. Once it has joined, it never asks again."""
+    monkeypatch.setattr(runtime, "PATIENCE_S", 0.0)  # there is no leader to wait for
+    monkeypatch.setattr(runtime, "STEP_S", 0.1)
+
+    @asynccontextmanager
+    async def started(config: Config) -> AsyncIterator[NodeRuntime]:
+        with DataDirectory.open(config, environ={}) as data:
+            node = NodeRuntime(config, Registry.discover(), data, logger=logger)
+            await node.start()
+            try:
+                yield node
+            finally:
+                await node.stop()
+
+    async def work() -> None:
+        member = Member(REFUSED)
+        config = joining(config_of(tmp_path / "joining"), await member.start())
+        config.consensus.name, config.node.bootstrap = "pysyncobj", False
+        config.node.raft_bind = f"127.0.0.1:{free_ports(1)[0]}"
+        async with start_node() as other, started(config) as node:
+            stream = await other.parts.node_machine.snapshot()
+            await node.parts.node_machine.restore(stream.chunks())
+            await stream.close()
+            await eventually(lambda: member.requests)
+            cluster_id = other.parts.machine.cluster_id.hex()
+        asked = len(member.requests)
+        async with started(config):
+            await eventually(lambda: len(member.requests) > asked)
+            member.answers[:] = [JOINED.replace(CLUSTER.encode(), cluster_id.encode())]
+            await eventually(lambda: logger.said("is a member now"))
+        asked = len(member.requests)
+        logger.lines.clear()
+        async with started(config):
+            assert not logger.said("asking a member to be let in")
+        assert len(member.requests) == asked
+        await member.close()
+
+    run(work())
+
+
+def test_a_node_that_somebody_else_let_in_asks_no_more(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
+    """It does not ask after a restart either, when it may have been removed."""
+
+    async def work() -> None:
+        member = Member(REFUSED)
+        config = joining(config_of(tmp_path), await member.start())
+        with DataDirectory.open(config, environ={}) as data:
+            data.begin_joining()
+            await Joiner(config, data, logger, is_member=lambda: bool(member.requests)).run()
+            assert not data.joining_file.exists()
+        assert len(member.requests) == 1
+        await member.close()
+
+    run(work())
+
+
+def test_a_member_that_dies_over_its_answer_is_not_waited_for(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path
+) -> None:
+    """Otherwise an earlier refusal would keep a node unready for minutes after it was admitted."""
+
+    async def work() -> None:
+        member = Member(REFUSED, b"")
+        config = joining(config_of(tmp_path), await member.start())
+        with DataDirectory.open(config, environ={}) as data:
+            data.begin_joining()
+            joiner = Joiner(config, data, logger, is_member=lambda: len(member.requests) > 1)
+            await asyncio.wait_for(joiner.run(), 60.0)
+            assert not joiner.refusal
+            assert not data.joining_file.exists()
+        await member.close()
+
+    run(work())
+
+
+def test_a_proxy_that_hangs_up_is_asked_again(
+    config_of: Any, logger: Any, tmp_path: Path, eventually: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A proxy hangs up at once while the member behind it is down. The test uses the nodes' event loop, which treats
+    a write to such a connection as a bug.
+    """
+    connect = asyncio.open_connection
+    connected = []
+
+    async def connect_late(*address: Any, **options: Any) -> Any:
+        reader, writer = await connect(*address, **options)
+        connected.append(writer)
+        if len(connected) == 1:
+            await eventually(reader.exception)
+            await asyncio.sleep(0)
+        return reader, writer
+
+    class Proxy(Member):
+        is_there = False
+
+        async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            if self.is_there:
+                await super()._serve(reader, writer)
+                return
+            self.is_there = True
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            writer.close()
+
+    async def work() -> None:
+        member = Proxy(JOINED)
+        config = joining(config_of(tmp_path), await member.start())
+        monkeypatch.setattr(asyncio, "open_connection", connect_late)
+        try:
+            with DataDirectory.open(config, environ={}) as data:
+                await Joiner(config, data, logger).run()
+        finally:
+            await member.close()  # or the loop never ends
+        assert len(connected) == 2
+
+    uvloop.run(asyncio.wait_for(work(), 60.0))
+
+
+@pytest.mark.pysyncobj
+def test_a_node_whose_admission_was_lost_asks_again(
+    run: Run,
+    config_of: Any,
+    logger: Any,
+    tmp_path: Path,
+    eventually: Any,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A leader may die while only the newcomer has the entry that adds it, and the next leader knows nothing of that
+    entry. So the node has joined only once the entry is applied.
+    """
+    from raftkv_consensus_pysyncobj.membership import encode_members
+    from raftkv_consensus_pysyncobj.messages import Append
+
+    monkeypatch.setattr(runtime, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(runtime, "STEP_S", 0.1)
+
+    async def work() -> None:
+        member = Member(REFUSED)
+        config = joining(config_of(tmp_path), await member.start())
+        config.consensus.name, config.node.bootstrap = "pysyncobj", False
+        config.node.raft_bind = f"127.0.0.1:{free_ports(1)[0]}"
+        with DataDirectory.open(config, environ={}) as data:
+            node = NodeRuntime(config, Registry.discover(), data, logger=logger)
+            await node.start()
+            engine: Any = node.parts.engine
+            members = encode_members(dict.fromkeys(("node1", "node4"), "127.0.0.1:1"))
+            engine._received("node1", Append(5, 1, 0, 0, 0, [Entry(1, 5, EntryKind.CONFIG, members)]))
+            assert "node4" in [each.node_id for each in engine.members()]
+            asked = len(member.requests)
+            await eventually(lambda: len(member.requests) > asked + 2)
+            assert data.joining_file.exists()
+            engine._received("node1", Append(5, 2, 1, 5, 1, []))
+            await eventually(lambda: not data.joining_file.exists())
+            await node.stop()
+        await member.close()
+
+    run(work())
+
+
+def test_another_cluster_is_not_joined_by_mistake(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
+    """A node sends its cluster's id if it knows it, and stops if another cluster admits it."""
+
+    async def work() -> None:
+        member = Member(JOINED)
+        config = joining(config_of(tmp_path), await member.start())
+        config.cluster.id = "a" * 32
+        with DataDirectory.open(config, environ={}) as data, pytest.raises(IdentityMismatch, match="to cluster"):
+            await Joiner(config, data, logger).run()
+        await member.close()
+        assert f"clusterID={'a' * 32}" in member.requests[0]
+
+    run(work())
+
+
+def test_nothing_listens_yet(run: Run, config_of: Any, logger: Any, tmp_path: Path, eventually: Any) -> None:
+    """The node waits for a member that is still starting."""
+
+    async def work() -> None:
+        member = Member(JOINED)
+        address = await member.start()
+        await member.close()
+        config = joining(config_of(tmp_path), address)
+        with DataDirectory.open(config, environ={}) as data:
+            asking = asyncio.ensure_future(Joiner(config, data, logger).run())
+            await eventually(lambda: logger.said("not let in yet"))
+            asking.cancel()
+            await asyncio.gather(asking, return_exceptions=True)
+
+    run(work())
+
+
+def test_a_token_and_tls(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
+    """Each attempt sends the token over TLS, here to a member that requires a client certificate."""
+
+    async def work() -> None:
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(CERTIFICATE)
+        tls.load_verify_locations(CERTIFICATE)
+        tls.verify_mode = ssl.CERT_REQUIRED
+        member = Member(REFUSED, JOINED)
+        config = joining(config_of(tmp_path / "data"), await member.start(tls))
+        token = tmp_path / "token"
+        token.write_text("# mine\nsecret\n")
+        config.node.join_token_file = str(token)
+        config.node.join_ca_file = config.node.join_cert_file = str(CERTIFICATE)
+        with DataDirectory.open(config, environ={}) as data:
+            await Joiner(config, data, logger).run()
+        assert all("\r\nAuthorization: Bearer secret\r\n" in request for request in member.requests)
+        await member.close()
+
+    run(work())
+
+
+@pytest.mark.parametrize(
+    ("speaks_tls", "answer", "option"),
+    [(True, JOINED, "set node.join_ca_file"), (False, b"HTTP/1.1 404 Not Found\r\n\r\n", "management_bind")],
+)
+def test_the_option_that_is_wrong_is_named(
+    run: Run,
+    config_of: Any,
+    logger: Any,
+    tmp_path: Path,
+    eventually: Any,
+    speaks_tls: bool,
+    answer: bytes,
+    option: str,
+) -> None:
+    """This covers a member that speaks TLS, and the address of another listener."""
+
+    async def work() -> None:
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(CERTIFICATE)
+        member = Member(answer)
+        config = joining(config_of(tmp_path), await member.start(tls if speaks_tls else None))
+        with DataDirectory.open(config, environ={}) as data:
+            asking = asyncio.ensure_future(Joiner(config, data, logger).run())
+            await eventually(lambda: any(option in str(fields) for _level, _event, fields in logger.lines))
+            asking.cancel()
+            await asyncio.gather(asking, return_exceptions=True)
+        await member.close()
+
+    run(work())
+
+
+def test_files_that_cannot_be_used(config_of: Any, logger: Any, tmp_path: Path) -> None:
+    """The error comes at start and names the option."""
+    empty = tmp_path / "empty"
+    empty.write_text("# nothing\n")
+    for key in ("join_token_file", "join_ca_file", "join_cert_file"):
+        for path in (str(empty), str(tmp_path / "missing")):
+            config = joining(config_of(tmp_path / "data"), "127.0.0.1:1")
+            setattr(config.node, key, path)
+            with DataDirectory.open(config, environ={}) as data, pytest.raises(ConfigError, match=key):
+                Joiner(config, data, logger)
+
+
+def test_a_missing_token_is_told_with_its_option(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
+    """The message is a sentence, not the member's JSON."""
+    body = b'{"status": 401, "detail": "this listener requires a token"}'
+
+    async def work() -> None:
+        member = Member(b"HTTP/1.1 401 Unauthorized\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body), JOINED)
+        config = joining(config_of(tmp_path), await member.start())
+        with DataDirectory.open(config, environ={}) as data:
+            joiner = Joiner(config, data, logger)
+            await joiner.run()
+        await member.close()
+        (reason,) = [fields["reason"] for level, _event, fields in logger.lines if level == "warning"]
+        assert reason.startswith("this listener requires a token; set node.join_token_file")
+        assert "TLS" not in joiner._explained(ConnectionRefusedError("Connection refused"))
+
+    run(work())

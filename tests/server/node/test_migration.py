@@ -1,0 +1,310 @@
+"""Migrating a sealed node's data to another engine, and crashes during the migration."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from raftkv_core import commands
+from raftkv_core.commands import Status
+from raftkv_core.config import Config, Selected
+from raftkv_core.errors import ConfigError, DataDirectoryError, DirectoryLocked, IdentityMismatch, Refused
+from raftkv_core.interfaces.consensus import Member, Position
+from raftkv_core.registry import Registry
+from raftkv_server.cli.offline import migration
+from raftkv_server.cli.offline.migration import SealedNode, migrate
+from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED
+from raftkv_server.fsm.storage.recount import miscounts
+from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.process import datadir
+from raftkv_server.process.datadir import DataDirectory, Layout, read_identity
+from raftkv_testing.ports import free_ports
+from raftkv_testing.simulation.context import recorded_logger
+from tests.integration.recovering import running
+
+MakeConfig = Callable[..., Config]
+LMDB, PYSYNCOBJ, SIDECAR = pytest.mark.lmdb, pytest.mark.pysyncobj, pytest.mark.sidecar
+
+pytestmark = pytest.mark.timeout(180)
+
+
+def on(config: Config, engine: str) -> Config:
+    return replace(config, consensus=Selected(name=engine))
+
+
+@pytest.fixture
+def config(tmp_path: Path, config_of: MakeConfig, request: pytest.FixtureRequest) -> Config:
+    """The configuration of one node. The test's parameter, if any, selects the storage."""
+    storage = request.node.callspec.params.get("storage", "memory") if hasattr(request.node, "callspec") else "memory"
+    made = config_of(tmp_path / "data", storage=storage)
+    return replace(made, node=replace(made.node, raft_bind=f"127.0.0.1:{free_ports(1)[0]}"))
+
+
+async def fill(config: Config, *, seal: bool = True) -> dict[str, Any]:
+    """Make twenty changes and seal the store. Return the status and the history."""
+    async with running(config) as node:
+        for number in range(20):
+            key = b"i" if number == 3 else None
+            await node.store.propose(commands.put(b"key%d" % (number % 7), b"%d" % number, idempotency_key=key))
+        if seal:
+            sealed = await node.parts.sealing.seal(10.0)
+            assert sealed == await node.parts.sealing.seal(10.0), "it is the same, whoever asks again"
+            with pytest.raises(Refused, match="raftkv migrate"):
+                await node.store.propose(commands.put(b"late", b""))
+            with pytest.raises(Refused, match="sealed"):
+                await node.store.add_member(Member("node9", "127.0.0.1:9"))
+            assert (await node.store.propose(commands.put(b"key3", b"3", idempotency_key=b"i"))).replayed
+        return await standing(node)
+
+
+async def standing(node: NodeRuntime) -> dict[str, Any]:
+    await node.parts.committer.visible(node.parts.machine.applied.index)
+    status = await node.store.status()
+    page = await node.store.changes(status["compacted_revision"])
+    return {**status, "changes": page.changes}
+
+
+async def look(config: Config, before: dict[str, Any]) -> dict[str, Any]:
+    """Check that the node continues from its earlier state."""
+    async with running(config) as node:
+        status = await standing(node)
+        for same in ("digest", "revision", "compacted_revision", "changes", "cluster_id"):
+            assert status[same] == before[same], same
+        assert status["history_id"] == before["sealed"]["next_history_id"]
+        assert status["sealed"] is None
+        assert status["alarms"] == []
+        assert status["applied_index"] >= before["sealed"]["index"]
+        assert status["term"] >= before["sealed"]["term"]
+        assert [each["node_id"] for each in status["members"]] == ["node1"]
+        assert (await node.store.propose(commands.put(b"key3", b"3", idempotency_key=b"i"))).replayed
+        outcome = await node.store.propose(commands.put(b"later", b""))
+        assert (outcome.status, outcome.revision) == (Status.OK, before["revision"] + 1)
+        return status
+
+
+def do_migrate(config: Config, to: str, asked: list[SealedNode] | None = None) -> bool:
+    confirm = (lambda _found: None) if asked is None else asked.append
+    return migrate(lambda name: on(config, name), to, Registry.discover(), recorded_logger([]), confirm)
+
+
+@pytest.mark.parametrize(
+    ("engine", "to", "storage"),
+    [
+        ("solo", "solo", "memory"),
+        pytest.param("solo", "solo", "lmdb", marks=[LMDB, pytest.mark.long]),
+        pytest.param("solo", "pysyncobj", "memory", marks=PYSYNCOBJ),
+        pytest.param("pysyncobj", "pysyncobj", "lmdb", marks=[PYSYNCOBJ, LMDB, pytest.mark.long]),
+        pytest.param("pysyncobj", "solo", "memory", marks=[PYSYNCOBJ, pytest.mark.long]),
+        pytest.param("pysyncobj", "sidecar", "memory", marks=[PYSYNCOBJ, SIDECAR]),
+        pytest.param("sidecar", "pysyncobj", "lmdb", marks=[PYSYNCOBJ, SIDECAR, LMDB, pytest.mark.long]),
+        pytest.param("sidecar", "sidecar", "memory", marks=[SIDECAR, pytest.mark.long]),
+    ],
+)
+def test_the_data_goes_on(config: Config, engine: str, to: str, storage: str) -> None:
+    """Between any two engines, digest, revisions, changes and members stay the same. A second run has nothing to
+    do, and a second seal allows the next migration."""
+    assert config.storage.name == storage
+    before = asyncio.run(fill(on(config, engine)))
+    asked: list[SealedNode] = []
+    assert do_migrate(config, to, asked)
+    [found] = asked
+    assert (found.engine, found.digest, found.revision) == (engine, before["digest"], before["revision"])
+    assert found.sealed.index == before["sealed"]["index"]
+    identity = read_identity(Layout(Path(config.node.data_dir)))
+    assert identity is not None
+    assert [(member.node_id, member.directory_id) for member in found.members] == [("node1", identity.directory_id)]
+    assert not do_migrate(config, to, asked)
+    assert len(asked) == 1
+    after = asyncio.run(look(on(config, to), before))
+    assert not do_migrate(config, to, asked)
+    again = asyncio.run(fill(on(config, to)))
+    assert again["applied_index"] > after["applied_index"]
+    assert do_migrate(config, to)
+    asyncio.run(look(on(config, to), again))
+
+
+CRASHES = {
+    "before": (DataDirectory, "begin_migration"),
+    "store": (migration, "_go_on"),
+    "in the store": (migration, "continue_after_seal"),
+    "folders": (DataDirectory, "clear_engine"),
+    "in the folders": (DataDirectory, "clear_engine"),
+    "cluster": (migration, "begin_engine"),
+    "the end": (DataDirectory, "end_migration"),
+    "in the end": (DataDirectory, "_write_identity"),
+    "after the end": (datadir, "sync"),
+}
+
+
+@pytest.mark.parametrize("storage", ["memory", pytest.param("lmdb", marks=LMDB)])
+@pytest.mark.parametrize("crash", CRASHES)
+@pytest.mark.parametrize("to", ["solo", pytest.param("pysyncobj", marks=PYSYNCOBJ)])
+@pytest.mark.long
+def test_a_crash_leaves_a_node_that_starts_or_one_that_can_be_finished(
+    config: Config, monkeypatch: pytest.MonkeyPatch, to: str, crash: str, storage: str
+) -> None:
+    """A crash before the migration begins leaves a sealed node of the old engine. After that, a start fails with
+    the remedy, and the next `migrate` finishes without asking."""
+    assert config.storage.name == storage
+    before = asyncio.run(fill(config))
+
+    def power_loss(*arguments: Any, **_options: Any) -> Any:
+        if crash == "in the folders":
+            shutil.rmtree(arguments[0].log)
+        raise SystemExit
+
+    with monkeypatch.context() as patch:
+        where, name = CRASHES[crash]
+        patch.setattr(where, name, power_loss)
+        with pytest.raises(SystemExit):
+            do_migrate(config, to)
+    asked: list[SealedNode] = []
+    if crash == "before":
+        assert datadir.read_migration(Layout(config.node.data_dir)) is None
+    elif crash != "after the end":
+        left = on(config, engine_of(config))
+        with pytest.raises(DataDirectoryError, match=f"raftkv migrate .*--to {to}"):
+            DataDirectory.open(left, environ={})
+        with pytest.raises(ConfigError, match=f"complete it with --to {to}"):
+            migrate(lambda _name: left, "another", Registry.discover(), recorded_logger([]), asked.append)
+    assert do_migrate(config, to, asked) is (crash != "after the end")
+    assert len(asked) == (1 if crash == "before" else 0)
+    asyncio.run(look(on(config, to), before))
+
+
+def engine_of(config: Config) -> str:
+    """Return the engine that the directory belongs to."""
+    identity = datadir.read_identity(datadir.Layout(config.node.data_dir))
+    assert identity is not None
+    return identity.consensus
+
+
+def test_what_is_not_migrated(config: Config) -> None:
+    """An empty directory, an unsealed store and a running node are refused, each with the remedy."""
+    with pytest.raises(DataDirectoryError, match="nothing to migrate"):
+        do_migrate(config, "solo")
+    asyncio.run(fill(config, seal=False))
+    assert not do_migrate(config, "solo")
+
+    async def while_it_runs() -> None:
+        async with running(config):
+            with pytest.raises(DirectoryLocked, match="stop that process"):
+                do_migrate(config, "solo")
+
+    asyncio.run(while_it_runs())
+
+
+@pytest.mark.pysyncobj
+def test_a_store_that_is_not_sealed_stays_what_it_is(config: Config) -> None:
+    """This holds even if the log is ahead of the store: an entry that may be uncommitted ends no history."""
+    before = asyncio.run(fill(config, seal=False))
+    with pytest.raises(DataDirectoryError, match=r"is not sealed\. Seal the cluster .*under 'solo' until"):
+        do_migrate(config, "pysyncobj")
+    assert asyncio.run(fill(config, seal=False))["history_id"] == before["history_id"]
+
+
+def test_whoever_refuses_changes_nothing(config: Config) -> None:
+    """If the user does not confirm, the data stays the same and sealed."""
+    before = asyncio.run(fill(config))
+
+    def refuse(found: SealedNode) -> None:
+        assert found.digest == before["digest"]
+        raise ConfigError("another digest")
+
+    with pytest.raises(ConfigError, match="another digest"):
+        migrate(lambda name: on(config, name), "solo", Registry.discover(), recorded_logger([]), refuse)
+
+    async def still_sealed() -> None:
+        async with running(config) as node:
+            status = await node.store.status()
+            assert (status["history_id"], status["sealed"]) == (before["history_id"], before["sealed"])
+
+    asyncio.run(still_sealed())
+
+
+def test_faulty_data_is_not_migrated(config: Config) -> None:
+    """Otherwise data that differs from the other members' would be carried over unnoticed."""
+    asyncio.run(fill(config))
+    with DataDirectory.open(config, environ={}) as data:
+        data.mark_faulty("its data differs")
+    with pytest.raises(DataDirectoryError, match="its data differs; replace this node"):
+        do_migrate(config, "solo")
+
+
+@pytest.mark.lmdb
+@pytest.mark.parametrize("storage", ["lmdb"])
+def test_a_store_that_contradicts_itself_is_not_migrated(config: Config, storage: str) -> None:
+    """The stored digest does not match a recount of the data."""
+    asyncio.run(fill(config))
+    registry = Registry.discover()
+    plugin = registry.storage(storage)
+    opened = registry.load(plugin)(Path(config.node.data_dir) / "storage", registry.settings(plugin, {}))
+    with opened.write() as txn:
+        row = txn.get("kv", b"kkey3")
+        txn.put("kv", b"kkey3", row[:-1] + b"?")
+        assert list(miscounts(txn)) != []
+        txn.commit()
+    opened.close()
+    with pytest.raises(DataDirectoryError, match=r"contradicts itself .*kv_digest"):
+        do_migrate(config, "solo")
+
+
+def test_who_cannot_go_on_is_told_before_anything_changes(config: Config) -> None:
+    """Several members cannot move to a single-node engine, and a node that is not a member cannot move at all."""
+    members = [Member("node1", "127.0.0.1:1"), Member("node2", "127.0.0.1:2")]
+    found = SealedNode("node1", "raftkv", "pysyncobj", Position(9, 2), 5, 5, "0" * 16, members, "a" * 32, "b" * 32)
+    with pytest.raises(ConfigError, match="'solo' supports one node, but the cluster has 2 members"):
+        migration._plan(found, config, "solo", Registry.discover())
+    alone = SealedNode("node1", "raftkv", "solo", Position(9, 2), 5, 5, "0" * 16, members[1:], "a" * 32, "b" * 32)
+    with pytest.raises(DataDirectoryError, match="node1 is not a member"):
+        migration._plan(alone, config, "solo", Registry.discover())
+
+
+@SIDECAR
+def test_a_missing_program_is_told_before_anything_changes(config: Config) -> None:
+    """The store stays sealed under its old engine, and can still move to any other."""
+    asyncio.run(fill(config))
+
+    def config_for(engine: str) -> Config:
+        settings = {"program_file": f"{config.node.data_dir}/none"} if engine == "sidecar" else {}
+        return replace(config, consensus=Selected(name=engine, settings=settings))
+
+    with pytest.raises(ConfigError, match=r"program_file .* does not exist"):
+        migrate(config_for, "sidecar", Registry.discover(), recorded_logger([]), lambda _found: None)
+    assert do_migrate(config, "solo")
+
+
+@pytest.mark.pysyncobj
+def test_a_configuration_that_names_the_old_engine_is_refused(config: Config) -> None:
+    """The error names both remedies."""
+    asyncio.run(fill(config))
+    assert do_migrate(config, "pysyncobj")
+    with pytest.raises(IdentityMismatch, match=r"set consensus.use = 'pysyncobj' .*raftkv migrate"):
+        DataDirectory.open(config, environ={})
+
+
+def test_a_restore_of_a_sealed_store_is_not_sealed(config: Config, tmp_path: Path) -> None:
+    """It begins a history of its own, as every restore does."""
+    from raftkv_server.node.storage.backup import backup, restore
+
+    async def save() -> None:
+        async with running(config) as node:
+            await node.store.propose(commands.put(b"key", b"value"))
+            await node.parts.sealing.seal(10.0)
+            await backup(config, tmp_path / "backup", lambda _done, _total: None)
+
+    asyncio.run(save())
+    other = replace(config, node=replace(config.node, data_dir=str(tmp_path / "other")))
+    restore(other, Registry.discover(), tmp_path / "backup", lambda _done, _total: None)
+
+    async def write() -> None:
+        async with running(other) as node:
+            assert (await node.store.propose(commands.put(b"key", b"2"))).revision > REVISIONS_SKIPPED
+
+    asyncio.run(write())

@@ -1,0 +1,687 @@
+"""The proposer: packing, the window, and how each wait ends."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raftkv_core import limits
+from raftkv_core.commands import Outcome
+from raftkv_core.commands.entries import DecodedEntry, ProposalId, decode_entry
+from raftkv_core.errors import NoSpace, NotApplied, OutcomeUnknown, Overloaded, RequestError, Unavailable
+from raftkv_core.interfaces.consensus import Position
+from raftkv_server.fsm.state import Applied
+from raftkv_server.node.writes.batches import Batch
+from raftkv_server.node.writes.proposer import Proposer
+
+HISTORY = b"h" * 16
+
+
+class Engine:
+    """Takes entries. `answer`, or the test, decides the result of `submit`."""
+
+    def __init__(self) -> None:
+        self.entries: list[DecodedEntry] = []
+        self.answer: Callable[[int], Position | Exception | None] = lambda index: Position(index, 1)
+        self.is_patient = False
+        """Whether `submit` uses its whole timeout."""
+
+    def place(self, _entry: bytes) -> None:
+        """Decline the fast path, so that every entry goes to `submit`."""
+
+    async def submit(self, entry: bytes, timeout_s: float) -> Position | None:
+        self.entries.append(decode_entry(entry))
+        if self.is_patient:
+            await asyncio.sleep(timeout_s)
+        answer = self.answer(len(self.entries))
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    @property
+    def commands(self) -> list[list[bytes]]:
+        return [entry.commands for entry in self.entries]
+
+    def applied(self, number: int) -> Applied:
+        """Return entry `number` (from 1) as applied. Each command's revision is its own length."""
+        entry = self.entries[number - 1]
+        outcomes = [Outcome(0, len(command)) for command in entry.commands]
+        return Applied(entry.proposal, outcomes)
+
+
+class Sink:
+    """Remembers how each command ended."""
+
+    def __init__(self) -> None:
+        self.ends: dict[int, Outcome | RequestError] = {}
+
+    def resolved(self, batch: Batch, outcomes: list[Outcome]) -> None:
+        for place, outcome in enumerate(outcomes, batch.token):
+            assert place not in self.ends
+            self.ends[place] = outcome
+
+    def failed(self, batch: Batch, error: RequestError) -> None:
+        for place in range(batch.token, batch.token + len(batch.commands)):
+            assert place not in self.ends
+            self.ends[place] = error
+
+
+class Bench:
+    def __init__(self, **options: Any) -> None:
+        self.engine = Engine()
+        self.sink = Sink()
+        self.suspended_s = 0.0
+        """How long the machine was suspended, without any timer firing."""
+        self.bugs: list[str] = []
+        settings = {"queue_commands": 10_000, "queue_bytes": 64 << 20, **options}
+        self.proposer = Proposer(
+            "node1",
+            42,
+            now=self.now,
+            on_bug=self.bugs.append,
+            **settings,
+        )
+        self.proposer.engine = self.engine  # type: ignore[assignment]
+        self.proposer.set_history(HISTORY)
+        self.token = 0
+
+    def now(self) -> float:
+        return asyncio.get_running_loop().time() + self.suspended_s
+
+    def add(self, *commands: bytes, timeout_s: float = 5.0, weights: list[int] | None = None) -> None:
+        deadline = self.now() + timeout_s
+        self.proposer.add(Batch(self.sink, self.token, commands, deadline, weights))
+        self.token += len(commands)
+
+
+async def ticks(count: int = 5) -> None:
+    for _ in range(count):
+        await asyncio.sleep(0)
+
+
+Virtual = Callable[[Any], Any]
+
+
+def test_commands_of_one_tick_share_an_entry(virtual: Virtual) -> None:
+    """Whatever is queued in one tick of the loop becomes one entry, in order."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.add(b"aa", b"bb")
+        bench.add(b"cc")
+        await ticks()
+        assert bench.engine.commands == [[b"aa", b"bb", b"cc"]]
+        assert bench.engine.entries[0].history_id == HISTORY
+
+    virtual(work())
+
+
+def test_the_window_makes_the_next_group_gather(virtual: Virtual) -> None:
+    """While the window is full commands gather, and leave together when an entry is applied."""
+
+    async def work() -> None:
+        bench = Bench(window=2)
+        for command in (b"a1", b"b1", b"c1", b"d1"):
+            bench.add(command)
+            await ticks()
+        assert bench.engine.commands == [[b"a1"], [b"b1"]]
+        bench.proposer.applied([bench.engine.applied(1)], Position(1, 1))
+        await ticks()
+        assert bench.engine.commands[2:] == [[b"c1", b"d1"]]
+
+    virtual(work())
+
+
+def test_few_commands_gather_beside_many_in_flight(virtual: Virtual) -> None:
+    """Under load, the next entry leaves once it is large enough, or when nothing else is in flight."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.add(*[b"aa"] * 8)
+        await ticks()
+        bench.add(b"bb", b"bb", b"bb")
+        await ticks()
+        assert len(bench.engine.commands) == 1, "three beside eight wait"
+        bench.add(b"bb")
+        await ticks()
+        assert bench.engine.commands[1:] == [[b"bb"] * 4]
+        bench.add(b"cc")
+        await ticks()
+        assert len(bench.engine.commands) == 2
+        bench.proposer.applied([bench.engine.applied(1), bench.engine.applied(2)], Position(2, 1))
+        await ticks()
+        assert bench.engine.commands[2:] == [[b"cc"]]
+        bench.add(*[b"dd"] * 100)
+        await ticks()
+        bench.add(b"x" * (64 << 10))
+        await ticks()
+        assert len(bench.engine.commands) == 5, "a large one is worth an entry by itself"
+
+    virtual(work())
+
+
+def test_an_entry_stays_within_the_limits_of_the_format(virtual: Virtual) -> None:
+    """The limits on commands, bytes and weight each end an entry; the rest goes into the next ones."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.add(*[b"xx"] * 300)
+        await ticks()
+        assert [len(commands) for commands in bench.engine.commands] == [256, 44]
+        bench = Bench()
+        bench.add(*[b"x" * (1 << 20)] * 5)
+        await ticks()
+        assert [len(commands) for commands in bench.engine.commands] == [3, 2]
+        bench = Bench()
+        bench.add(*[b"xx"] * 20, weights=[16] * 20)
+        await ticks()
+        assert [len(commands) for commands in bench.engine.commands] == [16, 4]
+        assert limits.ENTRY_COMMANDS_MAX == 256
+
+    virtual(work())
+
+
+def test_outcomes_reach_the_commands_they_belong_to(virtual: Virtual) -> None:
+    """Batches that share an entry, or span two, get each command's outcome once and in order."""
+
+    async def work() -> None:
+        bench = Bench()
+        sizes = [number % 200 + 2 for number in range(300)]
+        for start in range(0, 300, 30):
+            bench.add(*[b"x" * size for size in sizes[start : start + 30]])
+        await ticks()
+        bench.proposer.applied([bench.engine.applied(1), bench.engine.applied(2)], Position(2, 1))
+        assert [end.revision for _place, end in sorted(bench.sink.ends.items())] == sizes  # type: ignore[union-attr]
+        assert bench.proposer.waiting_commands == 0
+
+    virtual(work())
+
+
+def test_a_full_queue_refuses_at_once(virtual: Virtual) -> None:
+    """A command beyond the limit of commands or bytes is refused as not applied; those that fit are accepted."""
+
+    async def work() -> None:
+        bench = Bench(queue_commands=3)
+        bench.add(b"aa", b"bb", b"cc", b"dd")
+        error = bench.sink.ends[3]
+        assert isinstance(error, Overloaded)
+        assert error.outcome == "not_applied"
+        await ticks()
+        assert bench.engine.commands == [[b"aa", b"bb", b"cc"]]
+        bench.proposer.applied([bench.engine.applied(1)], Position(1, 1))
+        bench.add(b"ee")
+        assert 4 not in bench.sink.ends
+        bench = Bench(queue_bytes=100)
+        bench.add(b"x" * 60, b"x" * 60)
+        assert isinstance(bench.sink.ends[1], Overloaded)
+        assert 0 not in bench.sink.ends
+
+    virtual(work())
+
+
+def test_an_entry_of_an_earlier_life_resolves_nobody(virtual: Virtual) -> None:
+    """Sequence numbers begin again at each start, so an outcome counts only for its own incarnation."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.engine.answer = lambda _index: None
+        bench.add(b"aa")
+        await ticks()
+        ghost = bench.engine.applied(1)._replace(proposal=ProposalId("node1", 41, 1))
+        bench.proposer.applied([ghost], Position(1, 1))
+        other = bench.engine.applied(1)._replace(proposal=ProposalId("node2", 42, 1))
+        bench.proposer.applied([other], Position(2, 1))
+        assert bench.sink.ends == {}
+        bench.proposer.applied([bench.engine.applied(1)], Position(3, 1))
+        assert isinstance(bench.sink.ends[0], Outcome)
+
+    virtual(work())
+
+
+@pytest.mark.parametrize("error", [NotApplied("a bad entry", retryable=False), NoSpace("node2 is full")])
+def test_what_the_engine_refused_was_not_applied(virtual: Virtual, error: NotApplied) -> None:
+    """An engine's NotApplied reaches every command of the entry unchanged."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.engine.answer = lambda _index: error
+        bench.add(b"aa", b"bb")
+        await ticks()
+        assert list(bench.sink.ends.values()) == [error] * 2
+        assert bench.proposer.waiting_commands == 0
+
+    virtual(work())
+
+
+def test_writes_wait_while_another_is_elected(virtual: Virtual) -> None:
+    """Commands that the engine certainly refused are submitted again, in the same order, and applied once."""
+
+    async def work() -> None:
+        bench = Bench(window=1)
+        bench.engine.answer = lambda index: Unavailable("no leader") if index <= 3 else Position(index, 1)
+        bench.add(b"aa", b"bb", weights=[2, 1])
+        await ticks()
+        bench.add(b"cc")
+        while len(bench.engine.commands) < 4:
+            assert bench.proposer.waiting_commands == 3
+            await asyncio.sleep(0.01)
+        assert bench.engine.commands == [[b"aa", b"bb"], *[[b"aa", b"bb", b"cc"]] * 3]
+        bench.proposer.applied([bench.engine.applied(4)], Position(4, 1))
+        assert bench.sink.ends == dict.fromkeys(range(3), Outcome(0, 2))
+        assert bench.proposer.waiting_commands == 0
+
+    virtual(work())
+
+
+def test_writes_wait_for_another_leader_no_longer_than_asked(virtual: Virtual) -> None:
+    """Each write ends at its own deadline with the engine's reason, or at once if the node stops."""
+
+    async def work() -> None:
+        bench = Bench()
+        error = Unavailable("no leader")
+        bench.engine.answer = lambda _index: error
+        bench.add(b"aa", timeout_s=1.0)
+        bench.add(b"bb", timeout_s=2.0)
+        bench.add(b"cc", timeout_s=9.0)
+        for ended in (0, 1, 2):
+            await asyncio.sleep(0.5)
+            assert bench.sink.ends == dict.fromkeys(range(ended), error)
+            await asyncio.sleep(0.5)
+        await bench.proposer.drain(1.0)
+        assert bench.sink.ends[2] == error
+        assert asyncio.get_running_loop().time() < 3.1
+
+    virtual(work())
+
+
+def test_an_engine_that_waits_for_a_leader_to_the_end_is_heard(virtual: Virtual) -> None:
+    """The engine's `not_applied` arrives before the deadline, at which the outcome would be unknown."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.engine.is_patient = True
+        error = Unavailable("no leader")
+        bench.engine.answer = lambda _index: error
+        bench.add(b"aa")
+        await asyncio.sleep(6.0)
+        assert bench.sink.ends == {0: error}
+
+    virtual(work())
+
+
+def test_an_entry_that_took_a_lost_one_s_place_does_not_hide_it(virtual: Virtual) -> None:
+    """The next leader may place another write at that index before the loss of the first is known."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.engine.answer = lambda index: Position(11, index) if index < 3 else None
+        bench.add(b"aa")
+        await ticks()
+        bench.add(b"bb")
+        await ticks()
+        bench.proposer.applied([], Position(10, 2))
+        await asyncio.sleep(1.0)
+        assert bench.engine.commands == [[b"aa"], [b"bb"], [b"aa"]]
+
+    virtual(work())
+
+
+def test_lost_entries_keep_their_order(virtual: Virtual) -> None:
+    """Several entries that were on their way to a dead leader are resent in order."""
+
+    async def work() -> None:
+        bench = Bench()
+        for command in (b"aa", b"bb", b"cc"):
+            bench.add(command)
+            await ticks()
+        assert bench.engine.commands == [[b"aa"], [b"bb"], [b"cc"]]
+        bench.proposer.applied([], Position(9, 2))
+        bench.engine.answer = lambda _index: None
+        await asyncio.sleep(1.0)
+        assert bench.engine.commands[3:] == [[b"aa", b"bb", b"cc"]]
+
+    virtual(work())
+
+
+async def assert_proposed_again(bench: Bench, *commands: bytes) -> None:
+    await asyncio.sleep(1.0)
+    assert not bench.sink.ends
+    assert bench.engine.commands[-1] == [*commands]
+
+
+def test_another_entry_at_its_index_means_not_applied(virtual: Virtual) -> None:
+    """If another entry, or none, is applied at the entry's index, the entry will never be applied."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.add(b"aa")
+        await ticks()
+        bench.proposer.applied([Applied(ProposalId("node2", 7, 1), [Outcome(0, 1)])], Position(1, 2))
+        bench.engine.answer = lambda index: Position(index, 2)
+        await assert_proposed_again(bench, b"aa")
+        bench.proposer.applied([], Position(2, 2))  # `advance` passed it
+        await assert_proposed_again(bench, b"aa")
+        assert len(bench.engine.commands) == 3
+
+    virtual(work())
+
+
+def test_a_later_term_ends_what_was_placed_in_an_earlier_one(virtual: Virtual) -> None:
+    """The new leader's log may never reach the entry's index, so the proposer does not wait for it. It does not
+    matter whether the position is known before or after."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.engine.answer = lambda index: Position(10 + index, 1 if index < 3 else 2)
+        bench.add(b"aa")
+        await ticks()
+        bench.proposer.applied([], Position(5, 1))
+        assert len(bench.engine.commands) == 1
+        bench.proposer.applied([], Position(6, 2))
+        await assert_proposed_again(bench, b"aa")
+        assert len(bench.engine.commands) == 3
+
+    virtual(work())
+
+
+def test_an_index_that_was_passed_already_means_not_applied(virtual: Virtual) -> None:
+    """The engine may report an entry's position only after another entry was applied there."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.proposer.applied([], Position(10, 1))
+        bench.engine.answer = lambda index: Position(9 + index, 1)
+        bench.add(b"aa")
+        await assert_proposed_again(bench, b"aa")
+        assert len(bench.engine.commands) == 2
+
+    virtual(work())
+
+
+def test_an_unknown_outcome_is_still_told_by_apply(virtual: Virtual) -> None:
+    """The engine lost track of the entry, but apply sees it before the deadline, so the outcome is known."""
+
+    async def work() -> None:
+        bench = Bench(window=1)
+        bench.engine.answer = lambda index: OutcomeUnknown("leadership lost") if index == 1 else None
+        bench.add(b"aa")
+        await ticks()
+        bench.add(b"bb")
+        await ticks()
+        assert bench.engine.commands == [[b"aa"], [b"bb"]], "a lost entry must not block the window"
+        bench.proposer.applied([bench.engine.applied(1)], Position(5, 1))
+        assert isinstance(bench.sink.ends[0], Outcome)
+
+    virtual(work())
+
+
+def test_nothing_is_proposed_after_its_deadline(virtual: Virtual) -> None:
+    """This holds even if the node was paused at the deadline: the client may have written a newer value elsewhere."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.add(b"queued")
+        bench.suspended_s = 60.0
+        bench.add(b"read late", timeout_s=-50.0)
+        bench.add(b"new")
+        await ticks()
+        assert bench.engine.commands == [[b"new"]]
+        assert {type(bench.sink.ends[number]) for number in (0, 1)} == {Unavailable}
+
+    virtual(work())
+
+
+def test_the_deadline_ends_a_wait_truthfully(virtual: Virtual) -> None:
+    """A command in flight is unknown, and one never submitted is not applied. Others in its entry keep waiting."""
+
+    async def work() -> None:
+        bench = Bench(window=1)
+        bench.engine.answer = lambda _index: None
+        bench.add(b"aa", timeout_s=1.0)
+        bench.add(b"bbb", timeout_s=9.0)
+        await ticks()
+        bench.add(b"cc", timeout_s=2.0)
+        await asyncio.sleep(3.0)
+        assert isinstance(bench.sink.ends[0], OutcomeUnknown)
+        assert isinstance(bench.sink.ends[2], Unavailable)
+        assert 1 not in bench.sink.ends
+        bench.proposer.applied([bench.engine.applied(1)], Position(1, 1))
+        assert bench.sink.ends[1] == Outcome(0, 3)
+        assert bench.proposer.waiting_commands == 0
+
+    virtual(work())
+
+
+def test_an_entry_nobody_waits_for_frees_its_place(virtual: Virtual) -> None:
+    """After the last deadline of an entry the window has room again."""
+
+    async def work() -> None:
+        bench = Bench(window=1)
+        bench.engine.answer = lambda _index: None
+        bench.add(b"aa", timeout_s=1.0)
+        await ticks()
+        bench.add(b"bb", timeout_s=9.0)
+        await asyncio.sleep(2.0)
+        assert bench.engine.commands == [[b"aa"], [b"bb"]]
+
+    virtual(work())
+
+
+def test_one_timer_serves_all_deadlines(virtual: Virtual) -> None:
+    """Each command's deadline holds to the resolution of the sweep, in any order of arrival."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.engine.answer = lambda _index: None
+        for timeout_s in (3.0, 1.0, 2.0):
+            bench.add(b"xx", timeout_s=timeout_s)
+        await asyncio.sleep(0.5)
+        for ended in ([], [1], [1, 2], [0, 1, 2]):
+            assert sorted(bench.sink.ends) == ended
+            await asyncio.sleep(1.0)
+
+    virtual(work())
+
+
+def test_below_an_installed_stream_the_outcome_is_unknown_at_once(virtual: Virtual) -> None:
+    """The stream may or may not contain the entry, and waiting for the deadline would reveal nothing more."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.add(b"aa")
+        await ticks()
+        bench.add(b"bb")
+        await ticks()
+        bench.proposer.restored(Position(1, 1))
+        assert isinstance(bench.sink.ends[0], OutcomeUnknown)
+        assert 1 not in bench.sink.ends
+        bench.engine.answer = lambda _index: Position(4, 1)
+        bench.engine.is_patient = True
+        bench.add(b"cc", timeout_s=2.0)
+        await ticks()
+        bench.proposer.restored(Position(5, 1))
+        assert 2 not in bench.sink.ends
+        await asyncio.sleep(1.99)
+        assert isinstance(bench.sink.ends[2], OutcomeUnknown), "its place is told only after the stream came"
+
+    virtual(work())
+
+
+class TestNobodyAnswered:
+    """The leader does not answer, so the engine knows only the term in which the entry may enter the log."""
+
+    def test_it_comes(self, virtual: Virtual) -> None:
+        """The leader replicated the entry before it died, and the next one commits it, however late."""
+
+        async def work() -> None:
+            bench = Bench()
+            bench.engine.answer = lambda _index: Position(0, 1)
+            bench.add(b"aa")
+            await ticks()
+            bench.proposer.term_changed()
+            bench.proposer.applied([], Position(8, 1))
+            await asyncio.sleep(4.0)
+            bench.proposer.applied([bench.engine.applied(1)], Position(10, 3))
+            assert bench.sink.ends == {0: Outcome(0, 2)}
+            assert len(bench.engine.commands) == 1
+
+        virtual(work())
+
+    def test_it_is_lost(self, virtual: Virtual) -> None:
+        """The entry is lost once any entry of a later term is applied; a new term alone proves nothing."""
+
+        async def work() -> None:
+            bench = Bench()
+            bench.engine.answer = lambda index: Position(0, 1) if index <= 2 else None
+            for command in (b"aa", b"bb"):
+                bench.add(command)
+                await ticks()
+            bench.proposer.applied([], Position(9, 1))
+            bench.proposer.term_changed()
+            await asyncio.sleep(1.0)
+            assert bench.engine.commands == [[b"aa"], [b"bb"]]
+            bench.proposer.applied([], Position(10, 2))
+            await assert_proposed_again(bench, b"aa", b"bb")
+
+        virtual(work())
+
+    def test_a_stream_hides_it(self, virtual: Virtual) -> None:
+        """Only a stream that came after the entry was submitted can contain it."""
+
+        async def work() -> None:
+            bench = Bench()
+            bench.engine.answer = lambda _index: Position(0, 1)
+            bench.add(b"aa")
+            await ticks()
+            bench.proposer.restored(Position(7, 1))
+            bench.add(b"bb")
+            await ticks()
+            assert not bench.sink.ends, "both may still come"
+            bench.engine.answer = lambda _index: None
+            bench.proposer.applied([], Position(8, 2))
+            assert isinstance(bench.sink.ends.pop(0), OutcomeUnknown)
+            await assert_proposed_again(bench, b"bb")
+
+        virtual(work())
+
+    def test_nothing_waits_behind_it(self, virtual: Virtual) -> None:
+        """The window is free for others at once."""
+
+        async def work() -> None:
+            bench = Bench(window=1)
+            bench.engine.answer = lambda _index: Position(0, 1)
+            bench.add(b"aa")
+            await ticks()
+            bench.add(b"bb")
+            await ticks()
+            assert bench.engine.commands == [[b"aa"], [b"bb"]]
+
+        virtual(work())
+
+
+def test_a_new_term_frees_the_window(virtual: Virtual) -> None:
+    """Entries of a term that ended may never come; new commands do not wait behind them."""
+
+    async def work() -> None:
+        bench = Bench(window=1)
+        bench.add(b"aa")
+        await ticks()
+        bench.add(b"bb")
+        await ticks()
+        assert bench.engine.commands == [[b"aa"]]
+        bench.proposer.term_changed()
+        await ticks()
+        assert bench.engine.commands == [[b"aa"], [b"bb"]]
+
+    virtual(work())
+
+
+def test_stop_ends_every_wait(virtual: Virtual) -> None:
+    """At a stop, commands in flight are unknown, and queued or new ones are not applied."""
+
+    async def work() -> None:
+        bench = Bench(window=1)
+        bench.add(b"aa")
+        await ticks()
+        bench.add(b"bb")
+        await bench.proposer.stop()
+        bench.add(b"cc")
+        assert [type(bench.sink.ends[place]) for place in range(3)] == [OutcomeUnknown, Unavailable, Unavailable]
+
+    virtual(work())
+
+
+def test_drain_waits_for_what_is_under_way_and_takes_no_more(virtual: Virtual) -> None:
+    """A clean stop first lets every accepted command finish."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.add(b"aa")
+        await ticks()
+        drained = asyncio.ensure_future(bench.proposer.drain(5.0))
+        await ticks()
+        bench.add(b"bb")
+        assert isinstance(bench.sink.ends[1], Unavailable)
+        assert not drained.done()
+        bench.proposer.applied([bench.engine.applied(1)], Position(1, 1))
+        await drained
+        assert asyncio.get_running_loop().time() == 0.0
+
+    virtual(work())
+
+
+def test_nothing_is_proposed_before_genesis(virtual: Virtual) -> None:
+    """Commands wait until the store has a history. Genesis overtakes them, with the new history's id."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.proposer.set_history(b"")
+        bench.add(b"aa")
+        await ticks()
+        outcome = bench.proposer.begin_history(b"genesis", b"n" * 16, 5.0)
+        await ticks()
+        assert bench.engine.commands == [[b"genesis"]]
+        assert bench.engine.entries[0].history_id == b"n" * 16
+        bench.proposer.set_history(b"n" * 16)
+        bench.proposer.applied([bench.engine.applied(1)], Position(1, 1))
+        assert (await outcome).revision == 7
+        await ticks()
+        assert bench.engine.commands[1:] == [[b"aa"]]
+
+    virtual(work())
+
+
+def test_a_bug_in_the_engine_is_told(virtual: Virtual) -> None:
+    """Any other exception from `submit` stops the node; the outcome stays open until the deadline."""
+
+    async def work() -> None:
+        bench = Bench()
+        bench.engine.answer = lambda _index: KeyError("oops")
+        bench.add(b"aa", timeout_s=1.0)
+        await ticks()
+        assert "oops" in bench.bugs[0]
+        assert bench.sink.ends == {}
+        await asyncio.sleep(2.0)
+        assert isinstance(bench.sink.ends[0], OutcomeUnknown)
+
+    virtual(work())
+
+
+@pytest.mark.parametrize("commands", [1, 256])
+def test_the_nodes_own_commands_pass_a_full_queue(virtual: Virtual, commands: int) -> None:
+    """Ticks, reports and compaction must go through under load, or the load would never end."""
+
+    async def work() -> None:
+        bench = Bench(queue_commands=commands)
+        bench.add(*[b"xx"] * commands)
+        outcome = bench.proposer.propose(b"\x93\x04\xc0\x01", 5.0)
+        await ticks()
+        bench.proposer.applied(
+            [bench.engine.applied(n) for n in range(1, len(bench.engine.entries) + 1)], Position(9, 1)
+        )
+        assert (await outcome).revision == 4
+
+    virtual(work())

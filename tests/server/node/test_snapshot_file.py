@@ -1,0 +1,297 @@
+"""Streams on their way out and in: stream files, pinned and spooled snapshots."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import threading
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any
+
+import pytest
+from raftkv_storage_memory.memory_storage import MemoryStorage
+
+from raftkv_core.errors import StorageDamaged, StorageError, StorageFull
+from raftkv_core.interfaces.consensus import Position
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server.fsm.snapshots.snapshot import read_header
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.fsm.storage import reads
+from raftkv_server.fsm.storage.meta import read_meta
+from raftkv_server.node.storage.snapshot_file import StreamFile
+from raftkv_server.node.storage.snapshot_sender import OutgoingStream
+
+Run = Callable[[Coroutine[Any, Any, Any]], Any]
+
+
+def commit(machine: StateMachine) -> None:
+    generation = machine.begin_commit()
+    assert generation is not None
+    machine.write_commit(generation, sync=False)
+    machine.end_commit(generation, synced=False)
+
+
+@pytest.fixture
+def filled(machine: StateMachine, tape: Any) -> StateMachine:
+    """About 5 MiB of rows, committed."""
+    machine.apply(1, [tape.put(b"key%d" % number, bytes(50_000)) for number in range(100)])
+    commit(machine)
+    return machine
+
+
+def test_a_stream_file_brings_the_whole_state_back(
+    filled: StateMachine, storage: MemoryStorage, tmp_path: Path
+) -> None:
+    """Loading the file into an empty storage gives the same position, digest and rows."""
+    assert StreamFile(tmp_path, storage).write() == filled.visible
+    other = MemoryStorage(Path(), None)
+    assert StreamFile(tmp_path, other).load() == filled.visible
+    with other.read() as txn:
+        assert read_meta(txn).digest == filled.digest
+        assert reads.get(txn, b"key7") is not None
+
+
+def test_without_a_file_a_start_begins_at_nothing(storage: MemoryStorage, tmp_path: Path) -> None:
+    """The log then replays everything. An unfinished file is discarded."""
+    unfinished = tmp_path / "state.stream.new"
+    unfinished.write_bytes(b"half")
+    assert StreamFile(tmp_path, storage).load() == Position(0, 0)
+    assert not unfinished.exists()
+
+
+def test_a_damaged_file_is_refused_by_name(filled: StateMachine, storage: MemoryStorage, tmp_path: Path) -> None:
+    """The log was trimmed in reliance on the file, so a start without it would lose data silently."""
+    StreamFile(tmp_path, storage).write()
+    path = tmp_path / "state.stream"
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 1
+    path.write_bytes(data)
+    with pytest.raises(StorageDamaged, match=r"state\.stream"):
+        StreamFile(tmp_path, MemoryStorage(Path(), None)).load()
+
+
+def test_a_file_is_due_after_so_many_log_bytes_or_as_many_as_the_state_has(
+    filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So a large state is not written again and again for a little log."""
+    monkeypatch.setattr("raftkv_server.node.storage.snapshot_file.EVERY_LOG_BYTES", 1_000)
+    keeper = StreamFile(tmp_path, storage)
+    assert not keeper.due(999)
+    assert keeper.due(1_000)
+    keeper.write()
+    assert not keeper.due(1_000_000)
+    assert keeper.due(6_000_000)
+    again = StreamFile(tmp_path, MemoryStorage(Path(), None))
+    again.load()
+    assert not again.due(1_000_000), "a start remembers how large it was"
+
+
+def test_while_space_is_low_a_file_is_due_when_it_gives_something_back(
+    filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The gain is the log since the last file, plus the amount by which the state shrank. A small gain causes no
+    write.
+    """
+    monkeypatch.setattr("raftkv_server.node.storage.snapshot_file.GIVES_BACK_BYTES", 1 << 20)
+    keeper = StreamFile(tmp_path, storage)
+    keeper.pressed = True
+    assert keeper.needed_bytes() > 5_000_000
+    assert not keeper.due(keeper.needed_bytes())
+    assert keeper.due(keeper.needed_bytes() + (1 << 20))
+    keeper.write()
+    assert not keeper.due((1 << 20) - 1)
+    assert keeper.due(1 << 20)
+
+
+def test_without_room_the_old_file_stays(
+    filled: StateMachine, storage: MemoryStorage, tmp_path: Path, tape: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No partial file uses up the remaining room."""
+    keeper = StreamFile(tmp_path, storage)
+    kept = keeper.write()
+    filled.apply(tape.index, [tape.put(b"later")])
+    commit(filled)
+
+    def no_room(*_: object) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(os, "posix_fallocate", no_room)
+    with pytest.raises(StorageFull, match="free some space"):
+        keeper.write()
+    assert [path.name for path in tmp_path.iterdir()] == ["state.stream"]
+    assert StreamFile(tmp_path, MemoryStorage(Path(), None)).load() == kept
+
+
+async def collect(stream: OutgoingStream) -> bytes:
+    return b"".join([chunk async for chunk in stream.chunks()])
+
+
+def test_an_outgoing_stream_has_the_length_it_announced(
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path
+) -> None:
+    """Label and length are known before the first byte, and are correct."""
+
+    async def work() -> None:
+        stream = await OutgoingStream.begin(storage.read, tmp_path, 60.0)
+        data = await collect(stream)
+        await stream.close()
+        assert stream.label == filled.visible
+        assert len(data) == stream.length_bytes == read_header(data).length_bytes
+        assert not stream.spooled
+
+    run(work())
+
+
+def test_a_snapshot_does_not_see_later_commits(
+    run: Run, filled: StateMachine, storage: MemoryStorage, tape: Any, tmp_path: Path
+) -> None:
+    """The stream shows a single moment, however long reading it takes."""
+
+    async def work() -> None:
+        stream = await OutgoingStream.begin(storage.read, tmp_path, 60.0)
+        filled.apply(tape.index, [tape.put(b"later")])
+        commit(filled)
+        data = await collect(stream)
+        await stream.close()
+        assert len(data) == stream.length_bytes
+        assert b"later" not in data
+
+    run(work())
+
+
+class Pins:
+    """Hands out read transactions and counts those that are open."""
+
+    def __init__(self, storage: MemoryStorage) -> None:
+        self._storage = storage
+
+    @property
+    def open(self) -> int:
+        return int(self._storage.figures()["snapshots_open"])
+
+    def read(self) -> ReadTransaction:
+        return self._storage.read()
+
+
+def test_a_slow_receiver_is_served_from_a_spool_file(
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, eventually: Any
+) -> None:
+    """The pin ends at its time limit, and the stream stays complete."""
+
+    async def work() -> None:
+        pins = Pins(storage)
+        before = pins.open
+        stream = await OutgoingStream.begin(pins.read, tmp_path, 0.0)
+        await eventually(lambda: pins.open == before)
+        data = await collect(stream)
+        await stream.close()
+        assert stream.spooled
+        assert len(data) == stream.length_bytes
+        assert os.listdir(tmp_path) == [], "the spool file has no name"  # noqa: PTH208
+
+    run(work())
+
+
+def test_a_slow_receiver_takes_no_room_that_is_needed(
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, eventually: Any
+) -> None:
+    """The stream ends instead, and says why."""
+
+    async def work() -> None:
+        pins = Pins(storage)
+        before = pins.open
+        stream = await OutgoingStream.begin(pins.read, tmp_path, 0.0, 1 << 60)
+        await eventually(lambda: pins.open == before)
+        with pytest.raises(StorageError, match="receiver was too slow, and there is no room"):
+            await collect(stream)
+        await stream.close()
+        assert not stream.spooled
+
+    run(work())
+
+
+def test_two_slow_receivers_do_not_share_one_room(
+    run: Run,
+    filled: StateMachine,
+    storage: MemoryStorage,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    eventually: Any,
+) -> None:
+    """Space that the first stream's file will take does not count as free for the second."""
+    taken, take = [], os.posix_fallocate
+
+    def noted(descriptor: int, offset: int, length: int) -> None:
+        take(descriptor, offset, length)
+        taken.append(length)
+
+    monkeypatch.setattr(os, "posix_fallocate", noted)
+    monkeypatch.setattr(
+        "raftkv_server.node.storage.snapshot_sender.free_bytes", lambda _directory: 5_000_000 - sum(taken)
+    )
+
+    async def work() -> None:
+        pins = Pins(storage)
+        before = pins.open
+        streams = []
+        for _ in range(2):
+            streams.append(await OutgoingStream.begin(pins.read, tmp_path, 0.0))
+            await eventually(lambda: pins.open == before)
+        first, second = streams
+        with pytest.raises(StorageError, match="there is no room"):
+            await collect(second)
+        assert len(await collect(first)) == first.length_bytes
+        await first.close()
+        await second.close()
+
+    run(work())
+
+
+def test_closing_early_releases_the_pin(
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path
+) -> None:
+    """A receiver that goes away leaves nothing behind."""
+
+    async def work() -> None:
+        pins = Pins(storage)
+        before = pins.open
+        stream = await OutgoingStream.begin(pins.read, tmp_path, 60.0)
+        async for _chunk in stream.chunks():
+            break
+        await stream.close()
+        assert pins.open == before
+
+    run(work())
+
+
+def test_a_receiver_that_is_gone_before_the_beginning_leaves_nothing(
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, eventually: Any
+) -> None:
+    """It leaves no pin and no thread, and does not spool the whole store needlessly."""
+
+    async def work() -> None:
+        pins = Pins(storage)
+        open_before, threads = pins.open, set(threading.enumerate())
+        beginning = asyncio.ensure_future(OutgoingStream.begin(pins.read, tmp_path, 0.0))
+        await asyncio.sleep(0)
+        beginning.cancel()
+        await asyncio.gather(beginning, return_exceptions=True)
+        await eventually(lambda: set(threading.enumerate()) <= threads)
+        assert pins.open == open_before
+
+    run(work())
+
+
+def test_a_store_that_cannot_be_read_is_an_error(run: Run, tmp_path: Path) -> None:
+    """The error comes at the start, instead of a stream that never ends."""
+
+    def read() -> ReadTransaction:
+        raise StorageError("closed")
+
+    async def work() -> None:
+        with pytest.raises(StorageError, match="closed"):
+            await OutgoingStream.begin(read, tmp_path, 60.0)
+
+    run(work())

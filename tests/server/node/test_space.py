@@ -1,0 +1,427 @@
+"""Tests what happens when space runs out."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgpack
+import pytest
+from raftkv_storage_memory.memory_storage import MemoryStorage
+
+from raftkv_core import commands
+from raftkv_core._util.files import free_bytes
+from raftkv_core.commands import Op, Outcome
+from raftkv_core.config import LimitSettings
+from raftkv_core.errors import Unavailable
+from raftkv_core.interfaces.storage import Space
+from raftkv_core.limits import COMMAND_BYTES_MAX
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.node.storage.space import AWAY_POLLS, CLAIMS_MORE, SpaceWatch, buffered, low_bytes_of, queued
+from raftkv_server.node.writes.formats import check_format
+
+Virtual = Callable[[Any], Any]
+
+
+class Store(MemoryStorage):
+    free = 10_000
+    limit = 0
+
+    def space(self) -> Space:
+        return Space(used_bytes=1, free_bytes=self.free, limit_bytes=self.limit)
+
+
+class Bench:
+    def __init__(self, tape: Any, logger: Any, *, low_bytes: int = 1_000) -> None:
+        self.tape = tape
+        self.storage = Store(Path(), None)
+        self.machine = StateMachine(self.storage)
+        self.machine.apply(0, [tape.genesis()])
+        self.proposed: list[tuple[bytes, asyncio.Future[Outcome]]] = []
+        self.disk_free = 1 << 30
+        self.committer = SimpleNamespace(logged_bytes=0, look_at_bytes=0)
+        self.members = ["node1", "node2"]
+        self.away: list[str] = []
+        self.space = SpaceWatch(
+            self.machine,
+            self.storage,
+            self.propose,
+            node_id="node1",
+            members=lambda: self.members,
+            away=lambda: self.away,
+            directories=[Path("log")],
+            low_bytes=low_bytes,
+            store_low_bytes=low_bytes,
+            logger=logger,
+            free=lambda _directory: self.disk_free,
+            committer=self.committer,
+        )
+
+    def propose(self, command: bytes, timeout_s: float) -> asyncio.Future[Outcome]:
+        future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        self.proposed.append((command, future))
+        return future
+
+    async def apply(self) -> list[list[Any]]:
+        """Apply the proposed commands and return them."""
+        proposed, self.proposed = self.proposed, []
+        for command, future in proposed:
+            result = self.machine.apply(self.tape.index, [self.tape.entry(command)])
+            future.set_result(result[0].outcomes[0])
+        await asyncio.sleep(0)
+        return [msgpack.unpackb(command) for command, _future in proposed]
+
+
+def test_a_member_reports_itself_once_and_then_when_it_changes(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """A member first reports its formats, and then each time it crosses the space threshold in either direction."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.space.poll()
+        bench.space.poll()
+        assert await bench.apply() == [[Op.REPORT, None, "node1", [1, 3, 4, 5], False, False]]
+        bench.space.poll()
+        assert bench.proposed == []
+        bench.storage.free = 999
+        bench.space.poll()
+        assert await bench.apply() == [[Op.REPORT, None, "node1", [1, 3, 4, 5], True, False]]
+        assert logger.said("space is low")
+        bench.storage.free = 1_050
+        bench.space.poll()
+        assert bench.proposed == [], "a little above the threshold it would cross it all the time"
+        bench.storage.free = 2_000
+        bench.space.poll()
+        assert await bench.apply() == [[Op.REPORT, None, "node1", [1, 3, 4, 5], False, False]]
+
+    virtual(work())
+
+
+def test_while_space_is_low_so_many_more_locks_are_taken(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """These locks fit into the reserves. Locks that were already held do not count."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        state = bench.machine.state
+        state.leases = 5_000
+        bench.space.poll()
+        bench.storage.free = 10
+        bench.space.poll()
+        await bench.apply()
+        bench.space.poll()
+        await bench.apply()
+        bench.space.poll()
+        state.leases += CLAIMS_MORE - 1
+        bench.space.poll()
+        assert bench.space.takes_claims()
+        state.leases += 1
+        assert not bench.space.takes_claims()
+        state.leases -= 1
+        state.live_bytes += 5 << 20
+        assert not bench.space.takes_claims(), "many claims on few leases"
+
+    virtual(work())
+
+
+def test_a_node_that_starts_full_takes_locks_after_its_replay(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """The leases and keys in its log are not additional ones."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.storage.free = 10
+        bench.space.measure()
+        bench.machine.state.leases += CLAIMS_MORE
+        bench.machine.state.live_bytes += 5 << 20
+        bench.space.look()
+        await bench.apply()
+        bench.space.look()
+        assert bench.space.growth_refused()
+        assert bench.space.takes_claims()
+
+    virtual(work())
+
+
+def test_a_fast_writer_is_noticed_between_two_polls(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """Space is checked after an eighth of the threshold was written. A check after each entry would cost time."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.space.poll()
+        bench.storage.free = 10
+        bench.committer.logged_bytes = 124
+        bench.space.look()
+        assert not bench.space.low
+        bench.committer.logged_bytes = 125
+        bench.space.look()
+        assert bench.space.low
+
+    virtual(work())
+
+
+def test_without_a_threshold_nobody_looks_between_two_polls(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """`space_low_bytes = 0` refuses nothing, and no write pays for a check of the disk."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger, low_bytes=0)
+        bench.space.poll()
+        await bench.apply()
+        bench.storage.free = 10
+        bench.committer.logged_bytes = 1 << 40
+        bench.space.look()
+        assert (bench.space.low, bench.space.free_bytes) == (False, 10_000), "as of the last poll"
+        assert bench.committer.look_at_bytes > 1 << 40
+
+    virtual(work())
+
+
+def test_a_sealed_store_is_left_alone(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """Reports and compactions would be refused and retried forever, compactions without any pause."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.space.led(True)
+        bench.machine.apply(tape.index, [tape.put()])
+        bench.machine.apply(tape.index, [tape.entry(commands.seal(b"n" * 16))])
+        bench.storage.free = 10
+        bench.space.poll()
+        bench.space.compact()
+        assert (bench.space.low, bench.proposed) == (True, [])
+
+    virtual(work())
+
+
+def test_a_report_that_failed_is_made_again(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """The other members need the report, so it is proposed until the members table shows it."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.space.poll()
+        bench.proposed.pop()[1].set_exception(Unavailable("no leader"))
+        await asyncio.sleep(0)
+        bench.space.poll()
+        assert len(bench.proposed) == 1
+
+    virtual(work())
+
+
+def test_the_logs_file_system_counts_too(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """The smaller amount of free space counts."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.disk_free = 10
+        bench.space.measure()
+        assert (bench.space.low, bench.space.free_bytes) == (True, 10)
+
+    virtual(work())
+
+
+def test_growth_is_refused_while_any_member_is_low(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """The low member refuses at once, before its report is applied. The others refuse once they have the report."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.space.measure()
+        assert bench.space.growth_refused() is None
+        bench.storage.free = 5
+        bench.space.measure()
+        why = bench.space.growth_refused() or ""
+        assert "node1 has only 5 bytes of free space, 1120 less" in why
+        assert "delete" not in why, "there is nothing yet"
+        bench.storage.free = 5_000
+        bench.space.measure()
+        entry = bench.tape.entry(commands.report("node2", [1], low_space=True))
+        bench.machine.apply(1, [entry])
+        assert "node2 is low" in (bench.space.growth_refused() or "")
+        bench.members.remove("node2")
+        assert bench.space.growth_refused() is None, "it went without taking it back"
+
+    virtual(work())
+
+
+def test_a_low_member_that_stays_away_holds_up_growth_no_more(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """Nor does it block requests of newer releases: the formats that it reported stay."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.space.poll()
+        await bench.apply()
+        bench.machine.apply(tape.index, [tape.entry(commands.report("node2", [1, 3], low_space=True))])
+        bench.away = ["node2"]
+        for _ in range(2 * AWAY_POLLS):
+            bench.space.poll()
+        assert bench.proposed == [], "this node does not lead"
+        bench.space.led(True)
+        for _ in range(AWAY_POLLS - 1):
+            bench.space.poll()
+        bench.away = []
+        bench.space.poll()
+        bench.away = ["node2"]
+        for _ in range(AWAY_POLLS - 1):
+            bench.space.poll()
+        assert bench.proposed == [], "it was back meanwhile"
+        assert "node2 is low" in (bench.space.growth_refused() or "")
+        bench.space.poll()
+        assert await bench.apply() == [[Op.REPORT, None, "node2", [1, 3], False, False]]
+        assert bench.space.growth_refused() is None
+        check_format(bench.machine, lambda: bench.members, 3)
+
+    virtual(work())
+
+
+def test_a_low_member_that_returns_says_so_again(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """The leader's report for it during its absence is out of date."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.storage.free = 5
+        bench.space.poll()
+        await bench.apply()
+        bench.machine.apply(tape.index, [tape.entry(commands.report("node1", [1, 3, 4, 5], low_space=False))])
+        bench.space.report()
+        assert await bench.apply() == [[Op.REPORT, None, "node1", [1, 3, 4, 5], True, False]]
+
+    virtual(work())
+
+
+def test_the_leader_compacts_while_growth_is_refused(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """Deleted values stay in history, so the leader compacts up to the newest revision after each delete."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.machine.apply(1, [tape.put()])
+        bench.storage.free = 5
+        bench.space.poll()
+        await bench.apply()
+        assert bench.machine.compacted == 0, "this node does not lead"
+        bench.space.led(True)
+        bench.space.poll()
+        assert await bench.apply() == [[Op.COMPACT, None, 1]]
+        bench.space.poll()
+        assert bench.proposed == [], "there is nothing to compact"
+        bench.machine.apply(tape.index, [tape.entry(commands.delete(b"key"))])
+        bench.space.poll()
+        assert await bench.apply() == [[Op.COMPACT, None, 2]]
+        assert bench.machine.compacted == 2
+
+    virtual(work())
+
+
+def test_what_is_removed_while_it_compacts_is_compacted_next(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """Deletes come more than once a second. A compaction follows each at once, one compaction at a time."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.machine.apply(1, [tape.put()])
+        bench.storage.free = 5
+        bench.space.led(True)
+        bench.space.poll()
+        assert [Op.COMPACT, None, 1] in [msgpack.unpackb(command) for command, _future in bench.proposed]
+        bench.machine.apply(tape.index, [tape.entry(commands.delete(b"key"))])
+        bench.space.compact()
+        assert len([command for command, _future in bench.proposed if command[1] == Op.COMPACT]) == 1
+        await bench.apply()
+        assert await bench.apply() == [[Op.COMPACT, None, 2]]
+        assert bench.machine.compacted == 2
+        assert bench.proposed == []
+
+    virtual(work())
+
+
+def test_there_is_no_compaction_while_there_is_space(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """History is kept as the settings say."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.machine.apply(1, [tape.put()])
+        bench.space.led(True)
+        bench.space.poll()
+        await bench.apply()
+        bench.space.poll()
+        assert bench.proposed == []
+
+    virtual(work())
+
+
+def test_nothing_is_reported_before_genesis(virtual: Virtual, storage: MemoryStorage, logger: Any) -> None:
+    """Without a history there is nobody to tell."""
+
+    async def work() -> None:
+        machine = StateMachine(storage)
+        space = SpaceWatch(
+            machine,
+            storage,
+            lambda *_: 1 / 0,
+            node_id="n",
+            members=lambda: ["n"],
+            away=lambda: [],
+            directories=[],
+            low_bytes=0,
+            store_low_bytes=0,
+            free=free_bytes,
+            committer=SimpleNamespace(logged_bytes=0),
+            logger=logger,  # type: ignore[arg-type,return-value]
+        )
+        space.poll()
+
+    virtual(work())
+
+
+def test_free_bytes_are_the_file_systems(tmp_path: Path) -> None:
+    """It counts the bytes that a user may still write, which is more than 0 here."""
+    assert free_bytes(tmp_path) > 0
+
+
+@pytest.mark.parametrize(("files", "free_files", "free"), [(300, 31, 0), (300, 32, 4096), (0, 0, 4096)])
+def test_no_bytes_are_free_where_no_file_can_be_made(
+    monkeypatch: pytest.MonkeyPatch, files: int, free_files: int, free: int
+) -> None:
+    """A disk without free inodes is full. Some file systems have no limit, and report 0."""
+    found = SimpleNamespace(f_bavail=1, f_frsize=4096, f_files=files, f_favail=free_files)
+    monkeypatch.setattr(os, "statvfs", lambda _directory: found)
+    assert free_bytes(Path()) == free
+
+
+@pytest.mark.parametrize(
+    ("buffer_bytes", "space_low_bytes", "expected"),
+    [
+        (64 << 20, 256 << 20, 64 << 20),
+        (64 << 20, 8 << 20, 2 << 20),
+        (8 << 20, 256 << 20, 8 << 20),
+        (64 << 20, 1, 64 << 10),
+        (64 << 20, 0, 64 << 20),
+    ],
+    ids=["defaults", "little room", "small buffer", "hardly any", "no threshold"],
+)
+def test_commits_fit_in_the_room_that_is_left(buffer_bytes: int, space_low_bytes: int, expected: int) -> None:
+    """Writes admitted while space is short take extra room until they are committed. The buffer never
+    shrinks to 0.
+    """
+    assert buffered(LimitSettings(buffer_bytes=buffer_bytes), space_low_bytes) == expected
+
+
+def test_what_waits_fits_in_the_room_that_is_left() -> None:
+    """Every queued command was admitted, so it will be stored. The largest command always fits."""
+    limits = LimitSettings()
+    assert queued(limits, 256 << 20, 1) == limits.queue_bytes == queued(limits, 0, 3)
+    assert queued(limits, 64 << 20, 1) == 2 * queued(limits, 64 << 20, 2) == 16 << 20
+    assert COMMAND_BYTES_MAX < queued(limits, 1 << 20, 3) < 2 * COMMAND_BYTES_MAX
+
+
+def test_a_store_with_a_limit_of_its_own_is_there_to_be_used() -> None:
+    """Three quarters of the store are usable, however small it is compared with the threshold."""
+    storage = Store(Path(), None)
+    for limit_mib, low_mib, expected_mib in (
+        (0, 256, 256),
+        (256, 256, 64),
+        (4096, 256, 256),
+        (256, 1, 8),
+        (24, 256, 8),
+        (8, 256, 4),
+        (256, 0, 0),
+    ):
+        storage.limit = limit_mib << 20
+        assert low_bytes_of(storage, LimitSettings(space_low_bytes=low_mib << 20)) == expected_mib << 20

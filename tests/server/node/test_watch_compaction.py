@@ -1,0 +1,113 @@
+"""Watches on a real node, when changes and a compaction are applied together or reach storage together."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from typing import Any
+
+import pytest
+
+from raftkv_core import commands
+from raftkv_core.errors import Compacted
+from raftkv_core.values import ChangesPage
+from raftkv_server.node.reads import watched
+
+
+class Collected:
+    """Runs a watch from revision 0, and collects its changes as revision and value."""
+
+    def __init__(self, store: Any, key: bytes, *, is_early: bool) -> None:
+        self.changes: list[tuple[int, bytes | None]] = []
+        pages = store.watch(0, start=key, end=key + b"z", is_early=is_early, heartbeat_s=3_600.0)
+        self.task = asyncio.ensure_future(self._collect(pages))
+
+    async def _collect(self, pages: AsyncIterator[ChangesPage]) -> None:
+        async with aclosing(pages):
+            async for page in pages:
+                self.changes += [(each.revision, each.record and each.record.value) for each in page.changes]
+
+
+async def subscribed(store: Any, *keys: bytes, is_early: bool) -> list[Collected]:
+    watches = [Collected(store, key, is_early=is_early) for key in keys]
+    await asyncio.sleep(0)
+    await store.progress()
+    return watches
+
+
+async def in_one_entry(store: Any, *batch: bytes) -> None:
+    assert not any(outcome.status for outcome in await asyncio.gather(*map(store.propose, batch)))
+
+
+@pytest.mark.parametrize("forgetting", [commands.compact(1), commands.settings({"history_revisions": 1})])
+@pytest.mark.parametrize("last", [b"3", None], ids=["put", "delete"])
+def test_an_early_watch_gets_changes_that_are_compacted_at_once(
+    run: Any, connected: Any, eventually: Any, *, forgetting: bytes, last: bytes | None
+) -> None:
+    """Each arrives once, with the value that it wrote, and the watch goes on."""
+
+    async def work() -> None:
+        async with connected() as (_node, store):
+            [watch] = await subscribed(store, b"k", is_early=True)
+            change = commands.put(b"k", last) if last else commands.delete(b"k")
+            await in_one_entry(store, commands.put(b"k", b"1"), forgetting, commands.put(b"other", b""), change)
+            await store.progress()
+            await store.propose(commands.put(b"k", b"4"))
+            await eventually(lambda: len(watch.changes) >= 3)
+            assert watch.changes == [(1, b"1"), (3, last), (4, b"4")]
+            assert watch.task.cancel()
+
+    run(work())
+
+
+@pytest.mark.parametrize("part", ["change", "changed_since", "report"])
+def test_a_fault_in_delivery_is_logged_and_loses_nothing(
+    run: Any, connected: Any, eventually: Any, *, monkeypatch: Any, caplog: Any, part: str
+) -> None:
+    """The node goes on, and the watch gets the change from storage."""
+    monkeypatch.setattr(watched, "QUIET_S", 0.01)
+
+    async def work() -> None:
+        async with connected() as (node, store):
+            [watch] = await subscribed(store, b"k", is_early=part != "report")
+            [connection] = node.parts.server.connections
+            owner, name = (connection, "changed") if part == "report" else (node.parts.machine, part)
+
+            def fail_once(*_arguments: Any) -> None:
+                delattr(owner, name)
+                raise RuntimeError("planted")
+
+            setattr(owner, name, fail_once)
+            for count, value in enumerate([b"1", b"2"], 1):
+                await store.propose(commands.put(b"k", value))
+                await eventually(lambda count=count: len(watch.changes) >= count)
+            assert watch.changes == [(1, b"1"), (2, b"2")]
+            assert watch.task.cancel()
+
+    run(work())
+    assert [str(each.exc_info[1]) for each in caplog.records if each.name == "raftkv.node"] == ["planted"]
+
+
+@pytest.mark.parametrize("width", [1, 1_500], ids=["few", "many"])
+def test_a_compaction_with_the_change_ends_only_watches_that_miss_it(
+    run: Any, connected: Any, eventually: Any, width: int
+) -> None:
+    """Ranges beside and between the changed keys go on, and so does one that changes only after the compaction."""
+
+    async def work() -> None:
+        async with connected() as (_node, store):
+            first, between, last, later = await subscribed(store, b"a", b"b", b"c", b"d", is_early=False)
+            keys = [b"a", *(b"c%d" % number for number in range(width))]
+            parts = [keys[first : first + 1_000] for first in range(0, len(keys), 1_000)]
+            puts = [commands.txn([], commands.op_puts(part, part)) for part in parts]
+            await in_one_entry(store, *puts, commands.compact(len(puts)), commands.put(b"d", b"2"))
+            for ended in first, last:
+                with pytest.raises(Compacted):
+                    await ended.task
+            await store.propose(commands.put(b"b", b"3"))
+            await eventually(lambda: between.changes and later.changes)
+            assert (between.changes, later.changes) == ([(len(puts) + 2, b"3")], [(len(puts) + 1, b"2")])
+            assert [between.task.cancel(), later.task.cancel()] == [True, True]
+
+    run(work())

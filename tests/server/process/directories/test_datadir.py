@@ -1,0 +1,290 @@
+"""A data directory belongs to one node, and to one process at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import shutil
+import signal
+import stat
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from raftkv_core.config import Config
+from raftkv_core.errors import (
+    DataDirectoryError,
+    DirectoryFull,
+    DirectoryLocked,
+    IdentityMismatch,
+    Unavailable,
+)
+from raftkv_server.process.datadir import LOCK_FD, DataDirectory, DirectoryLock, Layout, write_file
+from raftkv_server.wal.reserve import RESERVE_NAME
+
+CLUSTER = "0123456789abcdef" * 2
+
+
+def identity(config: Config) -> str:
+    return Layout(config.node.data_dir).identity_file.read_text()
+
+
+def test_an_empty_directory_is_made_ready(config: Config) -> None:
+    """The first node on a directory makes its folders and its identity, which only its owner may read."""
+    config.cluster.id = CLUSTER
+    with DataDirectory.open(config) as data:
+        for folder in (data.path, data.log, data.storage, data.consensus, data.streams, data.run):
+            assert stat.S_IMODE(folder.stat().st_mode) == 0o700
+        assert stat.S_IMODE(data.identity_file.stat().st_mode) == 0o600
+        assert data.identity.cluster_id == CLUSTER
+        assert data.pid_file.read_bytes() == (b"%d" % os.getpid()).ljust(8, b"\n")  # padded to a fixed length
+
+
+def test_a_directory_opens_again_for_the_same_node(config: Config) -> None:
+    """A second start finds the same identity."""
+    with DataDirectory.open(config):
+        first = identity(config)
+    with DataDirectory.open(config):
+        assert identity(config) == first
+
+
+def test_a_second_opener_is_refused_with_the_pid_of_the_first(config: Config) -> None:
+    """The error names the process to stop."""
+    with DataDirectory.open(config), pytest.raises(DirectoryLocked, match=f"process {os.getpid()};.*stop"):
+        DataDirectory.open(config)
+    DataDirectory.open(config).close()
+
+
+def test_the_lock_goes_with_a_killed_process(config: Config, until: Callable[..., object]) -> None:
+    """After kill -9 of the lock's holder, the directory opens again."""
+    code = (
+        "import sys, time; from raftkv_server.process.datadir import DirectoryLock, Layout\n"
+        "DirectoryLock.acquire(Layout(sys.argv[1])); print('held', flush=True); time.sleep(60)"
+    )
+    with subprocess.Popen([sys.executable, "-c", code, config.node.data_dir], stdout=subprocess.PIPE) as holder:
+        assert holder.stdout is not None
+        assert holder.stdout.readline() == b"held\n"
+        with pytest.raises(DirectoryLocked, match=f"process {holder.pid};"):
+            DataDirectory.open(config)
+        holder.send_signal(signal.SIGKILL)
+    DataDirectory.open(config).close()
+
+
+def test_a_handed_down_lock_is_used(config: Config) -> None:
+    """The node accepts the descriptor of the supervisor's lock, and no other descriptor."""
+    lock = DirectoryLock.acquire(Layout(config.node.data_dir))
+    handed = os.dup(lock.descriptor)
+    with DataDirectory.open(config, environ={LOCK_FD: str(handed)}):
+        assert not os.get_inheritable(handed)
+    with pytest.raises(DirectoryLocked):
+        DataDirectory.open(config, environ={})
+    lock.close()
+    other = os.open(os.devnull, os.O_RDONLY)
+    with pytest.raises(DataDirectoryError, match=LOCK_FD):
+        DataDirectory.open(config, environ={LOCK_FD: str(other)})
+    os.close(other)
+
+
+@pytest.mark.parametrize(
+    ("what", "there", "here", "key"),
+    [
+        ("node", "node1", "node2", "node.id"),
+        ("cluster", CLUSTER, "f" * 32, "cluster.id"),
+        ("storage", "memory", "lmdb", "storage.use"),
+        ("consensus", "solo", "pysyncobj", "consensus.use"),
+    ],
+)
+def test_another_identity_is_refused(config: Config, what: str, there: str, here: str, key: str) -> None:
+    """The error names the owner, the intruder and the remedy. The owner can still open the directory."""
+
+    def use(value: str) -> None:
+        if what in ("storage", "consensus"):
+            getattr(config, what).name = value
+        else:
+            getattr(config, what).id = value
+
+    use(there)
+    DataDirectory.open(config).close()
+    use(here)
+    with pytest.raises(IdentityMismatch, match=rf"belongs to {what} '{there}', not to '{here}'; set {key} = "):
+        DataDirectory.open(config)
+    use(there)
+    DataDirectory.open(config).close()
+
+
+def test_the_cluster_id_is_adopted_once(config: Config) -> None:
+    """A directory without a cluster takes the id it is given, keeps it, and refuses any other."""
+    with DataDirectory.open(config) as data:
+        assert data.identity.cluster_id == ""
+        data.adopt_cluster_id(CLUSTER)
+        data.adopt_cluster_id(CLUSTER)
+        with pytest.raises(IdentityMismatch, match=CLUSTER):
+            data.adopt_cluster_id("f" * 32)
+    with DataDirectory.open(config) as data:
+        assert data.identity.cluster_id == CLUSTER
+    config.cluster.id = "f" * 32
+    with pytest.raises(IdentityMismatch):
+        DataDirectory.open(config)
+
+
+def test_a_later_format_is_refused(config: Config) -> None:
+    """An older release does not touch a newer release's directory."""
+    DataDirectory.open(config).close()
+    file = Layout(config.node.data_dir).identity_file
+    file.write_text(file.read_text().replace('"format": 1', '"format": 9'))
+    with pytest.raises(IdentityMismatch, match=r"format 9.*release"):
+        DataDirectory.open(config)
+
+
+def test_data_without_an_identity_is_refused(config: Config) -> None:
+    """A node does not take over data whose owner is unknown."""
+    DataDirectory.open(config).close()
+    layout = Layout(config.node.data_dir)
+    (layout.log / "segment").write_bytes(b"entries")
+    layout.identity_file.unlink()
+    with pytest.raises(DataDirectoryError, match=r"no identity\.json"):
+        DataDirectory.open(config)
+
+
+def test_a_damaged_identity_is_refused(config: Config) -> None:
+    """A half-written or edited identity is an error that names the file."""
+    DataDirectory.open(config).close()
+    Layout(config.node.data_dir).identity_file.write_text("{")
+    with pytest.raises(DataDirectoryError, match=r"identity\.json is damaged"):
+        DataDirectory.open(config)
+
+
+def test_a_directory_that_cannot_be_made_is_an_error_with_its_path(config: Config, tmp_path: Path) -> None:
+    """If a file is in the directory's place, the error names it."""
+    (tmp_path / "data").write_text("a file")
+    with pytest.raises(DataDirectoryError, match=r"data .*is unusable"):
+        DataDirectory.open(config)
+
+
+def test_the_socket_works_below_a_long_path(config: Config, tmp_path: Path) -> None:
+    """A data directory of more than 200 characters has a node socket that can be bound and connected to."""
+    config.node.data_dir = str(tmp_path / ("d" * 120) / ("e" * 120))
+
+    async def talk(socket: Path) -> bytes:
+        async def answer(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            writer.write(b"here")
+            writer.close()
+
+        server = await asyncio.start_unix_server(answer, socket)
+        reader, writer = await asyncio.open_unix_connection(socket)
+        said = await reader.read()
+        writer.close()
+        await writer.wait_closed()
+        server.close()
+        await server.wait_closed()
+        return said
+
+    with DataDirectory.open(config) as data:
+        socket = data.prepare_socket()
+        assert data.node_socket() == socket
+        assert asyncio.run(talk(socket)) == b"here"
+        assert stat.S_IMODE(socket.parent.stat().st_mode) == 0o700
+    assert not socket.parent.exists()
+    with pytest.raises(Unavailable, match="raftkv serve"):
+        Layout(config.node.data_dir).node_socket()
+
+
+def test_a_node_that_replaces_a_dead_one_has_the_same_socket_path(config: Config) -> None:
+    """Workers find the restarted node at the same path."""
+    with DataDirectory.open(config) as data:
+        socket = data.prepare_socket()
+        socket.touch()
+        assert data.prepare_socket() == socket
+        assert not socket.exists()
+
+
+@pytest.mark.parametrize("failures", [0, 1, 2])
+def test_without_room_the_logs_reserve_is_given_up(config: Config, failures: int) -> None:
+    """A full disk releases the reserve for one more try. If that fails too, the error says what to do."""
+    layout = Layout(config.node.data_dir)
+    layout.log.mkdir(parents=True)
+    layout.log_reserve.touch()
+    reserved: list[bool] = []
+
+    def write() -> None:
+        reserved.append(layout.log_reserve.exists())
+        if len(reserved) <= failures:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    if failures < 2:
+        layout.with_room(layout.pid_file, write)
+    else:
+        with pytest.raises(DirectoryFull, match=r"no space left for .*node\.pid; free some space"):
+            layout.with_room(layout.pid_file, write)
+    assert reserved == [True, False, False][: min(failures + 1, 2)]
+
+
+def test_the_reserve_that_is_given_up_is_the_logs(config: Config) -> None:
+    """The supervisor does not import the log, so it has its own copy of the reserve's file name."""
+    assert Layout(config.node.data_dir).log_reserve.name == RESERVE_NAME
+
+
+def test_a_disk_that_fails_does_not_hide_why(config: Config) -> None:
+    """A failed cleanup neither hides the original error nor keeps the lock."""
+
+    def fail() -> None:
+        with DataDirectory.open(config) as data:
+            data.prepare_socket()
+            data.pid_file.unlink()
+            data.pid_file.mkdir()  # a directory cannot be unlinked
+            raise LookupError("the reason")
+
+    with pytest.raises(LookupError, match="the reason"):
+        fail()
+    Layout(config.node.data_dir).pid_file.rmdir()
+    DataDirectory.open(config).close()
+
+
+@pytest.mark.parametrize("fault", ["gone", "open to others", "foreign name"])
+def test_a_recorded_socket_directory_that_is_not_ours_is_left_alone(
+    config: Config, tmp_path: Path, fault: str
+) -> None:
+    """A path that another user could have made is neither used nor removed; the node makes a new one."""
+    with DataDirectory.open(config) as data:
+        recorded = data.prepare_socket()
+        if fault == "gone":
+            shutil.rmtree(recorded.parent)
+        elif fault == "open to others":
+            recorded.parent.chmod(0o755)
+        else:
+            shutil.rmtree(recorded.parent)
+            recorded = tmp_path / "elsewhere" / "node.sock"
+            recorded.parent.mkdir(mode=0o700)
+            data.socket_file.write_text(f"{recorded}\n")
+        fresh = data.prepare_socket()
+        assert fresh.parent != recorded.parent
+        assert recorded.parent.exists() == (fault != "gone")
+    if fault == "open to others":
+        recorded.parent.rmdir()
+
+
+def test_a_file_that_is_so_already_is_left_alone(tmp_path: Path) -> None:
+    """An unchanged file needs no room on a full disk. A file with a different mode is still rewritten."""
+    path = tmp_path / "file"
+    write_file(path, b"same")
+    inode = path.stat().st_ino
+    write_file(path, b"same")
+    assert path.stat().st_ino == inode
+    path.chmod(0o644)
+    write_file(path, b"same")
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+
+
+def test_a_file_is_replaced_whole(tmp_path: Path) -> None:
+    """`write_file` replaces content and mode, and leaves nothing beside it."""
+    path = tmp_path / "file"
+    path.write_text("old, and longer")
+    path.chmod(0o644)
+    write_file(path, b"new")
+    assert path.read_bytes() == b"new"
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert list(tmp_path.iterdir()) == [path]

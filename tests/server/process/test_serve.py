@@ -1,0 +1,310 @@
+"""`raftkv serve` with a real node and no transport: refusals, crashes, long paths."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+import psutil
+import pytest
+
+from raftkv_server.cli.up.status import StatusProbe
+from raftkv_server.process.datadir import Layout
+from tests.support.commands import said_here
+
+CONFIG = """
+[node]
+id = "{node_id}"
+data_dir = "{data}"
+bootstrap = true
+[storage]
+use = "memory"
+[transport]
+use = []
+"""
+
+
+class Serve:
+    """A configuration file, and `raftkv serve` with it."""
+
+    def __init__(self, folder: Path, until: Callable[..., object], data: str = "data") -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        self.file = folder / "raftkv.toml"
+        self.data = Layout(folder / data)
+        self.said_file = folder / "said"
+        self.until = until
+        self.process: subprocess.Popen[bytes] | None = None
+        self.write()
+
+    def write(self, node_id: str = "node1", more: str = "") -> None:
+        self.file.write_text(CONFIG.format(node_id=node_id, data=self.data.path) + more)
+
+    def start(self, *options: str, within: Sequence[str] = (), named: Sequence[str] = ()) -> subprocess.Popen[bytes]:
+        self.said_file.unlink(missing_ok=True)
+        with self.said_file.open("ab") as said:
+            self.process = subprocess.Popen(
+                [*within, sys.executable, *options, "-m", "raftkv_server.cli", "serve", *named, str(self.file)],
+                stdout=said,
+                stderr=said,
+            )
+        return self.process
+
+    @property
+    def said(self) -> str:
+        return self.said_file.read_text()
+
+    def ready(self, times: int = 1) -> None:
+        def there() -> bool:
+            assert self.process is not None
+            over = self.process.poll() is not None
+            assert not over, self.said
+            return len(re.findall("node ready", self.said)) >= times
+
+        self.until(there)
+
+    def stop(self) -> int:
+        assert self.process is not None
+        self.process.terminate()
+        return self.process.wait(timeout=60)
+
+    def clean_up(self) -> None:
+        if self.process is not None and self.process.poll() is None:
+            self.stop()
+        if self.data.socket_file.exists():  # a killed node's
+            shutil.rmtree(self.data.node_socket().parent)
+
+
+@pytest.fixture
+def serve(tmp_path: Path, until: Callable[..., object]) -> Iterator[Serve]:
+    made = Serve(tmp_path / "one", until)
+    yield made
+    made.clean_up()
+
+
+def test_a_node_starts_and_stops(serve: Serve) -> None:
+    """The node and the supervisor log to the same stream, and SIGTERM exits with 0. Only the resolved
+    configuration stays in run/, readable only by its owner."""
+    serve.start()
+    serve.ready()
+    assert re.search(r"started .*node=node1", serve.said), "the node's own line"
+    assert serve.stop() == 0
+    assert [path.name for path in serve.data.run.iterdir()] == ["resolved.json"]
+    assert serve.data.resolved_file.stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.needs("safe_path")
+def test_what_lies_in_the_current_folder_is_no_module(
+    serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A user's file with the name of a standard module is not imported."""
+    (tmp_path / "queue.py").write_text("raise SystemExit('this is mine')")
+    monkeypatch.chdir(tmp_path)
+    serve.start("-P")  # as the installed command is
+    serve.ready()
+    assert serve.stop() == 0
+
+
+def test_the_supervisor_imports_little() -> None:
+    """The others wait for the supervisor, so it imports no plugin library, event loop or other slow module."""
+    code = (
+        "import sys, os; import raftkv_server.cli.serve, raftkv_server.cli.up\n"
+        "from raftkv_core.registry import Registry; from raftkv_core.config import load_config\n"
+        "load_config(None, environ={}, options={}, registry=Registry.discover())\n"
+        "print(*{'asyncio', 'uvloop', 'structlog', 'rich', 'lmdb', 'falcon', 'gunicorn'} & set(sys.modules))"
+    )
+    done = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True)
+    assert done.stdout.split() == []
+
+
+@pytest.mark.long
+def test_another_node_is_refused_with_the_reason(serve: Serve) -> None:
+    """A data directory of another node ends `serve` with 3 and the node's message, not in a restart loop."""
+    serve.start()
+    serve.ready()
+    assert serve.stop() == 0
+    serve.write(node_id="node2")
+    assert serve.start().wait(timeout=60) == 3
+    assert serve.said.count("belongs to node 'node1', not to 'node2'") == 1
+
+
+def test_damaged_data_is_refused_for_good(serve: Serve) -> None:
+    """With unreadable storage, `serve` exits with 3, so that no service manager keeps restarting it."""
+    serve.start()
+    serve.ready()
+    assert serve.stop() == 0
+    [state] = serve.data.streams.iterdir()
+    state.write_bytes(state.read_bytes()[:-1])
+    assert serve.start().wait(timeout=60) == 3
+    assert "state.stream" in serve.said
+
+
+@pytest.mark.http
+@pytest.mark.needs("root", "namespaces")
+def test_an_address_that_comes_later_is_waited_for(serve: Serve) -> None:
+    """After a boot, the network may come up later than the service manager expects."""
+    http = 'http = { bind = "10.77.0.1:8080", insecure = true }'
+    serve.file.write_text(serve.file.read_text().replace("use = []", http))
+    process = serve.start(within=("unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-"))
+    serve.until(lambda: "does not have" in serve.said or process.poll() is not None)
+    assert "10.77.0.1:8080 (transport.http, http)" in serve.said
+    into = ("nsenter", "-t", str(process.pid), "-n", "ip")
+    subprocess.run([*into, "address", "add", "10.77.0.1/32", "dev", "lo"], check=True)
+    serve.until(lambda: "listening at" in serve.said or process.poll() is not None)
+    assert serve.stop() == 0, serve.said
+
+
+def test_a_wrong_configuration_is_refused(serve: Serve) -> None:
+    """An unknown key makes `serve` exit with 2 before it creates anything, however the file was passed."""
+    serve.write(more="[log]\nsink = true\n")
+    for named in ((), ("--config",)):
+        assert serve.start(named=named).wait(timeout=60) == 2
+        assert re.fullmatch(r"raftkv: .*raftkv\.toml:\d+: unknown key log\.sink; .*\n", serve.said)
+    assert not serve.data.path.exists()
+
+
+@pytest.mark.pysyncobj
+@pytest.mark.parametrize("key", ["join_token_file", "join_ca_file"])
+def test_a_missing_file_of_who_joins_is_told_before_anything_is_written(serve: Serve, key: str) -> None:
+    """The error names the key. `config check` reports it too, but not for a node that has data and so has joined."""
+    joining = f"join_addr = '127.0.0.1:1'\n{key} = 'none'\n[consensus]\nuse = 'pysyncobj'\n"
+    serve.file.write_text(serve.file.read_text().replace("bootstrap = true\n", joining))
+    assert serve.start().wait(timeout=60) == 2
+    assert re.fullmatch(rf"raftkv: node\.{key}:? .*/none.* No such file .*\n", serve.said)
+    assert not serve.data.path.exists()
+    assert said_here("config", "check", serve.file).stderr == serve.said
+    serve.data.log.mkdir(parents=True)
+    (serve.data.log / "pointer").touch()
+    assert said_here("config", "check", serve.file).returncode == 0
+
+
+def test_a_missing_file_is_told_before_anything_is_written(serve: Serve) -> None:
+    """The error names the key and the remedy, and `config check` reports the same."""
+    serve.write(more="[cluster]\nsecret_file = 'none'\n")
+    assert serve.start().wait(timeout=60) == 2
+    assert re.fullmatch(
+        r"raftkv: cluster\.secret_file: .*/none cannot be read: .*; `raftkv config secret` .*\n", serve.said
+    )
+    assert not serve.data.path.exists()
+    checked = said_here("config", "check", serve.file)
+    assert (checked.returncode, checked.stderr) == (2, serve.said)
+
+
+def test_an_empty_directory_stays_empty_unless_a_cluster_begins(serve: Serve) -> None:
+    """The disk may not be mounted. Also, a user who then chooses another engine must not get an ownership error."""
+    serve.file.write_text(serve.file.read_text().replace("bootstrap = true", ""))
+    assert serve.start().wait(timeout=60) == 2
+    assert "is empty, and the configuration does not start a new cluster; set node.bootstrap = true" in serve.said
+    assert not serve.data.path.exists()
+
+
+@pytest.mark.long
+def test_what_is_unsafe_is_told_at_every_start(serve: Serve) -> None:
+    """A configuration that can lose data says so each time, not only the first."""
+    serve.write(more="[log]\nsync = false\n")
+    for _ in range(2):
+        serve.start()
+        serve.ready()
+        assert re.search(r"\[warning\] log\.sync = false", serve.said)
+        assert serve.stop() == 0
+
+
+@pytest.mark.long
+def test_a_second_serve_changes_nothing(serve: Serve, tmp_path: Path) -> None:
+    """The second `serve` names the first one's pid, and does not touch the files that its children read."""
+    first = serve.start()
+    serve.ready()
+    resolved = serve.data.resolved_file.read_bytes()
+    second = Serve(tmp_path / "two", serve.until)
+    second.data = serve.data
+    second.write(more="[limits]\nrequest_timeout_s = 1.0\n")
+    assert second.start().wait(timeout=60) == 3
+    assert f"in use by process {first.pid};" in second.said
+    assert serve.data.resolved_file.read_bytes() == resolved
+    assert serve.stop() == 0
+
+
+def test_a_killed_node_comes_back_where_it_was(serve: Serve) -> None:
+    """After kill -9 of the node, a new one soon runs on the same socket path, and stops cleanly."""
+    serve.start()
+    serve.ready()
+    socket, pid = serve.data.node_socket(), int(serve.data.pid_file.read_text())
+    os.kill(pid, signal.SIGKILL)
+    serve.ready(times=2)
+    assert serve.data.node_socket() == socket
+    assert int(serve.data.pid_file.read_text()) != pid
+    assert serve.stop() == 0
+    assert not socket.parent.exists()
+
+
+@pytest.mark.long
+def test_a_killed_supervisor_takes_the_node_along(serve: Serve) -> None:
+    """kill -9 of `raftkv serve` leaves no node behind, and the next start goes on."""
+    process = serve.start()
+    serve.ready()
+    [node] = psutil.Process(process.pid).children()
+    process.kill()
+    process.wait()
+    assert psutil.wait_procs([node], timeout=60)[1] == []
+    serve.start()
+    serve.ready()
+    assert serve.stop() == 0
+
+
+@pytest.mark.long
+def test_many_kills_leave_one_socket_folder(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next node reuses a killed node's socket folder, and a clean stop removes it."""
+    with tempfile.TemporaryDirectory() as short:
+        runtime = Path(short)
+        monkeypatch.setenv("XDG_RUNTIME_DIR", short)
+        for _ in range(3):
+            process = serve.start()
+            serve.ready()
+            [node] = psutil.Process(process.pid).children()
+            process.kill()
+            process.wait()
+            psutil.wait_procs([node], timeout=60)
+            assert len(list(runtime.iterdir())) == 1
+        serve.start()
+        serve.ready()
+        assert serve.stop() == 0
+        assert list(runtime.iterdir()) == []
+
+
+@pytest.mark.long
+def test_a_stop_before_the_node_is_ready_is_clean(serve: Serve) -> None:
+    """SIGTERM while the node still starts ends with 0 too."""
+    process = serve.start()
+    serve.until(lambda: psutil.Process(process.pid).children())
+    assert serve.stop() == 0
+    serve.start()
+    serve.ready()
+    assert serve.stop() == 0
+
+
+def test_a_long_path_serves(tmp_path: Path, until: Callable[..., object]) -> None:
+    """A data directory of more than 200 characters works, its socket answers."""
+    serve = Serve(tmp_path, until, data=f"{'d' * 100}/{'e' * 100}")
+    try:
+        serve.start()
+        serve.ready()
+        probe = StatusProbe(serve.data, "node1")
+
+        def answered() -> object:
+            probe.ask()
+            return probe.step()
+
+        status = until(answered)
+        probe.close()
+        assert isinstance(status, dict)
+        assert status["ready"]
+        assert status["pid"] == int(serve.data.pid_file.read_text())
+        assert serve.stop() == 0
+    finally:
+        serve.clean_up()

@@ -1,0 +1,573 @@
+"""The supervisor starts in order, replaces a dead node, gives up where it should, and stops in order."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+import psutil
+import pytest
+
+from raftkv_server.process.launch import Launch
+from raftkv_server.process.supervisor import Patience, State, Supervised
+
+FAKE = """
+import os, signal, sys, time
+from raftkv_server.process.children import follow_supervisor, notify_ready, wait_for_node
+
+name, behaviour = sys.argv[1:]
+follow_supervisor()
+
+def note(event):
+    with open(os.environ["NOTES"], "a") as file:
+        file.write(f"{name} {event} {os.getpid()}\\n")
+
+def on_term(*_):
+    note("term")
+    if behaviour != "deaf":
+        sys.exit(7 if behaviour == "untidy" else 0)
+
+if behaviour.startswith("imports"):
+    note("import")
+    if behaviour == "imports-exit2":
+        sys.exit(2)
+    wait_for_node()
+signal.signal(signal.SIGTERM, on_term)
+note("start")
+if behaviour.startswith("exit"):
+    sys.exit(int(behaviour[4:]))
+if behaviour == "orphan":
+    os.system('sh -c "echo \\$\\$ >> $NOTES.orphan" &')
+while behaviour == "patient" and not os.path.exists(os.environ["NOTES"] + ".ready"):
+    time.sleep(0.005)
+if behaviour != "slow":
+    notify_ready()
+    note("ready")
+if behaviour == "brief":
+    os.kill(os.getpid(), signal.SIGKILL)
+while True:
+    time.sleep(1)
+"""
+
+
+class Fakes:
+    """A fake node and transports, their notes, and the supervisor's log."""
+
+    def __init__(self, folder: Path, until: Callable[..., object]) -> None:
+        self.script = folder / "fake.py"
+        self.script.write_text(FAKE)
+        self.notes_file = folder / "notes"
+        self.notes_file.touch()
+        self.until = until
+        self.said: list[str] = []
+        self.time = 0.0
+        self.made: list[Supervised] = []
+
+    def launch(self, node: str = "good", *transports: str) -> Launch:
+        """Transports may take 60 seconds to end."""
+        return Launch(
+            node=self.command("node", node),
+            transports=[(f"t{n}", self.command(f"t{n}", each)) for n, each in enumerate(transports)],
+            environ={**os.environ, "NOTES": str(self.notes_file)},
+            waiting=[f"t{n}" for n, each in enumerate(transports) if each.startswith("imports")],
+            transport_stop_s=60.0,
+        )
+
+    def start(
+        self, node: str = "good", *transports: str, restart: bool = True, patience: Patience | None = None
+    ) -> Supervised:
+        """A supervised node whose clock stands still unless `time` is moved."""
+        supervised = Supervised(
+            self.launch(node, *transports),
+            self.say,
+            restart=restart,
+            patience=patience or Patience(),
+            clock=lambda: self.time,
+        )
+        self.made.append(supervised)
+        supervised.start()
+        return supervised
+
+    def say(self, level: str, event: str, **fields: object) -> None:
+        self.said.append(f"{level} {event} " + " ".join(f"{name}={value}" for name, value in fields.items()))
+
+    def behave(self, supervised: Supervised, node: str) -> None:
+        """Set the node's behaviour from its next start on."""
+        supervised.launch = self.launch(node)
+
+    def notes(self, *events: str) -> list[str]:
+        """`node start` and the like, in order, without pids."""
+        lines = [line.rsplit(" ", 1)[0] for line in self.notes_file.read_text().splitlines()]
+        return [line for line in lines if not events or line.split()[1] in events]
+
+    def pids(self, name: str) -> list[int]:
+        return [int(p) for p in re.findall(rf"^{name} start (\d+)$", self.notes_file.read_text(), re.MULTILINE)]
+
+    def reach(self, supervised: Supervised, state: State) -> None:
+        def there() -> bool:
+            supervised.step()
+            return supervised.state is state
+
+        self.until(there)
+
+    def lose_node(self, supervised: Supervised) -> None:
+        """Return once the supervisor has seen the node end."""
+
+        def gone() -> bool:
+            supervised.step()
+            return supervised.node_pid is None
+
+        self.until(gone)
+
+    def lose_transport(self, supervised: Supervised) -> None:
+        """Return once the supervisor has seen a transport end."""
+
+        def gone() -> bool:
+            supervised.step()
+            return any(transport.child is None for transport in supervised._transports)
+
+        self.until(gone)
+
+    def let_node_be_ready(self) -> None:
+        """Let a `patient` node become ready."""
+        Path(f"{self.notes_file}.ready").touch()
+
+    def kill_node(self, supervised: Supervised) -> None:
+        assert supervised.node_pid is not None
+        os.kill(supervised.node_pid, signal.SIGKILL)
+
+    def command(self, name: str, behaviour: str) -> list[str]:
+        return [sys.executable, str(self.script), name, behaviour]
+
+
+@pytest.fixture
+def fakes(tmp_path: Path, until: Callable[..., object]) -> Iterator[Fakes]:
+    made = Fakes(tmp_path, until)
+    yield made
+    for supervised in made.made:
+        supervised.force()
+        made.reach(supervised, State.ENDED)
+
+
+def test_transports_start_when_the_node_is_ready(fakes: Fakes) -> None:
+    """Nothing listens before the node is ready."""
+    supervised = fakes.start("slow", "good")
+    fakes.until(lambda: fakes.notes() == ["node start"])
+    supervised.step()
+    assert supervised.state is State.STARTING
+    assert len(supervised.pids) == 1
+
+    ready = fakes.start("good", "good", "good")
+    fakes.reach(ready, State.RUNNING)
+    fakes.until(lambda: {"t0 start", "t1 start"} <= set(fakes.notes()))
+    assert fakes.notes().index("node start") < fakes.notes().index("t0 start")
+    assert f"info node ready pid={ready.node_pid}" in fakes.said
+
+
+def test_a_transport_that_waits_imports_while_the_node_starts(fakes: Fakes) -> None:
+    """The transport starts sooner, serves nobody before the node is ready, and is logged like any other."""
+    supervised = fakes.start("patient", "imports")
+    fakes.until(lambda: sorted(fakes.notes()) == ["node start", "t0 import"])
+    supervised.step()
+    assert (supervised.state, fakes.said) == (State.STARTING, [])
+    fakes.let_node_be_ready()
+    fakes.reach(supervised, State.RUNNING)
+    fakes.until(lambda: fakes.notes("start") == ["node start", "t0 start"])
+    assert [line.split(" pid=")[0] for line in fakes.said] == [
+        "info node ready",
+        "info transport started transport=t0",
+    ]
+
+
+def test_a_transport_that_fails_while_it_waits_is_told_when_the_node_is_ready(fakes: Fakes) -> None:
+    """Until then the node may refuse too, and its status says more."""
+    supervised = fakes.start("patient", "imports-exit2")
+    [waiting] = [pid for pid in supervised.pids if pid != supervised.node_pid]
+    fakes.until(lambda: psutil.Process(waiting).status() == psutil.STATUS_ZOMBIE)
+    supervised.step()
+    assert supervised.state is State.STARTING
+    fakes.let_node_be_ready()
+    fakes.reach(supervised, State.ENDED)
+    assert supervised.exit_code == 2
+
+
+def test_a_stop_ends_a_transport_that_waits(fakes: Fakes) -> None:
+    """The transport never served, so the stop does not release it first."""
+    supervised = fakes.start("slow", "imports")
+    fakes.until(lambda: sorted(fakes.notes()) == ["node start", "t0 import"])
+    supervised.stop()
+    fakes.reach(supervised, State.ENDED)
+    assert supervised.exit_code == 0
+    assert fakes.notes("start", "term") == ["node start", "node term"]
+
+
+def test_a_node_that_was_ready_for_a_moment_is_replaced(fakes: Fakes) -> None:
+    """The node was ready, so its death is a crash to recover from, although both are seen at once."""
+    supervised = fakes.start("brief", "good")
+    node = psutil.Process(supervised.node_pid)
+    fakes.until(lambda: node.status() == psutil.STATUS_ZOMBIE)
+    supervised.step()
+    assert supervised.state is State.RESTARTING
+    assert supervised.exit_code == 0
+    fakes.behave(supervised, "good")
+    fakes.time += 60.0
+    fakes.reach(supervised, State.RUNNING)
+
+
+def test_a_node_that_takes_long_is_mentioned(fakes: Fakes) -> None:
+    """The log shows that a long replay is still running."""
+    supervised = fakes.start("slow")
+    for _ in range(2):
+        assert supervised.wake_at == fakes.time + 10.0
+        fakes.time += 10.0
+        supervised.step()
+    assert [line for line in fakes.said if "still starting" in line] == [
+        f"info node is still starting pid={supervised.node_pid}"
+    ] * 2
+
+
+def test_transports_stop_before_the_node(fakes: Fakes) -> None:
+    """Running requests finish while the node still answers. Then the node stops, and the exit is clean."""
+    supervised = fakes.start("good", "good", "good")
+    fakes.reach(supervised, State.RUNNING)
+    fakes.until(lambda: len(fakes.notes("start")) == 3)
+    supervised.stop()
+    supervised.stop()
+    fakes.reach(supervised, State.ENDED)
+    assert sorted(fakes.notes("term")[:2]) == ["t0 term", "t1 term"]
+    assert fakes.notes("term")[2:] == ["node term"]
+    assert supervised.exit_code == 0
+    assert supervised.wake_at is None
+    assert supervised.pids == []
+
+
+def test_what_does_not_stop_in_time_is_killed(fakes: Fakes) -> None:
+    """A hung transport delays the stop, but the node still stops cleanly. A hung node is reported separately."""
+    supervised = fakes.start("deaf", "deaf")
+    fakes.reach(supervised, State.RUNNING)
+    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    supervised.stop()
+    fakes.until(lambda: fakes.notes("term") == ["t0 term"])
+    supervised.step()
+    assert supervised.state is State.DRAINING
+    fakes.time += 59.0
+    supervised.step()
+    assert supervised.state is State.DRAINING, "as long as its plugin says that it may take"
+    fakes.time += 1.0
+    fakes.reach(supervised, State.STOPPING)
+    fakes.until(lambda: fakes.notes("term") == ["t0 term", "node term"])
+    fakes.time += 15.0
+    fakes.reach(supervised, State.ENDED)
+    assert supervised.exit_code == 1
+    assert [line for line in fakes.said if line.startswith("warning")] == [
+        "warning transport did not stop in time, killing it transport=t0",
+        f"warning node did not stop in time, killing it pid={fakes.pids('node')[0]}",
+    ]
+
+
+def test_force_ends_everything_now(fakes: Fakes) -> None:
+    """A second signal does not wait for anybody."""
+    supervised = fakes.start("deaf", "deaf")
+    fakes.reach(supervised, State.RUNNING)
+    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    supervised.force()
+    fakes.reach(supervised, State.ENDED)
+    assert supervised.exit_code == 1
+
+
+def test_a_dead_node_is_replaced_while_transports_go_on(fakes: Fakes) -> None:
+    """kill -9 of the node starts a new one; the transport only notices the gap."""
+    supervised = fakes.start("good", "good")
+    fakes.reach(supervised, State.RUNNING)
+    fakes.until(lambda: len(fakes.pids("t0")) == 1)
+    first = supervised.node_pid
+    fakes.kill_node(supervised)
+    fakes.reach(supervised, State.RESTARTING)
+    assert "error node ended, starting it again ended=SIGKILL delay_s=0.1" in fakes.said
+    supervised.step()
+    assert supervised.pids == fakes.pids("t0"), "it waits"
+    fakes.time += 0.1
+    fakes.reach(supervised, State.RUNNING)
+    assert supervised.node_pid not in (None, first)
+    assert len(fakes.pids("t0")) == 1
+    assert fakes.notes("term") == []
+
+
+def test_restarts_come_later_each_time_until_the_node_is_ready(fakes: Fakes) -> None:
+    """A node that never gets ready is restarted less and less often; one that was ready is restarted at once."""
+    supervised = fakes.start("good", patience=Patience(restart_first=1.0, restart_most=4.0))
+    fakes.reach(supervised, State.RUNNING)
+    fakes.kill_node(supervised)
+    delays = []
+    for behaviour in ("exit1", "exit1", "exit1", "good"):
+        fakes.lose_node(supervised)
+        assert supervised.wake_at is not None
+        delays.append(supervised.wake_at - fakes.time)
+        fakes.time = supervised.wake_at
+        fakes.behave(supervised, behaviour)
+        supervised.step()
+    assert delays == pytest.approx([1.0, 2.0, 4.0, 4.0])
+    fakes.reach(supervised, State.RUNNING)
+    fakes.kill_node(supervised)
+    fakes.reach(supervised, State.RESTARTING)
+    assert supervised.wake_at == pytest.approx(fakes.time + 1.0)
+
+
+@pytest.mark.parametrize("code", [2, 3, 6])
+def test_a_node_that_refuses_is_not_started_again(fakes: Fakes, code: int) -> None:
+    """Refusals and fatal faults would repeat, so the supervisor exits with the node's status."""
+    supervised = fakes.start("good", "good")
+    fakes.reach(supervised, State.RUNNING)
+    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    fakes.behave(supervised, f"exit{code}")
+    fakes.kill_node(supervised)
+    fakes.reach(supervised, State.RESTARTING)
+    fakes.time += 0.1
+    fakes.reach(supervised, State.ENDED)
+    assert supervised.exit_code == code
+    assert fakes.notes("term") == ["t0 term"]
+
+
+@pytest.mark.parametrize(("behaviour", "code"), [("exit2", 2), ("exit3", 3), ("exit6", 6), ("exit0", 1)])
+def test_a_node_that_never_was_ready_ends_everything(fakes: Fakes, behaviour: str, code: int) -> None:
+    """A failed first start is reported to the user, instead of being retried forever."""
+    supervised = fakes.start(behaviour, "good", "imports")
+    fakes.reach(supervised, State.ENDED)
+    assert supervised.exit_code == code
+    assert fakes.notes("start", "term") == ["node start"]
+
+
+def test_a_node_that_is_not_to_be_restarted_stays_down(fakes: Fakes) -> None:
+    """`raftkv up` shows a dead node as down: its transports end too, with a status that says so."""
+    supervised = fakes.start("good", "good", restart=False)
+    fakes.reach(supervised, State.RUNNING)
+    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    fakes.kill_node(supervised)
+    fakes.reach(supervised, State.ENDED)
+    assert supervised.exit_code == 1
+    assert fakes.notes("term") == ["t0 term"]
+
+
+def test_a_dead_transport_is_replaced_beside_the_node(fakes: Fakes) -> None:
+    """kill -9 of a transport starts a new one, later each time. The node and the other transport notice nothing."""
+    supervised = fakes.start("good", "good", "good")
+    fakes.reach(supervised, State.RUNNING)
+    fakes.until(lambda: len(fakes.notes("start")) == 3)
+    delays = []
+    for times in range(1, 4):
+        os.kill(fakes.pids("t0")[-1], signal.SIGKILL)
+        fakes.lose_transport(supervised)
+        assert supervised.wake_at is not None
+        delays.append(supervised.wake_at - fakes.time)
+        supervised.step()
+        assert len(fakes.pids("t0")) == times, "it waits"
+        fakes.time = supervised.wake_at
+        supervised.step()
+        fakes.until(lambda times=times: len(fakes.pids("t0")) == times + 1)
+    assert delays == pytest.approx([0.1, 0.2, 0.4])
+    assert "error transport ended, starting it again transport=t0 ended=SIGKILL delay_s=0.1" in fakes.said
+    assert (len(fakes.pids("node")), len(fakes.pids("t1")), fakes.notes("term")) == (1, 1, [])
+
+
+def test_a_transport_that_stood_may_fail_to_come_back_at_once(fakes: Fakes) -> None:
+    """The port may not be free yet, so the failure is not fatal. A long run resets the delay."""
+    supervised = fakes.start("good", "good", patience=Patience(restart_first=1.0, restart_most=4.0))
+    fakes.reach(supervised, State.RUNNING)
+    [transport] = supervised._transports
+    good = transport.command
+
+    def ended_and_started_as(command: Sequence[str]) -> float:
+        fakes.lose_transport(supervised)
+        fakes.time = transport.start_at
+        transport.command = command
+        supervised.step()
+        return transport.delay
+
+    assert transport.child is not None
+    transport.child.kill()
+    assert ended_and_started_as(fakes.command("t0", "exit2")) == 1.0
+    assert ended_and_started_as(good) == 2.0
+    fakes.time += 4.0
+    transport.child.kill()
+    assert ended_and_started_as(good) == 1.0
+
+
+def test_a_stop_while_a_transport_is_away_is_clean(fakes: Fakes) -> None:
+    """The stop neither waits for the transport nor restarts it."""
+    supervised = fakes.start("good", "good")
+    fakes.reach(supervised, State.RUNNING)
+    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    os.kill(fakes.pids("t0")[0], signal.SIGKILL)
+    fakes.lose_transport(supervised)
+    supervised.stop()
+    fakes.time += 1.0
+    fakes.reach(supervised, State.ENDED)
+    assert supervised.exit_code == 0
+    assert len(fakes.pids("t0")) == 1
+
+
+def test_a_dead_transport_that_is_not_to_be_restarted_ends_everything(fakes: Fakes) -> None:
+    """The other transport and the node stop in order, and the status is not zero."""
+    supervised = fakes.start("good", "good", "good", restart=False)
+    fakes.reach(supervised, State.RUNNING)
+    fakes.until(lambda: len(fakes.notes("start")) == 3)
+    os.kill(fakes.pids("t0")[0], signal.SIGKILL)
+    fakes.reach(supervised, State.ENDED)
+    assert supervised.exit_code == 1
+    assert fakes.notes("term") == ["t1 term", "node term"]
+    assert "error transport ended, so everything ends transport=t0 ended=SIGKILL" in fakes.said
+
+
+def test_a_node_that_cannot_be_started_for_now_is_tried_again(fakes: Fakes) -> None:
+    """A machine without memory or processes to spare may have them later."""
+    supervised = fakes.start("good")
+    fakes.reach(supervised, State.RUNNING)
+    good, missing = supervised.launch, Launch(["/no/such/command"], [], supervised.launch.environ)
+    fakes.kill_node(supervised)
+    fakes.reach(supervised, State.RESTARTING)
+    supervised.launch = missing
+    fakes.time += 0.1
+    supervised.step()
+    assert supervised.state is State.RESTARTING
+    supervised.launch = good
+    fakes.time += 0.2
+    fakes.reach(supervised, State.RUNNING)
+
+
+def test_a_transport_that_refuses_passes_its_status_on(fakes: Fakes) -> None:
+    """If only the transport can detect a wrong configuration, the exit status is still that of a wrong one."""
+    supervised = fakes.start("good", "exit2")
+    fakes.reach(supervised, State.ENDED)
+    assert supervised.exit_code == 2
+
+
+def test_a_transport_that_cannot_be_started_ends_everything(fakes: Fakes) -> None:
+    """A command that does not exist is named, and the node stops."""
+    supervised = fakes.start("good", "good")
+    supervised._transports[0].command = ["/no/such/command"]
+    fakes.reach(supervised, State.ENDED)
+    assert supervised.exit_code == 1
+    assert any("transport=t0" in line and "/no/such/command" in line for line in fakes.said)
+    assert fakes.notes("term") == ["node term"]
+
+
+def test_a_node_that_stops_untidily_is_told(fakes: Fakes) -> None:
+    """A requested stop succeeds only if the node exits cleanly."""
+    supervised = fakes.start("untidy")
+    fakes.reach(supervised, State.RUNNING)
+    supervised.stop()
+    fakes.reach(supervised, State.ENDED)
+    assert supervised.exit_code == 1
+    assert "error node did not stop cleanly ended=exit status 7" in fakes.said
+
+
+def test_a_stop_while_the_node_is_away_is_clean(fakes: Fakes) -> None:
+    """Nothing is restarted after a stop was requested."""
+    supervised = fakes.start("good")
+    fakes.reach(supervised, State.RUNNING)
+    fakes.kill_node(supervised)
+    fakes.reach(supervised, State.RESTARTING)
+    supervised.stop()
+    fakes.time += 60
+    fakes.reach(supervised, State.ENDED)
+    assert supervised.exit_code == 0
+    assert len(fakes.pids("node")) == 1
+
+
+# `run`: the same in a separate process, with real signals
+
+MAIN = """
+import os, sys
+from raftkv_core.config import LoggingSettings
+from raftkv_server.process.launch import Launch
+from raftkv_server.process.log_format import Lines
+from raftkv_server.process.supervisor import Supervised, run
+
+script, node, *transports = sys.argv[1:]
+launch = Launch(
+    [sys.executable, script, "node", node],
+    [(f"t{n}", [sys.executable, script, f"t{n}", each]) for n, each in enumerate(transports)],
+    os.environ,
+)
+sys.exit(run(Supervised(launch, Lines(LoggingSettings()))))
+"""
+
+
+@pytest.fixture
+def main(fakes: Fakes) -> Iterator[Callable[..., subprocess.Popen[str]]]:
+    """Starts a supervisor's process; it is killed when the test is over."""
+    processes: list[subprocess.Popen[str]] = []
+
+    def start(*behaviours: str, first: str = "") -> subprocess.Popen[str]:
+        environ = {**os.environ, "NOTES": str(fakes.notes_file)}
+        command = [sys.executable, "-c", first + MAIN, str(fakes.script), *behaviours]
+        processes.append(subprocess.Popen(command, env=environ, stderr=subprocess.PIPE, text=True))
+        return processes[-1]
+
+    yield start
+    for process in processes:
+        process.kill()
+        process.communicate()
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
+def test_a_signal_stops_in_order(
+    fakes: Fakes, main: Callable[..., subprocess.Popen[str]], number: signal.Signals
+) -> None:
+    """SIGTERM, Ctrl-C and a closed terminal all end in a clean stop with status 0."""
+    process = main("good", "good")
+    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    process.send_signal(number)
+    _, said = process.communicate(timeout=60)
+    assert process.returncode == 0, said
+    assert fakes.notes("term") == ["t0 term", "node term"]
+
+
+def test_a_second_signal_forces(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
+    """A second signal stops everything without waiting."""
+    process = main("good", "deaf")
+    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    process.send_signal(signal.SIGTERM)
+    fakes.until(lambda: fakes.notes("term") == ["t0 term"])
+    process.send_signal(signal.SIGTERM)
+    _, said = process.communicate(timeout=60)
+    assert process.returncode == 1
+    assert "stopping at once" in said
+
+
+def test_a_killed_supervisor_leaves_nobody(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
+    """kill -9 of the supervisor ends node and transports, even those that ignore SIGTERM."""
+    process = main("deaf", "deaf")
+    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    children = psutil.Process(process.pid).children()
+    assert len(children) == 2
+    process.kill()
+    _gone, alive = psutil.wait_procs(children, timeout=60)
+    assert alive == []
+
+
+def test_a_killed_node_is_replaced_for_real(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
+    """With its real clock the supervisor restarts a node within a moment, again and again."""
+    process = main("good", "good")
+    fakes.until(lambda: len(fakes.notes("start")) == 2)  # it has seen that the first one was ready
+    for times in range(1, 4):
+        fakes.until(lambda times=times: fakes.notes("ready").count("node ready") == times)
+        os.kill(fakes.pids("node")[-1], signal.SIGKILL)
+    fakes.until(lambda: fakes.notes("ready").count("node ready") == 4)
+    process.send_signal(signal.SIGTERM)
+    process.communicate(timeout=60)
+    assert process.returncode == 0
+
+
+def test_orphans_of_a_container_are_buried(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
+    """As process 1 (here: a subreaper), the supervisor reaps the orphans of other processes."""
+    process = main("orphan", first="import ctypes; ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)\n")
+    orphan = Path(f"{fakes.notes_file}.orphan")
+    fakes.until(lambda: orphan.exists() and orphan.read_text().endswith("\n"))
+    fakes.until(lambda: not psutil.pid_exists(int(orphan.read_text())))
+    assert process.poll() is None

@@ -1,0 +1,14 @@
+"""Reuses the fixtures of the node's tests."""
+
+from tests.server.node.conftest import (  # noqa: F401 - fixtures
+    config_of,
+    eventually,
+    logger,
+    machine,
+    patient_workers,
+    run,
+    start_node,
+    storage,
+    tape,
+    virtual,
+)

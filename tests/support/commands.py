@@ -1,0 +1,37 @@
+"""Runs `raftkv …` in the test's process, with the same streams and exit code. This saves half a second of imports."""
+
+from __future__ import annotations
+
+import io
+import os
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+from unittest.mock import patch
+
+from raftkv_server.cli import main
+
+
+def run_here(
+    *arguments: str | bytes, environ: Mapping[str, str], stdin: bytes = b""
+) -> subprocess.CompletedProcess[bytes]:
+    """Run with `environ` plus the variables that are not raftkv's. No stream is a terminal."""
+    words = [os.fsdecode(each) for each in arguments]
+    foreign = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
+    given, out, err = io.BytesIO(stdin), io.BytesIO(), io.BytesIO()
+    with (
+        patch.dict(os.environ, {**foreign, **environ}, clear=True),
+        patch("sys.stdin", io.TextIOWrapper(given, encoding="utf-8")),
+        patch("sys.stdout", io.TextIOWrapper(out, encoding="utf-8", write_through=True)) as written,
+        patch("sys.stderr", io.TextIOWrapper(err, encoding="utf-8", write_through=True)) as complained,
+    ):
+        code = main(words)
+        written.flush()
+        complained.flush()
+        return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())
+
+
+def said_here(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    """Run a command that needs no input or environment, and return its output as text."""
+    ended = run_here(*map(str, arguments), environ={})
+    return subprocess.CompletedProcess(ended.args, ended.returncode, ended.stdout.decode(), ended.stderr.decode())

@@ -1,0 +1,147 @@
+"""The rules of conftest.py work. Each test runs a small pytest session under them, in a separate process."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tools.testing.needs import MACHINE
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+class Session:
+    """A folder with our conftest.py, in which pytest is run."""
+
+    def __init__(self, pytester: pytest.Pytester) -> None:
+        self.pytester = pytester
+        self.report_path = pytester.path / "report.json"
+        pytester.makeini(f"[pytest]\npythonpath = {ROOT}\naddopts = --import-mode=importlib\n")
+        pytester.makeconftest((ROOT / "conftest.py").read_text())
+
+    def run(self, source: str, *options: str) -> pytest.RunResult:
+        self.pytester.makepyfile(test_it=source)
+        return self.pytester.runpytest_subprocess("-p", "no:cacheprovider", *options)
+
+    def report(self) -> dict[str, Any]:
+        return dict(json.loads(self.report_path.read_text()))
+
+
+@pytest.fixture
+def session(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Session:
+    """A session that writes a report and requires nothing of the environment."""
+    made = Session(pytester)
+    monkeypatch.delenv("TEST_REQUIRE", raising=False)
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
+    monkeypatch.setenv("TEST_REPORT", str(made.report_path))
+    return made
+
+
+@pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["alone", "xdist"])
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import pytest\ndef test_a(): pytest.skip('not today')",
+        "import pytest\nlmdb = pytest.importorskip('no_such_library')\ndef test_a(): pass",
+        "import pytest\n@pytest.mark.xfail\ndef test_a(): assert False",
+    ],
+    ids=["skip", "importorskip", "xfail"],
+)
+def test_unlisted_skip_fails_the_run(session: Session, source: str, options: tuple[str, ...]) -> None:
+    """An ad hoc skip, a missing import or an expected failure fails the run, which names the test."""
+    result = session.run(source + "\ndef test_ok(): pass", *options)
+    assert result.ret != 0
+    assert "test_it.py" in result.stdout.str().partition("not permitted")[2]
+    assert session.report()["failed"] >= 1
+
+
+@pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["alone", "xdist"])
+def test_listed_skip_passes_and_is_reported(session: Session, options: tuple[str, ...]) -> None:
+    """A test may be skipped for a listed need, and the report gives the reason."""
+    source = """
+        import pytest, shutil, tools.testing.needs
+        tools.testing.needs.shutil.which = lambda name: None
+
+        @pytest.mark.needs("etcd")
+        def test_a(): assert False
+
+        def test_b(): pass
+    """
+    result = session.run(source, *options)
+    assert result.ret == 0
+    report = session.report()
+    assert (report["passed"], report["failed"], report["skipped"]) == (1, 0, 1)
+    assert report["skips"] == {MACHINE["etcd"].reason: 1}
+
+
+def test_unknown_need_is_an_error(session: Session) -> None:
+    """A misspelt need fails instead of skipping, and the error lists the known needs."""
+    result = session.run("import pytest\n@pytest.mark.needs('etdc')\ndef test_a(): pass")
+    assert result.ret != 0
+    result.stdout.fnmatch_lines(["*no 'etdc', only*etcd*"])
+
+
+@pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["alone", "xdist"])
+def test_forgotten_process_fails_the_run(
+    session: Session, options: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A process that outlives the tests is named and ended, even one that left its parent."""
+    monkeypatch.setenv("TEST_LEAK_GRACE_S", "0.1")
+    source = """
+        import subprocess, sys
+
+        def test_a():
+            orphan = "import time; time.sleep(321)"
+            middle = f"import subprocess, sys; subprocess.Popen([sys.executable, '-c', {orphan!r}])"
+            subprocess.run([sys.executable, "-c", middle], check=True)
+    """
+    result = session.run(source, *options)
+    assert result.ret != 0
+    result.stdout.fnmatch_lines(["*left running by a test: process *time.sleep(321)*"])
+
+
+def test_environment_must_have_what_it_names(session: Session, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An environment that should test a plugin does not quietly run without it."""
+    monkeypatch.setenv("TEST_REQUIRE", "no_such_plugin")
+    result = session.run("def test_a(): pass")
+    assert result.ret != 0
+    result.stderr.fnmatch_lines(["*TEST_REQUIRE names 'no_such_plugin', which is not a plugin here*"])
+
+
+def test_environment_must_lack_what_it_does_not_name(session: Session, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The core's environment proves nothing while a plugin's library is importable in it."""
+    session.pytester.mkpydir("lmdb")
+    monkeypatch.setenv("TEST_REQUIRE", "")
+    monkeypatch.setenv("PYTHONPATH", str(session.pytester.path))
+    result = session.run("def test_a(): pass")
+    assert result.ret != 0
+    result.stderr.fnmatch_lines(["*'lmdb' must be absent here, but lmdb is installed*"])
+
+
+def test_deselected_tests_are_reported(session: Session) -> None:
+    """`make test` can detect a test that no environment runs."""
+    result = session.run("def test_a(): pass\ndef test_b(): pass", "-k", "test_a", "-n", "1")
+    assert result.ret == 0
+    assert session.report()["ran"] == ["test_it.py::test_a"]
+    assert session.report()["deselected"] == ["test_it.py::test_b"]
+
+
+@pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["alone", "xdist"])
+def test_failure_says_what_the_nodes_wrote(session: Session, options: tuple[str, ...]) -> None:
+    """The nodes' logs are in the output and in the report that `make test` prints last, when the folder is gone."""
+    source = """
+        def test_a(tmp_path):
+            (tmp_path / "node1").mkdir()
+            (tmp_path / "node1" / "output.log").write_text("".join(f"line {n}\\n" for n in range(100)))
+            assert "this" == "that"
+    """
+    result = session.run(source, *options)
+    result.stdout.fnmatch_lines(["*end of node1/output.log*", "line 70", "line 99"])
+    (failure,) = session.report()["failures"].items()
+    assert failure[0] == "test_it.py::test_a"
+    assert "assert 'this' == 'that'" in failure[1]
+    assert failure[1].endswith("line 99")
+    assert "line 69" not in failure[1]

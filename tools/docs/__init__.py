@@ -1,0 +1,1 @@
+"""Tools that generate, check and build the documentation."""

@@ -1,0 +1,92 @@
+"""Writes the parts of the documentation that follow from the code.
+
+    python -m tools.docs.generated            # write tables in pages, and the files under config/
+    python -m tools.docs.generated --check    # list outdated files, and fail if there are any
+
+A page marks the place with two comments, and the text between them is replaced:
+
+    <!-- table: settings -->
+    <!-- end -->
+
+Long reference texts are not kept in the repository. `make docs` writes them into the site, in the place of what the
+page says between `<!-- built: commands -->` and `<!-- end -->`.
+
+Tables and files with options of a plugin that is not installed are left as they are, so the core alone can check the
+rest.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+from raftkv_core.registry import Registry
+from tools.docs import command_line_reference, configuration_reference, http_reference, interface_reference
+
+__all__ = ["built", "outdated"]
+
+ROOT = Path(__file__).resolve().parents[2]
+
+_PLACE = re.compile(r"(<!-- (?P<kind>table|http): (?P<name>\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
+
+_BUILT = re.compile(r"<!-- built: (?P<name>\w+) -->\n.*?<!-- end -->", re.DOTALL)
+_REFERENCES = {
+    "commands": command_line_reference.reference,
+    "interfaces": interface_reference.reference,
+    "options": configuration_reference.reference,
+    "routes": http_reference.reference,
+}
+
+
+def built(text: str) -> str:
+    """A page as the site has it, with the reference in its place."""
+    return _BUILT.sub(lambda match: _REFERENCES[match["name"]](), text)
+
+
+def outdated(registry: Registry, root: Path = ROOT) -> Iterator[tuple[Path, str]]:
+    """Yield the files that differ from the code, with their new content."""
+    for name, text in configuration_reference.files(registry):
+        yield from _if_changed(root / name, text)
+    for page in (configuration_reference.DOCS, http_reference.DOCS):
+        path = root / page
+        yield from _if_changed(path, _PLACE.sub(lambda match: _fill(match, registry), path.read_text("utf-8")))
+
+
+def _if_changed(path: Path, text: str) -> Iterator[tuple[Path, str]]:
+    if not path.exists() or path.read_text("utf-8") != text:
+        yield path, text
+
+
+def _fill(match: re.Match[str], registry: Registry) -> str:
+    name = match["name"]
+    text = configuration_reference.table(name, registry) if match["kind"] == "table" else http_reference.errors()
+    return match[0] if text is None else f"{match[1]}{text}\n{match[4]}"
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("--check", action="store_true", help="write nothing; fail if anything is out of date")
+    check = parser.parse_args().check
+    registry = Registry.discover()
+    for name in configuration_reference.PLUGIN_TABLES:
+        kind, _, plugin = name.partition(".")
+        if plugin not in registry.names(kind):
+            print(
+                f"{kind} {plugin} is not installed: tables and files with its options are left as they are",
+                file=sys.stderr,
+            )
+    changed = list(outdated(registry))
+    for path, text in changed:
+        print(f"{path.relative_to(ROOT)}: {'out of date' if check else 'written'}")
+        if not check:
+            path.write_text(text, "utf-8")
+    if changed and check:
+        print("run: python -m tools.docs.generated", file=sys.stderr)
+    return int(bool(changed and check))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,41 @@
+"""Generate the tables of docs/http-api.md from the routes' descriptions; see `tools/docs/generated.py`."""
+
+from __future__ import annotations
+
+import importlib.util
+from collections.abc import Iterable
+from itertools import groupby
+from operator import itemgetter
+
+__all__ = ["DOCS", "errors", "reference"]
+
+DOCS = "docs/http-api.md"
+
+_RIGHTS = """\
+The column *right* says what a caller needs on a listener with [names](#names-and-rights): `open` needs no token, and
+`any` a valid one."""
+
+
+def errors() -> str | None:
+    """Return the table of errors; None if the transport is not installed."""
+    if importlib.util.find_spec("raftkv_transport_http_falcon") is None:
+        return None
+    from raftkv_transport_http_falcon.api.description import ERRORS  # noqa: PLC0415 - a plugin's
+
+    return _table(("status", "codes, and when"), ((", ".join(map(str, statuses)), text) for statuses, text in ERRORS))
+
+
+def reference() -> str:
+    """Return the built site's table of routes."""
+    from raftkv_transport_http_falcon.serving.routes import ROUTES  # noqa: PLC0415 - a plugin's
+
+    routes = [
+        (route.listener, ", ".join(method for method, _ in same), f"`{route.path}`", operation.right, operation.what)
+        for route in ROUTES
+        for operation, same in groupby(route.methods.items(), key=itemgetter(1))
+    ]
+    return f"{_table(('listener', 'method', 'path', 'right', 'what it does'), routes)}\n\n{_RIGHTS}"
+
+
+def _table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
+    return "\n".join(f"| {' | '.join(row)} |" for row in (head, *rows)).replace("\n", f"\n{'|---' * len(head)}|\n", 1)

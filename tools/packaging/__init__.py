@@ -1,0 +1,1 @@
+"""Tools for distributions and their pinned dependencies."""

@@ -1,0 +1,1 @@
+"""Tools that run the tests: the gate, the matrix and the soak."""

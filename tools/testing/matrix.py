@@ -1,0 +1,243 @@
+"""Run environments of tox.ini on the interpreters of this machine: `make test` and `make matrix`.
+
+tox skips missing interpreters and still succeeds. This fails if an interpreter that it uses ran no test.
+
+    python -m tools.testing.matrix [ENVIRONMENT...]     the gate, or the given environments
+    python -m tools.testing.matrix --all                the whole matrix
+
+The gate takes minutes and decides whether a change is accepted. The newest Python runs all tests except those marked
+`long` and those of the test kit (`gate`). The oldest starts a node, writes and restarts (`mid`). Slow tests with a
+faster equivalent are marked `long` too.
+
+The matrix runs everything, before a release. The newest Python runs all tests (`full`), the oldest all but those of
+the test kit, with fewer random examples (`brief`), and the others start a node (`mid`).
+
+The last line has the totals of all environments: `N passed, N failed, N skipped`. A check without tests of its own
+(lint, types, docs) counts as one, and so does an environment that could not start.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import hashlib
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import FrameType
+
+from tools.testing.interpreters import SUPPORTED, Interpreter, dotted, find_interpreters
+from tools.testing.matrix_report import Result, print_summary, read_result, summary_faults
+from tools.waiting import in_its_place, waiting
+
+ROOT = Path(__file__).resolve().parents[2]
+WORK = ROOT / ".tox"
+REPORTS = WORK / "reports"
+CHECKS = ("robustness", "etcd", "example", "races", "go", "install", "lowest", "types", "docs", "lint")
+"""Checks of the matrix, the longest first, so that it does not end up running alone."""
+GATE_CHECKS = ("go", "types", "lint")
+BETWEEN = "mid"
+GATE, MATRIX = ("gate", BETWEEN), ("full", "brief")
+"""Environments for the newest and the oldest interpreter."""
+ENVIRONMENT_TIMEOUT_S = 7200.0
+
+
+def plan(interpreters: Sequence[Interpreter], *, everything: bool) -> list[str]:
+    """Return the names of the test environments in tox.ini. `interpreters` are those to use, oldest first."""
+    versions = [interpreter.version for interpreter in interpreters]
+    newest, oldest = MATRIX if everything else GATE
+    parts = dict.fromkeys(versions, BETWEEN) | {versions[0]: oldest, versions[-1]: newest}
+    return [f"py{major}{minor}-{part}" for (major, minor), part in parts.items()]
+
+
+class Tox:
+    """Runs tox with every interpreter on PATH, and ends it when this process has to end."""
+
+    def __init__(self, interpreters: Iterable[Interpreter], options: Sequence[str]) -> None:
+        folders = [os.environ.get("PATH", ""), *(str(each.path.parent) for each in interpreters)]
+        self.environ = {
+            **os.environ,
+            "PATH": os.pathsep.join(filter(None, folders)),
+            "UV_PYTHON_DOWNLOADS": "never",
+            "UV_SYSTEM_CERTS": "1",
+        }
+        self.options = options
+        self.running: set[subprocess.Popen[bytes]] = set()
+
+    def create(self, environments: Sequence[str]) -> None:
+        """Create environments one by one, as they build from the same tree. Errors show up in `run`."""
+        if environments:
+            self._tox(["--notest", "--recreate", "-e", ",".join(environments)], None, {})
+
+    def run(self, environment: str, log: Path | None = None) -> Result:
+        """Run one environment; its output goes to the terminal, or to `log`."""
+        report = REPORTS / f"{environment}.json"
+        report.unlink(missing_ok=True)
+        began = time.monotonic()
+        code = self._tox(["-e", environment], log, {"TEST_REPORT": str(report)})
+        return read_result(environment, report, code, time.monotonic() - began)
+
+    def _tox(self, arguments: Sequence[str], log: Path | None, extra: Mapping[str, str]) -> int:
+        command = [sys.executable, "-m", "tox", "run", "--quiet", "--skip-missing-interpreters", "false"]
+        with (log or Path(os.devnull)).open("wb") as file:
+            process = subprocess.Popen(  # noqa: S603 - our own command line
+                [*command, *self.options, *arguments],
+                cwd=ROOT,
+                env={**self.environ, **extra},
+                stdin=subprocess.DEVNULL,
+                stdout=file if log else None,
+                stderr=subprocess.STDOUT if log else None,
+                start_new_session=True,
+            )
+            self.running.add(process)
+            try:
+                return process.wait(ENVIRONMENT_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                print(f"error: {' '.join(arguments)}: no end after {ENVIRONMENT_TIMEOUT_S:.0f} s", flush=True)
+                return 124
+            finally:
+                end(process)
+                self.running.discard(process)
+
+    def stop(self) -> None:
+        for process in list(self.running):
+            end(process)
+
+
+def end(process: subprocess.Popen[bytes]) -> None:
+    """End the whole process group like Ctrl-C does, so that tests clean up; kill it if that takes too long."""
+    for number, patience_s in ((signal.SIGINT, 15), (signal.SIGTERM, 5), (signal.SIGKILL, 5)):
+        if process.poll() is None:
+            os.killpg(process.pid, number)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(patience_s)
+
+
+def interrupt(_signal: int, _frame: FrameType | None) -> None:
+    """Handle SIGTERM like Ctrl-C, also if a shell started this process with SIGINT ignored."""
+    raise KeyboardInterrupt
+
+
+def installer_options() -> list[str]:
+    """Return no options if uv works on this machine, else those that make tox use pip.
+
+    uv creates an environment ten times as fast, but does not read pip's settings. If only those name a reachable
+    package index, uv cannot install anything.
+    """
+    probe = subprocess.run(
+        [sys.executable, "-m", "uv", "pip", "compile", "--quiet", "--no-cache", "-"],
+        input=b"iniconfig",
+        capture_output=True,
+        check=False,
+        env={**os.environ, "UV_HTTP_RETRIES": "1", "UV_HTTP_TIMEOUT": "20", "UV_SYSTEM_CERTS": "1"},
+    )
+    if probe.returncode == 0:
+        return []
+    why = "uv reaches no package index with this machine's settings; installing with pip, which takes longer"
+    print(in_its_place(why), flush=True)
+    return ["--runner", "virtualenv"]
+
+
+def make_environments(tox: Tox, environments: Sequence[str]) -> None:
+    """Create missing environments, and recreate those whose projects have changed their requirements.
+
+    tox compares its own settings and the pins, but ignores changes in editable projects.
+    """
+    projects = ("pyproject.toml", "plugins/*/pyproject.toml", "docs/examples/*/pyproject.toml")
+    files = [path for pattern in projects for path in sorted(ROOT.glob(pattern))]
+    digest = hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest()
+    stamps = {name: WORK / name / "projects.sha256" for name in environments}
+    stale = [name for name, stamp in stamps.items() if not stamp.exists() or stamp.read_text() != digest]
+    tox.create(stale)
+    for stamp in (stamps[name] for name in stale):
+        if stamp.parent.exists():
+            stamp.write_text(digest)
+
+
+def has_company(environment: str) -> bool:
+    """Whether an environment runs beside another one: the checks, `mid` with its single test, and the whole gate."""
+    return environment in CHECKS or environment.partition("-")[2] in GATE
+
+
+def run_two_at_a_time(tox: Tox, environments: Sequence[str]) -> list[Result]:
+    """Run environments in pairs. Shows the output only of those that failed."""
+    running: dict[str, Path] = {}
+
+    def check(environment: str) -> Result:
+        log = running[environment] = REPORTS / f"{environment}.log"
+        result = tox.run(environment, log)
+        del running[environment]
+        print(in_its_place(f"    {environment}: {result.word} ({result.seconds:.0f} s)"), flush=True)
+        if not result.ok:
+            print(log.read_text(errors="replace"), flush=True)
+        return result
+
+    with waiting("running", lambda: how_far(dict(running))), ThreadPoolExecutor(2) as pool:
+        try:
+            return list(pool.map(check, environments))
+        except KeyboardInterrupt:
+            tox.stop()
+            raise
+
+
+def how_far(running: Mapping[str, Path]) -> str:
+    """Describe the progress, from pytest's percentages in the logs."""
+    shown = []
+    for environment, log in running.items():
+        percents = re.findall(r"\[ *(\d+)%\]", log.read_text(errors="replace")) if log.exists() else []
+        shown.append(f"{environment} {percents[-1]} %" if percents else environment)
+    return ", ".join(shown)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description="Run the tests on every Python of this machine.")
+    parser.add_argument("environment", nargs="*", help="only these environments, as py313-gate or lint")
+    parser.add_argument("--all", action="store_true", help="the whole matrix, which takes an hour or more")
+    arguments = parser.parse_args()
+    chosen: list[str] = arguments.environment
+    everything: bool = arguments.all
+
+    interpreters = find_interpreters(os.environ)
+    present = {each.version: each for each in interpreters}
+    for version in SUPPORTED:
+        found = present[version].release if version in present else "missing on this machine"
+        print(f"Python {dotted(version)}: {found}")
+    checks = CHECKS if everything else GATE_CHECKS
+    # The gate uses the oldest and the newest: versions between the two rarely fail alone.
+    used = interpreters if everything or chosen else interpreters[:1] + interpreters[1:][-1:]
+    tests = plan(used, everything=everything)
+    environments = chosen or ([*checks, *tests] if everything else [*reversed(tests), *checks])  # the longest first
+    print(f"Environments: {' '.join(environments)}", flush=True)
+
+    REPORTS.mkdir(parents=True, exist_ok=True)
+    with waiting("making environments"):
+        tox = Tox(used, installer_options())
+        make_environments(tox, environments)
+
+    results = []
+    together = [name for name in environments if has_company(name)]
+    if together:
+        print(f"==> {', '.join(together)}", flush=True)
+        results += run_two_at_a_time(tox, together)
+    alone = [name for name in environments if name not in together]
+    for number, name in enumerate(alone, 1):
+        print(f"==> {name} ({number} of {len(alone)})", flush=True)
+        results.append(tox.run(name))
+
+    faults = [] if chosen else summary_faults(results, used, everything=everything)
+    return print_summary(results, faults, interpreters)
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGINT, interrupt)
+    signal.signal(signal.SIGTERM, interrupt)
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit("interrupted")

@@ -1,0 +1,137 @@
+"""List what tests may need of a machine or an environment. These needs are the only permitted reasons to skip.
+
+A test that needs something that a machine may lack says so, and is skipped with the reason given here:
+
+    @pytest.mark.needs("loop_devices", "root")
+
+Any other skip fails the run. A missing plugin of this repository is never a reason to skip: its tests carry the
+plugin's marker (`lmdb`, `http`), environments select tests by marker, and TEST_REQUIRE lists the plugins that must be
+installed.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+__all__ = [
+    "EXAMPLES",
+    "MACHINE",
+    "PLUGINS",
+    "Need",
+    "PluginUnderTest",
+    "environment_faults",
+    "missing",
+    "postgresql_programs",
+]
+
+
+class Need(NamedTuple):
+    """`reason` is the text of the skip; `present` checks the machine."""
+
+    reason: str
+    present: Callable[[], bool]
+
+
+class PluginUnderTest(NamedTuple):
+    """A plugin of this repository. Its `modules` can be imported exactly where it is installed."""
+
+    directory: str
+    modules: tuple[str, ...]
+
+
+def _runs(*command: str) -> bool:
+    try:
+        return subprocess.run(command, capture_output=True, timeout=30, check=False).returncode == 0  # noqa: S603
+    except (OSError, subprocess.TimeoutExpired):
+        return False
+
+
+def postgresql_programs() -> Path | None:
+    """Return the folder with `initdb`, which Debian keeps out of PATH."""
+    found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+    return None if found is None else Path(found).resolve().parent
+
+
+_FILTER = (
+    "ip link add bridge type bridge && ip link add one type veth peer name two && ip link set one master bridge && "
+    "tc qdisc add dev one clsact && tc filter add dev one ingress bpf direct-action bytecode '1,6 0 0 0' && "
+    "tc qdisc add dev two root tbf rate 1mbit burst 1600 latency 400ms"
+)
+"""The commands used by raftkv_testing.namespaces and tests/robustness/faults.py."""
+
+MACHINE: Mapping[str, Need] = {
+    "root": Need("needs root", lambda: os.geteuid() == 0),
+    "namespaces": Need("needs network namespaces", lambda: _runs("unshare", "--net", "true")),
+    "packet_filters": Need(
+        "needs packet filters and slow lines between network namespaces (ip and tc of iproute2), and time namespaces",
+        lambda: _runs("unshare", "--net", "--time", "sh", "-c", _FILTER),
+    ),
+    "safe_path": Need("needs Python 3.11", lambda: hasattr(sys.flags, "safe_path")),
+    "loop_devices": Need("needs loop devices", lambda: _runs("losetup", "--find")),
+    "go": Need("needs Go", lambda: shutil.which("go") is not None),
+    "mount": Need(
+        "needs to mount file systems", lambda: _runs("unshare", "--mount", "mount", "-t", "tmpfs", "x", "/mnt")
+    ),
+    "strace": Need("needs strace", lambda: _runs("strace", "-e", "trace=none", "true")),
+    "curl": Need("needs curl", lambda: shutil.which("curl") is not None),
+    "openssl": Need("needs openssl", lambda: shutil.which("openssl") is not None),
+    "etcdctl": Need("needs etcdctl", lambda: shutil.which("etcdctl") is not None),
+    "postgresql": Need("needs PostgreSQL's server", lambda: postgresql_programs() is not None),
+    "user_namespaces": Need("needs user namespaces", lambda: _runs("unshare", "--user", "--map-user=65534", "true")),
+    "zsh": Need("needs zsh", lambda: shutil.which("zsh") is not None),
+    "fish": Need("needs fish", lambda: shutil.which("fish") is not None),
+    "etcd": Need("needs etcd to compare with", lambda: shutil.which("etcd") is not None),
+}
+
+PLUGINS: Mapping[str, PluginUnderTest] = {
+    "pysyncobj": PluginUnderTest("plugins/consensus_pysyncobj", ("raftkv_consensus_pysyncobj", "pysyncobj")),
+    "sidecar": PluginUnderTest("plugins/consensus_sidecar_grpc", ("raftkv_consensus_sidecar_grpc", "grpc")),
+    "lmdb": PluginUnderTest("plugins/storage_lmdb", ("raftkv_storage_lmdb", "lmdb")),
+    "http": PluginUnderTest(
+        "plugins/transport_http_falcon",
+        ("raftkv_transport_http_falcon", "falcon", "gunicorn", "uvicorn", "httptools"),
+    ),
+    "etcd": PluginUnderTest("plugins/transport_etcd", ("raftkv_transport_etcd", "hpack")),
+    "memory": PluginUnderTest("plugins/storage_memory", ("raftkv_storage_memory",)),
+    "solo": PluginUnderTest("plugins/consensus_solo", ("raftkv_consensus_solo",)),
+}
+
+EXAMPLES: Mapping[str, PluginUnderTest] = {
+    "sqlite": PluginUnderTest("docs/examples/raftkv-storage-sqlite", ("raftkv_storage_sqlite",)),
+}
+"""Plugins from the documentation, which are not part of the product."""
+
+
+@functools.cache
+def missing(name: str) -> str | None:
+    """Return the reason to skip a test that needs `name`; None if the machine has it."""
+    need = MACHINE.get(name)
+    if need is None:
+        raise ValueError(f"tools/testing/needs.py has no '{name}', only {', '.join(MACHINE)}")
+    return None if need.present() else need.reason
+
+
+def environment_faults(require: Iterable[str]) -> list[str]:
+    """Describe how this environment differs from one with exactly the plugins in `require`."""
+    wanted = set(require)
+    known = {**PLUGINS, **EXAMPLES}
+    faults = [
+        f"TEST_REQUIRE names '{name}', which is not a plugin here ({', '.join(known)})"
+        for name in sorted(wanted - set(known))
+    ]
+    for name, plugin in known.items():
+        for module in plugin.modules:
+            present = importlib.util.find_spec(module) is not None
+            if name in wanted and not present:
+                faults.append(f"'{name}' must be tested here, but {module} is not installed")
+            elif name not in wanted and present:
+                faults.append(f"'{name}' must be absent here, but {module} is installed")
+    return faults
