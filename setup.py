@@ -22,9 +22,9 @@ PACKAGE = "raftkv_consensus_sidecar_grpc"
 CLIENT = "raftkv_client"
 SOURCES = (
     "tools/__init__.py",
-    "tools/go_*.py",
+    "tools/go/*.py",
     "tools/sidecar.py",
-    "tools/waiting.py",
+    "tools/progress.py",
     "plugins/consensus_sidecar_grpc/p*.*",
     "plugins/consensus_sidecar_grpc/sidecar/**/*.go",
     "plugins/consensus_sidecar_grpc/sidecar/go.*",

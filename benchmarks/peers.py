@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv_testing.ports import free_http_port, free_ports
-from tools.go_programs import GoProgram, run_program
+from tools.go.programs import GoProgram, run_program
 
 __all__ = ["GRPC", "VALUE", "Measured", "etcd", "etcd_grpc", "median", "need", "raftkv", "wrk"]
 

@@ -44,7 +44,7 @@ from benchmarks.processes import command_line, cpu_seconds, processes
 from raftkv_core.registry import Registry
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_block
-from tools.go_programs import build
+from tools.go.programs import build
 
 KEYS = 10_000
 VALUE_BASE64 = base64.b64encode(VALUE).decode()

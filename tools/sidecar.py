@@ -1,11 +1,13 @@
 """Build the program of plugins/consensus_sidecar_grpc and put it where its package looks for it: `make sidecar`.
 
-python -m tools.sidecar              build it, if its sources or Go have changed python -m tools.sidecar --optional
-the same, if its sources have changed; if that fails, warn and continue python -m tools.sidecar --check      fail if
-the package's program is missing or out of date python -m tools.sidecar --test       run go vet and the Go tests; with
---race, under the race detector python -m tools.sidecar --generate   write the Go code for the .proto files (needs
-grpcio-tools) and the licences;
-                                     with --check, only report whether they are current
+Options of `python -m tools.sidecar`:
+
+    (none)       build the program, if its sources or Go have changed
+    --optional   build it, if its sources have changed; if that fails, warn and continue
+    --check      fail if the package's program is missing or out of date
+    --test       run go vet and the Go tests; with --race, under the race detector
+    --generate   write the Go code for the .proto files (needs grpcio-tools) and the licences;
+                 with --check, only report whether they are current
 """
 
 from __future__ import annotations
@@ -23,8 +25,8 @@ from collections import Counter
 from pathlib import Path
 
 from plugins.consensus_sidecar_grpc import packing
-from tools.go_licenses import licenses
-from tools.go_programs import BUILT, FLAGS, ROOT, Go, GoProgram, build, find_go, go_here, run_go
+from tools.go.licenses import licenses
+from tools.go.programs import BUILT, FLAGS, ROOT, Go, GoProgram, build, find_go, go_here, run_go
 
 __all__ = ["BINARY", "PROGRAM", "faults", "generate", "install", "install_if_possible"]
 

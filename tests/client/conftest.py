@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from plugins.transport_http_falcon.tests.conftest import serve, served  # noqa: F401 - fixtures
+from plugins.transport_http_falcon.tests.conftest import run, serve, served  # noqa: F401 - fixtures
 from raftkv_client import Client
 from raftkv_testing.deployment import DEADLINE_S
 

@@ -14,7 +14,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tools.go_programs import BUILT, GoProgram, find_go, run_go
+from tools.go.programs import BUILT, GoProgram, find_go, run_go
 
 HERE = Path(__file__).parent
 GO = HERE / "go"

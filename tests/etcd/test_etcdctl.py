@@ -16,7 +16,7 @@ from benchmarks.peers import etcd
 from raftkv_testing.deployment import wait_for
 from tests.etcd.outside import ETCDCTL
 from tests.etcd.servers import Gateway, Node, leader_of, text, three_nodes
-from tools.go_programs import build
+from tools.go.programs import build
 
 pytestmark = [
     pytest.mark.install,

@@ -1,6 +1,6 @@
 """Checks with Porcupine whether a recorded history is linearizable. The Go program is in porcupine/.
 
-`tools.go_programs` builds it, once for each state of its sources.
+`tools.go.programs` builds it, once for each state of its sources.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import json
 from dataclasses import dataclass
 from pathlib import Path
 
-from tools.go_programs import GoProgram, run_program
+from tools.go.programs import GoProgram, run_program
 
 __all__ = ["Verdict", "check"]
 

@@ -17,7 +17,7 @@ from typing import Any
 
 from tests.robustness.client import ADMIN_TOKEN, ANSWER_S, MOVE_EVERY, Changed, NotApplied, Row, Unanswered
 from tests.robustness.cluster import Node
-from tools.go_programs import ROOT, GoProgram
+from tools.go.programs import ROOT, GoProgram
 
 __all__ = ["RELAY", "EtcdSession", "Relay", "relay"]
 

@@ -18,7 +18,7 @@ from tests.robustness.faults import Run, cut_power
 from tests.robustness.run import Outcome, run
 from tests.robustness.stalls import BUDGET_S, PLANTED
 from tests.robustness.test_cluster import ALL
-from tools.go_programs import build
+from tools.go.programs import build
 from tools.sidecar import PROGRAM
 
 pytestmark = [

@@ -30,7 +30,7 @@ from tests.released.release import JSON, for_gateway
 from tests.robustness.cluster import PATIENCE_S, Node
 from tests.robustness.faults import Run
 from tests.robustness.run import Outcome, run
-from tools.go_programs import build
+from tools.go.programs import build
 from tools.sidecar import PROGRAM
 
 if sys.version_info >= (3, 11):

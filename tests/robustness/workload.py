@@ -30,7 +30,7 @@ from tests.robustness.etcd_client import RELAY, EtcdSession, relay
 from tests.robustness.history import History
 from tests.robustness.objects import KINDS, Thing
 from tests.robustness.watchers import Watchers
-from tools.go_programs import build
+from tools.go.programs import build
 
 __all__ = ["Workload"]
 

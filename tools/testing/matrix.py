@@ -32,9 +32,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import FrameType
 
+from tools.progress import in_its_place, waiting
 from tools.testing.interpreters import SUPPORTED, Interpreter, dotted, find_interpreters
 from tools.testing.matrix_report import Result, print_summary, read_result, summary_faults
-from tools.waiting import in_its_place, waiting
 
 ROOT = Path(__file__).resolve().parents[2]
 WORK = ROOT / ".tox"

@@ -16,8 +16,9 @@ from typing import Any
 
 import pytest
 
-from tools import go_programs, waiting
-from tools.go_programs import GoProgram, build, built_path, find_go, run_go
+from tools import progress
+from tools.go import programs as go_programs
+from tools.go.programs import GoProgram, build, built_path, find_go, run_go
 
 SOURCE = """package main
 
@@ -152,7 +153,7 @@ def test_a_build_shows_how_far_it_is(
     go.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("COLUMNS", "100")
-    monkeypatch.setattr(waiting, "SAID_S", 0.02)
+    monkeypatch.setattr(progress, "SAID_S", 0.02)
     monkeypatch.setattr("sys.stderr", Onlooker(tmp_path, is_terminal=is_terminal))
     assert build(program).exists()
     first, *rest, _end = sys.stderr.getvalue().split("\n")  # type: ignore[attr-defined]

@@ -16,6 +16,8 @@ from raftkv_server.cli.errors import ExitCode
 from raftkv_testing.deployment import Deployment
 from tests.support.commands import run_here, said_here
 
+pytestmark = pytest.mark.http
+
 
 class Cluster:
     """A served store whose token file makes an admin, and commands as any of its callers."""

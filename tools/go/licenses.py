@@ -9,7 +9,7 @@ import json
 import re
 from pathlib import Path
 
-from tools.go_programs import Go, run_go
+from tools.go.programs import Go, run_go
 
 __all__ = ["licenses"]
 

@@ -18,7 +18,7 @@ from raftkv_server.node.writes.batches import Batch
 from raftkv_server.node.writes.revokes import Revokes
 from tests.server.fsm.test_lease_ends import attach
 from tests.server.node.conftest import Run
-from tests.server.node.test_proposer import Bench, ticks
+from tests.server.node.writes.test_proposer import Bench, ticks
 
 
 @pytest.mark.parametrize(

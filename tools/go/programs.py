@@ -26,7 +26,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tools.waiting import waiting
+from tools.progress import waiting
 
 __all__ = [
     "BUILT",
@@ -42,7 +42,7 @@ __all__ = [
     "run_program",
 ]
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 BUILT = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "raftkv"
 FETCHED = BUILT / "go-bin"
 KEPT = 8

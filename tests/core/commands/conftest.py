@@ -1,0 +1,1 @@
+from tests.server.fsm.conftest import begun, node, storages  # noqa: F401 - fixtures

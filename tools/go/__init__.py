@@ -1,0 +1,1 @@
+"""Build the Go programs of this repository."""
