@@ -268,7 +268,11 @@ MOVED = {
 }
 """The new path of each old one; several for a module that was split."""
 
-RENAMED: dict[str, dict[str, str]] = {}
+RENAMED: dict[str, dict[str, str]] = {
+    "raftkv_core.claims": {"Who": "HolderInfo"},
+    "raftkv_core.rights": {"Door": "Authenticator"},
+    "raftkv_core.serving": {"carried_out": "raise_for_status", "told": "to_request_error"},
+}
 """By old path: the new name of each public name that changed with its module."""
 
 _PYTEST_PLUGIN = "raftkv_core.testing.plugin"

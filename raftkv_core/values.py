@@ -27,6 +27,7 @@ __all__ = [
     "Status",
     "carried_out",
     "new",
+    "raise_for_status",
 ]
 
 new: Final = tuple.__new__
@@ -118,7 +119,7 @@ class Outcome(NamedTuple):
     replayed: bool = False
 
 
-def carried_out(outcome: Outcome) -> Outcome:
+def raise_for_status(outcome: Outcome) -> Outcome:
     """Return `outcome` if the command succeeded. Else raise Refused, whose `code` is the status in lower case."""
     if not outcome.status:
         return outcome
@@ -128,6 +129,9 @@ def carried_out(outcome: Outcome) -> Outcome:
         raise OutcomeUnknown(str(outcome.payload), code=code, retryable=False)
     passes = outcome.status in (Status.DEDUPE_FULL, Status.NO_GENESIS, Status.RIGHTS_CHANGED)
     raise Refused(str(outcome.payload), code=code, retryable=passes)
+
+
+carried_out = raise_for_status  # its name up to 0.1.2
 
 
 class Standing(NamedTuple):

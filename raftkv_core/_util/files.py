@@ -9,14 +9,14 @@ from typing import Final
 
 __all__ = ["free_bytes", "sync", "write_file"]
 
-FILES_LEAST: Final = 32
+FREE_INODES_MIN: Final = 32
 """Number of free inodes below which a disk counts as full: a node needs a few new files, and so do other programs."""
 
 
 def free_bytes(directory: Path) -> int:
     """Return the free bytes for this user in `directory`, or 0 if the file system has almost no inodes left."""
     found = os.statvfs(directory)
-    if found.f_files and found.f_favail < FILES_LEAST:  # file systems without a limit report 0 of 0
+    if found.f_files and found.f_favail < FREE_INODES_MIN:  # file systems without a limit report 0 of 0
         return 0
     return found.f_bavail * found.f_frsize
 

@@ -64,10 +64,10 @@ from raftkv_core.commands.arguments import (
     check_wide,
     is_plain_put,
 )
-from raftkv_core.commands.lease_ids import Drawing
+from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.commands.operations import NO_BASE, Base, Op, Operator, Target
-from raftkv_core.commands.safe_repr import shown
-from raftkv_core.commands.sequence_numbers import TURN_HEAD, TURN_MARK
+from raftkv_core.commands.safe_repr import safe_repr
+from raftkv_core.commands.sequence_numbers import SEQUENCE_MARK, SEQUENCED_HEAD
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.values import Outcome, Status
 
@@ -136,8 +136,8 @@ def _encode(op: Op, idempotency_key: bytes | None, *arguments: Any) -> bytes:
     if idempotency_key is not None:
         check_idempotency_key(idempotency_key)
     encoded: bytes = _pack((int(op), idempotency_key, *arguments))
-    if idempotency_key is not None and TURN_MARK in idempotency_key:
-        encoded = TURN_HEAD + encoded
+    if idempotency_key is not None and SEQUENCE_MARK in idempotency_key:
+        encoded = SEQUENCED_HEAD + encoded
     if len(encoded) > limits.COMMAND_BYTES_MAX:
         raise InvalidRequest(
             f"the command has {len(encoded)} bytes; the largest allowed has {limits.COMMAND_BYTES_MAX}",
@@ -181,7 +181,7 @@ def _put(  # noqa: PLR0917 - in the order of the encoding
     if lease == 0 and ttl_ms == 0:
         return (Op.PUT, key, value, lease, _plain(attributes), want_previous)
     if lease == 0:
-        lease = Drawing(idempotency_key)()
+        lease = LeaseIdGenerator(idempotency_key)()
     return (Op.PUT_LEASED, key, value, lease, ttl_ms, _plain(attributes), want_previous)
 
 
@@ -221,7 +221,7 @@ def compare(
     """
     for given, kind in ((target, Target), (operator, Operator)):
         if not isinstance(given, kind):
-            raise kind.refusal(shown(given))
+            raise kind.refusal(safe_repr(given))
     made = key, int(target), int(operator), operand, *(() if end is None else (end,))
     check_compare(made, is_wide=True)
     return Compare(made)
@@ -243,7 +243,7 @@ def op_put(
     want_previous: bool = False,
 ) -> Operation:
     """Build a put like `put`. With `ttl_ms`, a transaction with an idempotency key also needs `lease`, from a
-    `Drawing` for that key."""
+    `LeaseIdGenerator` for that key."""
     if ttl_ms == 0 and is_plain_put(key, value, lease, attributes, want_previous):
         return Operation((1, key, value, 0, None, False))
     return _operation(*_put(key, value, lease, ttl_ms, attributes, want_previous))
@@ -412,7 +412,7 @@ def genesis(
     that data.
     """
     if type(base) is not Base:
-        raise InvalidRequest(f"the base of a history is a Base, not {shown(base)}", code="bad_base")
+        raise InvalidRequest(f"the base of a history is a Base, not {safe_repr(base)}", code="bad_base")
     return _command(Op.GENESIS, None, cluster_id, history_id, limits.FORMAT, _dictionary(values), base_revision, base)
 
 

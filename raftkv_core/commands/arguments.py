@@ -19,8 +19,8 @@ from raftkv_core import limits
 from raftkv_core.commands.cluster_settings import SETTINGS, check_settings
 from raftkv_core.commands.operations import Base, Op, Operator, Target
 from raftkv_core.commands.rules import check_name_add, check_name_remove
-from raftkv_core.commands.safe_repr import shown
-from raftkv_core.commands.sequence_numbers import INNER
+from raftkv_core.commands.safe_repr import safe_repr
+from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import InvalidRequest
 
 __all__ = [
@@ -38,7 +38,7 @@ __all__ = [
     "check_range",
     "check_wide",
     "decode_put",
-    "decode_put_in_turn",
+    "decode_sequenced_put",
     "is_plain_put",
     "plain_puts",
 ]
@@ -47,7 +47,7 @@ _U63: Final = 1 << 63
 _U64: Final = 1 << 64
 _ARRAYS: Final = {list, tuple}
 _INTEGERS: Final = {int, Op}
-MANY_LEAST: Final = 8
+BULK_OPERATIONS_MIN: Final = 8
 """Number of operations from which checking all at once is faster."""
 _KEY_BYTES_MAX: Final = limits.KEY_BYTES_MAX
 _VALUE_BYTES_MAX: Final = limits.VALUE_BYTES_MAX
@@ -56,13 +56,13 @@ _URL_LENGTH_MAX: Final = 512
 _PUT_HEAD: Final = bytes((0x97, Op.PUT))
 """An array of seven elements: PUT, an idempotency key or nil, and its arguments."""
 _PLAIN_PUT_HEAD: Final = _PUT_HEAD + b"\xc0"
-_INNER_END: Final = INNER + len(_PUT_HEAD)
+_INNER_END: Final = INNER_OFFSET + len(_PUT_HEAD)
 
 _Name = Annotated[bytes, Meta(max_length=limits.IDEMPOTENCY_KEY_BYTES_MAX)]
 _Key = Annotated[bytes, Meta(min_length=1, max_length=_KEY_BYTES_MAX)]
 _Value = Annotated[bytes, Meta(max_length=_VALUE_BYTES_MAX)]
 _plain_put: Final = Decoder(tuple[int, None, _Key, _Value, Literal[0], None, bool]).decode
-_put_in_turn: Final = Decoder(tuple[int, tuple[int, _Name, _Key, _Value, Literal[0], None, bool]]).decode
+_sequenced_put: Final = Decoder(tuple[int, tuple[int, _Name, _Key, _Value, Literal[0], None, bool]]).decode
 _pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
 
@@ -70,7 +70,7 @@ def check_arguments(op: int, arguments: Sequence[Any]) -> None:
     """Raise InvalidRequest unless `arguments` are valid for a command with `op`."""
     found = _COMMANDS.get(op)
     if found is None:
-        raise InvalidRequest(f"there is no operation {shown(op)}", code="malformed")
+        raise InvalidRequest(f"there is no operation {safe_repr(op)}", code="malformed")
     count, rule = found
     if len(arguments) != count:
         raise _miscounted(op, count, arguments)
@@ -84,7 +84,7 @@ def check_operation(operation: Any, known: Mapping[int, _Rule]) -> None:
     op, *arguments = operation
     found = known.get(op)
     if found is None:
-        raise InvalidRequest(f"a transaction has no operation {shown(op)}", code="bad_txn")
+        raise InvalidRequest(f"a transaction has no operation {safe_repr(op)}", code="bad_txn")
     count, rule = found
     if len(arguments) != count:
         raise _miscounted(op, count, arguments)
@@ -168,7 +168,7 @@ def _place(key: bytes, end: bytes | None) -> None:
 
 
 def _not_bytes(what: str, value: object) -> InvalidRequest:
-    return InvalidRequest(f"{what} is bytes, not {shown(value)}", code="bad_type")
+    return InvalidRequest(f"{what} is bytes, not {safe_repr(value)}", code="bad_type")
 
 
 def _value(value: bytes) -> None:
@@ -198,15 +198,15 @@ def _attributes(attributes: dict[str, str] | None) -> None:
         )
 
 
-def _number(what: str, number: int, code: str, *, least: int = 0, most: int = _U63 - 1) -> None:
-    if type(number) is not int or not least <= number <= most:
-        bounds = "0 and 2^63 - 1" if (least, most) == (0, _U63 - 1) else f"{least} and {most}"
-        raise InvalidRequest(f"{what} is an integer between {bounds}, not {shown(number)}", code=code)
+def _number(what: str, number: int, code: str, *, minimum: int = 0, maximum: int = _U63 - 1) -> None:
+    if type(number) is not int or not minimum <= number <= maximum:
+        bounds = "0 and 2^63 - 1" if (minimum, maximum) == (0, _U63 - 1) else f"{minimum} and {maximum}"
+        raise InvalidRequest(f"{what} is an integer between {bounds}, not {safe_repr(number)}", code=code)
 
 
 def _flag(what: str, flag: bool) -> None:
     if type(flag) is not bool:
-        raise InvalidRequest(f"{what} is true or false, not {shown(flag)}", code="bad_type")
+        raise InvalidRequest(f"{what} is true or false, not {safe_repr(flag)}", code="bad_type")
 
 
 def _node_id(node_id: str) -> None:
@@ -216,29 +216,30 @@ def _node_id(node_id: str) -> None:
         length = 0
     if not 1 <= length <= limits.NODE_ID_BYTES_MAX:
         raise InvalidRequest(
-            f"a node id is text of 1 to {limits.NODE_ID_BYTES_MAX} bytes, not {shown(node_id)}", code="bad_node_id"
+            f"a node id is text of 1 to {limits.NODE_ID_BYTES_MAX} bytes, not {safe_repr(node_id)}",
+            code="bad_node_id",
         )
 
 
 def _digests(digests: Sequence[int], code: str) -> None:
     if type(digests) not in (list, tuple) or len(digests) != 2:
-        raise InvalidRequest(f"two digests are compared, not {shown(digests)}", code=code)
+        raise InvalidRequest(f"two digests are compared, not {safe_repr(digests)}", code=code)
     for digest in digests:
         if type(digest) is not int or not 0 <= digest < _U64:
-            raise InvalidRequest(f"a digest is an unsigned 64-bit number, not {shown(digest)}", code=code)
+            raise InvalidRequest(f"a digest is an unsigned 64-bit number, not {safe_repr(digest)}", code=code)
 
 
 def _identity(what: str, identity: bytes) -> None:
     if type(identity) is not bytes or len(identity) != 16:
-        raise InvalidRequest(f"{what} has 16 bytes, not {shown(identity)}", code="bad_id")
+        raise InvalidRequest(f"{what} has 16 bytes, not {safe_repr(identity)}", code="bad_id")
 
 
 def _lease(lease: int) -> None:
-    _number("a lease's id", lease, "bad_lease", least=1)
+    _number("a lease's id", lease, "bad_lease", minimum=1)
 
 
-def _ttl(ttl_ms: int, *, least: int = 1) -> None:
-    _number("a time to live in milliseconds", ttl_ms, "bad_ttl", least=least, most=limits.LEASE_TTL_MS_MAX)
+def _ttl(ttl_ms: int, *, minimum: int = 1) -> None:
+    _number("a time to live in milliseconds", ttl_ms, "bad_ttl", minimum=minimum, maximum=limits.LEASE_TTL_MS_MAX)
 
 
 # -------------------------------------------------------------------- operations
@@ -270,12 +271,12 @@ def decode_put(data: bytes) -> tuple[bytes, bytes] | None:
     return None if want else (key, value)
 
 
-def decode_put_in_turn(data: bytes) -> tuple[bytes, bytes, bytes] | None:
-    """Return idempotency key, key and value of a plain put that begins with `TURN_HEAD`; otherwise None."""
-    if data[INNER:_INNER_END] != _PUT_HEAD:
+def decode_sequenced_put(data: bytes) -> tuple[bytes, bytes, bytes] | None:
+    """Return idempotency key, key and value of a plain put that begins with `SEQUENCED_HEAD`; otherwise None."""
+    if data[INNER_OFFSET:_INNER_END] != _PUT_HEAD:
         return None
     try:
-        _op, (_put, idempotency_key, key, value, _lease, _attributes, want) = _put_in_turn(data)
+        _op, (_put, idempotency_key, key, value, _lease, _attributes, want) = _sequenced_put(data)
     except MsgspecError:
         return None
     return None if want else (idempotency_key, key, value)
@@ -284,7 +285,11 @@ def decode_put_in_turn(data: bytes) -> tuple[bytes, bytes, bytes] | None:
 def are_plain_puts(operations: Sequence[Any]) -> bool:
     """Return whether a transaction has many operations, all of them plain puts (`is_plain_put`). Checking them
     together takes a fifth of the time."""
-    if len(operations) < MANY_LEAST or set(map(type, operations)) - _ARRAYS or set(map(len, operations)) != {6}:
+    if (
+        len(operations) < BULK_OPERATIONS_MIN
+        or set(map(type, operations)) - _ARRAYS
+        or set(map(len, operations)) != {6}
+    ):
         return False
     ops, keys, values, leases, attributes, wants = zip(*operations, strict=True)
     return (
@@ -311,7 +316,7 @@ def are_plain(keys: Sequence[Any], values: Sequence[Any]) -> bool:
 def plain_puts(operations: Sequence[Sequence[Any]]) -> tuple[Sequence[bytes], Sequence[bytes]] | None:
     """Return keys and values of a transaction's operations if `are_plain_puts` holds for them. The operations must
     have been checked."""
-    if len(operations) < MANY_LEAST or set(map(len, operations)) != {6}:  # no other operation has six elements
+    if len(operations) < BULK_OPERATIONS_MIN or set(map(len, operations)) != {6}:  # only a put has six elements
         return None
     _ops, keys, values, leases, attributes, wants = zip(*operations, strict=True)
     return None if any(leases) or any(attributes) or any(wants) else (keys, values)
@@ -332,12 +337,12 @@ def _put_leased(  # noqa: PLR0917 - in the order of the encoding
 ) -> None:
     _put(key, value, lease, attributes, want_previous)
     _lease(lease)
-    _ttl(ttl_ms, least=0)
+    _ttl(ttl_ms, minimum=0)
 
 
 def _add(key: bytes, delta: int) -> None:
     check_key(key)
-    _number("what is added", delta, "bad_delta", least=-_U63)
+    _number("what is added", delta, "bad_delta", minimum=-_U63)
 
 
 def _delete(key: bytes, end: bytes | None, want_previous: bool) -> None:
@@ -378,13 +383,13 @@ def check_compare(compare: Sequence[Any], *, is_wide: bool = False) -> None:
     key, target, operator, operand, *end = compare
     _wide_place(key, end[0] if end else None)
     if type(target) is not int or target not in _TARGETS:
-        raise InvalidRequest(f"there is no compare target {shown(target)}", code="bad_compare")
+        raise InvalidRequest(f"there is no compare target {safe_repr(target)}", code="bad_compare")
     if type(operator) is not int or operator not in _OPERATORS:
-        raise InvalidRequest(f"there is no compare operator {shown(operator)}", code="bad_compare")
+        raise InvalidRequest(f"there is no compare operator {safe_repr(operator)}", code="bad_compare")
     if target != Target.VALUE:
         _number("what is compared with anything but a value", operand, "bad_compare")
     elif type(operand) is not bytes:
-        raise InvalidRequest(f"a value is compared with bytes, not {shown(operand)}", code="bad_compare")
+        raise InvalidRequest(f"a value is compared with bytes, not {safe_repr(operand)}", code="bad_compare")
 
 
 def _transaction(
@@ -478,7 +483,7 @@ def _genesis(  # noqa: PLR0917 - in the order of the encoding
     _identity("a cluster's id", cluster_id)
     _identity("a history's id", history_id)
     if type(form) is not int or form not in limits.FORMATS_READABLE:
-        raise InvalidRequest(f"format {shown(form)} is unknown to this release", code="bad_formats")
+        raise InvalidRequest(f"format {safe_repr(form)} is unknown to this release", code="bad_formats")
     _settings(settings)
     if settings.keys() != SETTINGS.keys():
         raise InvalidRequest("genesis carries every setting's value", code="bad_setting")
@@ -509,11 +514,13 @@ def _report(node_id: str, formats: Sequence[int], low_space: bool, gone: bool) -
 def _advertise(node_id: str, transport: str, urls: Sequence[str]) -> None:
     _node_id(node_id)
     if not _is_short_text(transport):
-        raise InvalidRequest(f"a transport's name is short printable text, not {shown(transport)}", code="bad_urls")
+        raise InvalidRequest(
+            f"a transport's name is short printable text, not {safe_repr(transport)}", code="bad_urls"
+        )
     if type(urls) not in _ARRAYS or len(urls) > _URLS_MAX or not all(map(_is_short_text, urls)):
         raise InvalidRequest(
             f"client URLs are at most {_URLS_MAX} texts of 1 to {_URL_LENGTH_MAX} printable ASCII characters, "
-            f"not {shown(urls)}",
+            f"not {safe_repr(urls)}",
             code="bad_urls",
         )
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from raftkv_core.commands.safe_repr import shown
+from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest
 
 __all__ = ["DEFAULTS", "SETTINGS", "SETTINGS_ADDED", "Setting", "check_settings"]
@@ -16,8 +16,8 @@ class Setting(NamedTuple):
     """A replicated setting: its default, smallest and largest value, and its description."""
 
     default: int
-    least: int
-    most: int
+    minimum: int
+    maximum: int
     doc: str
 
 
@@ -51,8 +51,9 @@ def check_settings(changes: Mapping[str, int]) -> None:
         setting = SETTINGS.get(name)
         if setting is None:
             known = ", ".join(each for each in SETTINGS if each != "format")  # which has no effect
-            raise InvalidRequest(f"there is no setting {shown(name)}; known: {known}", code="unknown_setting")
-        if type(value) is not int or not setting.least <= value <= setting.most:
+            raise InvalidRequest(f"there is no setting {safe_repr(name)}; known: {known}", code="unknown_setting")
+        if type(value) is not int or not setting.minimum <= value <= setting.maximum:
             raise InvalidRequest(
-                f"{name} is an integer from {setting.least} to {setting.most}, not {shown(value)}", code="bad_setting"
+                f"{name} is an integer from {setting.minimum} to {setting.maximum}, not {safe_repr(value)}",
+                code="bad_setting",
             )

@@ -13,10 +13,10 @@ import msgpack
 
 from raftkv_core.commands.arguments import check_arguments, check_idempotency_key
 from raftkv_core.commands.operations import Op, format_of
-from raftkv_core.commands.sequence_numbers import INNER, TURN_HEAD, split_turn
+from raftkv_core.commands.sequence_numbers import INNER_OFFSET, SEQUENCED_HEAD, split_sequence_number
 from raftkv_core.errors import InvalidRequest
 
-__all__ = ["BadCommand", "decode_command", "decode_in_turn"]
+__all__ = ["BadCommand", "decode_command", "decode_sequenced"]
 
 
 class BadCommand(ValueError):
@@ -47,14 +47,14 @@ def decode_command(data: bytes, amend: Callable[[list[Any]], None] | None = None
     return command
 
 
-def decode_in_turn(
+def decode_sequenced(
     data: bytes, amend: Callable[[list[Any]], None] | None = None
 ) -> tuple[list[Any], bytes, int, int]:
     """Return the command, its own bytes, the number of its turn (0 if it has none), and the format that introduced
     it."""
-    if data[:INNER] != TURN_HEAD:
+    if data[:INNER_OFFSET] != SEQUENCED_HEAD:
         command = decode_command(data, amend)
         return command, data, 0, format_of(command[0])
-    data = data[INNER:]
+    data = data[INNER_OFFSET:]
     command = decode_command(data, amend)
-    return command, data, split_turn(command[1] or b"")[1], format_of(max(Op.IN_TURN, command[0]))
+    return command, data, split_sequence_number(command[1] or b"")[1], format_of(max(Op.IN_TURN, command[0]))

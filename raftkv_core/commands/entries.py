@@ -21,8 +21,8 @@ from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from raftkv_core.commands.operations import Op, format_of, transactions
-from raftkv_core.commands.principal import AUTHOR
-from raftkv_core.commands.sequence_numbers import INNER
+from raftkv_core.commands.principal import PRINCIPAL_OFFSET
+from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import MachineFault
 from raftkv_core.limits import COMMAND_REPLACED_BYTES_MAX, ENTRY_COMMANDS_MAX, VALUE_BYTES_MAX, WIDE_BYTES_MAX
 from raftkv_core.values import new
@@ -88,10 +88,10 @@ def entry_header_bytes(node_id: str) -> int:
 
 
 def operation_of(command: bytes) -> int:
-    """Return the operation of an encoded command, behind its author and its turn; 0 if it is too short."""
+    """Return the operation of an encoded command, behind its principal and its turn; 0 if it is too short."""
     try:
-        at = AUTHOR + command[3] + 1 if command[1] == _BY else 1
-        return command[at + INNER] if command[at] == _IN_TURN else command[at]
+        at = PRINCIPAL_OFFSET + command[3] + 1 if command[1] == _BY else 1
+        return command[at + INNER_OFFSET] if command[at] == _IN_TURN else command[at]
     except IndexError:
         return 0
 

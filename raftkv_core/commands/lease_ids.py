@@ -6,10 +6,10 @@ from __future__ import annotations
 import hashlib
 import secrets
 
-__all__ = ["Drawing"]
+__all__ = ["LeaseIdGenerator"]
 
 
-class Drawing:
+class LeaseIdGenerator:
     """Draws the ids for the new leases of one request. With an idempotency key they are derived from it, because a
     retry must be the same command."""
 
@@ -17,11 +17,11 @@ class Drawing:
         """`name` is the caller's, so that two names with the same idempotency key draw different ids."""
         self._key = idempotency_key
         self._name = name.encode()
-        self._drawn = 0
+        self._count = 0
 
     def __call__(self) -> int:
-        self._drawn += 1
+        self._count += 1
         if self._key is None:
             return secrets.randbits(63) or 1
-        digest = hashlib.blake2b(self._key, digest_size=8, key=self._name, salt=b"%d" % self._drawn).digest()
+        digest = hashlib.blake2b(self._key, digest_size=8, key=self._name, salt=b"%d" % self._count).digest()
         return int.from_bytes(digest, "big") >> 1 or 1

@@ -1,6 +1,6 @@
-"""Marks a command with the name that sent it: `[BY, author, command]`.
+"""Marks a command with the name that sent it: `[BY, principal, command]`.
 
-The author is the name's epoch (8 bytes), then the name. The epoch changes whenever the name loses a right or a
+The principal is the name's epoch (8 bytes), then the name. The epoch changes whenever the name loses a right or a
 credential. A worker checks a command against the rules that it knows, and apply refuses the command if their epoch is
 over. So no write is applied after the entry that withdrew its right, and apply need not check keys again.
 """
@@ -11,32 +11,32 @@ from typing import Final
 
 from raftkv_core.commands.operations import Op
 
-__all__ = ["AUTHOR", "BY_HEAD", "author_of", "head_of", "name_of", "split_author"]
+__all__ = ["PRINCIPAL_HEAD", "PRINCIPAL_OFFSET", "encode_principal", "principal_head", "split_principal", "user_of"]
 
-BY_HEAD: Final = bytes((0x93, Op.BY, 0xC4))
-"""The length of the author follows, in one byte."""
-AUTHOR: Final = len(BY_HEAD) + 1
-"""Offset at which the author begins."""
+PRINCIPAL_HEAD: Final = bytes((0x93, Op.BY, 0xC4))
+"""The length of the principal follows, in one byte."""
+PRINCIPAL_OFFSET: Final = len(PRINCIPAL_HEAD) + 1
+"""Offset at which the principal begins."""
 _EPOCH_BYTES: Final = 8
 
 
-def author_of(name: str, epoch: int) -> bytes:
+def encode_principal(name: str, epoch: int) -> bytes:
     return epoch.to_bytes(_EPOCH_BYTES, "big") + name.encode()
 
 
-def name_of(author: bytes) -> str:
-    """Return an author's name; "" for b""."""
-    return author[_EPOCH_BYTES:].decode(errors="replace")
+def user_of(principal: bytes) -> str:
+    """Return a principal's name; "" for b""."""
+    return principal[_EPOCH_BYTES:].decode(errors="replace")
 
 
-def head_of(author: bytes) -> bytes:
-    """Return the bytes that precede each command of an author."""
-    return BY_HEAD + bytes((len(author),)) + author
+def principal_head(principal: bytes) -> bytes:
+    """Return the bytes that precede each command of a principal."""
+    return PRINCIPAL_HEAD + bytes((len(principal),)) + principal
 
 
-def split_author(data: bytes) -> tuple[bytes, bytes]:
-    """Return the author and the command itself; b"" and `data` if it has no author."""
-    if data[:3] != BY_HEAD or len(data) < AUTHOR or not data[3]:
+def split_principal(data: bytes) -> tuple[bytes, bytes]:
+    """Return the principal and the command itself; b"" and `data` if it has no principal."""
+    if data[:3] != PRINCIPAL_HEAD or len(data) < PRINCIPAL_OFFSET or not data[3]:
         return b"", data
-    inner = AUTHOR + data[3]
-    return data[AUTHOR:inner], data[inner:]
+    inner = PRINCIPAL_OFFSET + data[3]
+    return data[PRINCIPAL_OFFSET:inner], data[inner:]

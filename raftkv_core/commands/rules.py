@@ -12,7 +12,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from raftkv_core.commands.safe_repr import shown
+from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import KEY_BYTES_MAX
 
@@ -87,12 +87,12 @@ def rule_for(start: bytes, end: bytes | None) -> str:
 def check_rules(rules: Sequence[str]) -> None:
     """Raise InvalidRequest unless all rules are valid."""
     if type(rules) not in (list, tuple):
-        raise InvalidRequest(f"rules are a list of texts, not {shown(rules)}", code="bad_rule")
+        raise InvalidRequest(f"rules are a list of texts, not {safe_repr(rules)}", code="bad_rule")
     for rule in rules:
         if type(rule) is not str or not _RULE.fullmatch(rule) or len(rule.rstrip("*").encode()) > KEY_BYTES_MAX:
             raise InvalidRequest(
                 f"a rule is a key, or a prefix with one * at its end, such as 'app/*'; it has at most "
-                f"{KEY_BYTES_MAX} bytes and no control characters. Got {shown(rule)}",
+                f"{KEY_BYTES_MAX} bytes and no control characters. Got {safe_repr(rule)}",
                 code="bad_rule",
             )
 
@@ -100,14 +100,15 @@ def check_rules(rules: Sequence[str]) -> None:
 def _check_rights(name: str, read: Sequence[str], write: Sequence[str], *flags: bool) -> None:
     if type(name) is not str or not _NAME.fullmatch(name):
         raise InvalidRequest(
-            f"a name has 1 to 64 letters, digits and . _ @ -, and begins with a letter or digit; got {shown(name)}",
+            f"a name has 1 to 64 letters, digits and . _ @ -, and begins with a letter or digit; "
+            f"got {safe_repr(name)}",
             code="bad_name",
         )
     check_rules(read)
     check_rules(write)
     for flag in flags:
         if type(flag) is not bool:
-            raise InvalidRequest(f"expected true or false, not {shown(flag)}", code="bad_type")
+            raise InvalidRequest(f"expected true or false, not {safe_repr(flag)}", code="bad_type")
 
 
 def check_name_add(  # noqa: PLR0917 - in the order of the encoding
@@ -123,13 +124,13 @@ def check_name_add(  # noqa: PLR0917 - in the order of the encoding
     _check_rights(name, read, write, admin, metrics)
     if type(subject) is not str or not _SUBJECT.fullmatch(subject):
         raise InvalidRequest(
-            f"a subject is a certificate's common name, of at most 128 characters; got {shown(subject)}",
+            f"a subject is a certificate's common name, of at most 128 characters; got {safe_repr(subject)}",
             code="bad_subject",
         )
     if type(digest) is not bytes or len(digest) not in (0, DIGEST_BYTES):
-        raise InvalidRequest(f"a token is stored as its SHA-256, not as {shown(digest)}", code="bad_token")
+        raise InvalidRequest(f"a token is stored as its SHA-256, not as {safe_repr(digest)}", code="bad_token")
     if type(created_s) is not int or not 0 <= created_s < 1 << 63:
-        raise InvalidRequest(f"a token's date is in seconds since 1970, not {shown(created_s)}", code="bad_token")
+        raise InvalidRequest(f"a token's date is in seconds since 1970, not {safe_repr(created_s)}", code="bad_token")
 
 
 def check_name_remove(  # noqa: PLR0917 - in the order of the encoding
@@ -137,4 +138,4 @@ def check_name_remove(  # noqa: PLR0917 - in the order of the encoding
 ) -> None:
     _check_rights(name, read, write, admin, metrics, subject)
     if type(token_id) is not bytes or len(token_id) not in (0, TOKEN_ID_BYTES):
-        raise InvalidRequest(f"a token's id has {TOKEN_ID_BYTES} bytes, not {shown(token_id)}", code="bad_token")
+        raise InvalidRequest(f"a token's id has {TOKEN_ID_BYTES} bytes, not {safe_repr(token_id)}", code="bad_token")

@@ -6,15 +6,15 @@ digits cannot be printed, and a text of one mebibyte would be returned in the an
 
 from __future__ import annotations
 
-__all__ = ["shown"]
+__all__ = ["safe_repr"]
 
-_TEXT_MOST = 40
+_TEXT_MAX = 40
 
 
-def shown(value: object) -> str:
+def safe_repr(value: object) -> str:
     """Format numbers of up to 64 bits and short texts like Python; name only the type of anything else."""
     if (type(value) is int and value.bit_length() <= 64) or value is None or type(value) in (bool, float):
         return repr(value)
-    if type(value) in (str, bytes) and len(value) <= _TEXT_MOST:  # type: ignore[arg-type]
+    if type(value) in (str, bytes) and len(value) <= _TEXT_MAX:  # type: ignore[arg-type]
         return repr(value)
     return f"a value of type {type(value).__name__}"

@@ -4,8 +4,8 @@ An idempotency key takes a row for minutes, so a client with a key for each writ
 Instead, it sends its writes one after another and numbers them in their keys: `NAME;turn=1`, `NAME;turn=2`, … Each
 write implies that the previous one was answered or given up. The previous one is never executed after it.
 
-A command whose key may have this form comes after `TURN_HEAD`, as the second element of an array of two. Members of
-an older release get the command without this head, and remember its whole key.
+A command whose key may have this form comes after `SEQUENCED_HEAD`, as the second element of an array of two. Members
+of an older release get the command without this head, and remember its whole key.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from typing import Final
 
 from raftkv_core.commands.operations import Op
 
-__all__ = ["INNER", "TURN_HEAD", "TURN_MARK", "split_turn"]
+__all__ = ["INNER_OFFSET", "SEQUENCED_HEAD", "SEQUENCE_MARK", "split_sequence_number"]
 
-TURN_HEAD: Final = bytes((0x92, Op.IN_TURN))
-INNER: Final = len(TURN_HEAD)
+SEQUENCED_HEAD: Final = bytes((0x92, Op.IN_TURN))
+INNER_OFFSET: Final = len(SEQUENCED_HEAD)
 """Offset at which the inner command begins."""
-TURN_MARK: Final = b";turn="
+SEQUENCE_MARK: Final = b";turn="
 """Separates the client's name from the number of the turn."""
 _END: Final = 1 << 63
 
 
-def split_turn(idempotency_key: bytes) -> tuple[bytes, int]:
+def split_sequence_number(idempotency_key: bytes) -> tuple[bytes, int]:
     """Return the client's name and the number of the turn, from 1; b"" and 0 for an ordinary key."""
-    name, _, said = idempotency_key.rpartition(TURN_MARK)
+    name, _, said = idempotency_key.rpartition(SEQUENCE_MARK)
     if name and said.isdigit() and (number := int(said)) < _END:
         return name, number
     return b"", 0

@@ -115,7 +115,7 @@ def _faults(config: Config, registry: Registry, where: Where) -> Iterator[str]:
     yield _replicated_settings(config, where)
     yield _ports(config, registry, replicated)
     yield _exposure(config, registry, where)
-    yield _way_around_names(config, registry)
+    yield _bypasses_users(config, registry)
 
 
 def _lets_any_peer_in(config: Config, registry: Registry) -> bool:
@@ -234,7 +234,7 @@ def _engine_listeners(config: Config, registry: Registry) -> Sequence[Listener]:
     return plugin.listeners(registry.settings(plugin, config.consensus.settings))
 
 
-def _way_around_names(config: Config, registry: Registry) -> str:
+def _bypasses_users(config: Config, registry: Registry) -> str:
     """Refuse a transport or engine listener that would let anybody bypass names and rights."""
     named = [selected.name for selected in config.transports if selected.settings.get("access") == "names"]
     for other in config.transports if named else ():
@@ -313,7 +313,7 @@ def _is_nowhere(config: Config) -> bool:
     return Address.parse(config.node.raft_advertise or config.node.raft_bind).is_wildcard
 
 
-def _ways_around_credentials(config: Config, registry: Registry) -> Iterator[str]:
+def _unauthenticated_listeners(config: Config, registry: Registry) -> Iterator[str]:
     """Warn of each transport, and of the engine, if it lets everybody in while another asks for a credential."""
     bound = listeners(config, registry)
     tables = {
@@ -343,7 +343,7 @@ def _open_addresses(settings: Mapping[str, Any], bound: Sequence[Listener]) -> l
 
 def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
     """Yield a sentence for each risk of a valid configuration."""
-    yield from _ways_around_credentials(config, registry)
+    yield from _unauthenticated_listeners(config, registry)
     for listener in insecure_listeners(config, registry):
         yield f"listener {listener} is open to the network without a credential (insecure = true)"
     node, members = config.node, config.cluster.members

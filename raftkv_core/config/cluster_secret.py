@@ -19,7 +19,7 @@ from raftkv_core.errors import ConfigError
 __all__ = ["fresh_secret", "make_secret", "read_secret"]
 
 _BYTES: Final = 32
-_BYTES_LEAST: Final = 16
+_BYTES_MIN: Final = 16
 
 
 def fresh_secret() -> bytes:
@@ -45,8 +45,8 @@ def read_secret(file: str) -> bytes:
         secret = read_text(Path(file)).strip().encode()
     except ConfigError as error:
         raise ConfigError(f"cluster.secret_file: {error}; {remedy}") from error
-    if len(secret) < _BYTES_LEAST:
+    if len(secret) < _BYTES_MIN:
         raise ConfigError(
-            f"cluster.secret_file {file} has {len(secret)} bytes; at least {_BYTES_LEAST} are required: {remedy}"
+            f"cluster.secret_file {file} has {len(secret)} bytes; at least {_BYTES_MIN} are required: {remedy}"
         )
     return secret

@@ -20,10 +20,10 @@ from raftkv_core.errors import ConfigError
 if TYPE_CHECKING:
     from ssl import SSLContext
 
-__all__ = ["END_S", "ListenerSettings", "Seconds"]
+__all__ = ["EXIT_TIMEOUT_S", "ListenerSettings", "Seconds"]
 
-WORKERS_BY_THEMSELVES_MAX: Final = 8
-END_S: Final = 10.0
+AUTO_WORKERS_MAX: Final = 8
+EXIT_TIMEOUT_S: Final = 10.0
 """Seconds after `graceful_timeout_s` in which the processes must end."""
 
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
@@ -115,4 +115,4 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
     def worker_count(self) -> int:
         """The number of workers, by default one per core. Only the workers serve reads, and for writes they need more
         CPU time than the node. Beyond 8, the node is the bottleneck, so more workers would only use memory."""
-        return self.workers or min(len(os.sched_getaffinity(0)), WORKERS_BY_THEMSELVES_MAX)
+        return self.workers or min(len(os.sched_getaffinity(0)), AUTO_WORKERS_MAX)

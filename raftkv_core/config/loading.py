@@ -82,7 +82,7 @@ class Loader:
             if row.status == "broken" and row.distribution in plugins["plugin_files"]:
                 raise PluginError(f"{self._at(('plugins', 'files'))}: plugin {row.distribution}: {row.reason}")
         self._warnings += [
-            f"[plugins] disabled names {name!r}, which is not installed" for name in self._registry.disabled_in_vain
+            f"[plugins] disabled names {name!r}, which is not installed" for name in self._registry.unknown_disabled
         ]
         [storage], [consensus], transports = (self._select(kind) for kind in PLUGIN_SECTIONS)
         chosen = {"storage": storage, "consensus": consensus, "transports": transports, **plugins}

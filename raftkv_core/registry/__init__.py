@@ -99,7 +99,7 @@ class Registry:
         return self._rows
 
     @property
-    def disabled_in_vain(self) -> list[str]:
+    def unknown_disabled(self) -> list[str]:
         """Names passed to `disable` that match no plugin."""
         return [name for name in self._disabled if not any(_is_named(row, name) for row in self.rows)]
 

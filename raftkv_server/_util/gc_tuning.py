@@ -4,7 +4,7 @@ A full collection visits every object of the process. With all the modules of a 
 milliseconds, during which no request is answered. It caused most of the slowest hundredth of requests (p99 of reads
 with 64 connections on two cores: 50 ms with it, 20 ms without).
 
-    limit_pauses()      # once, after all long-lived objects exist
+    tune_gc()      # once, after all long-lived objects exist
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from __future__ import annotations
 import gc
 from typing import Final
 
-__all__ = ["limit_pauses"]
+__all__ = ["tune_gc"]
 
 _YOUNG_OBJECTS: Final = 10_000
 """A pending request has about twenty objects; the default of 700 would start a collection every few dozen
 requests."""
 
 
-def limit_pauses() -> None:
+def tune_gc() -> None:
     """Collect garbage once, exclude all existing objects from later collections, and make those less frequent.
 
     This does not leak memory: new objects are collected as usual.

@@ -14,33 +14,33 @@ from typing import Final
 
 from raftkv_core.errors import Unavailable
 
-__all__ = ["DISTRUST_S", "LOOK_S", "STILL_S", "Standstill", "boottime"]
+__all__ = ["CHECK_INTERVAL_S", "DISTRUST_S", "PAUSE_MIN_S", "PauseDetector", "boottime"]
 
-STILL_S: Final = 5.0
+PAUSE_MIN_S: Final = 5.0
 """Shorter pauses count as a busy machine, so an abandoned write can arrive this late."""
 DISTRUST_S: Final = 1.0
-"""Seconds after a standstill in which old requests may still arrive."""
-LOOK_S: Final = 1.0
+"""Seconds after a pause in which old requests may still arrive."""
+CHECK_INTERVAL_S: Final = 1.0
 
 boottime: Final[Callable[[], float]] = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 """A clock in seconds, shared by all processes of a machine. It keeps running while the machine is suspended."""
 
 
-class Standstill:
+class PauseDetector:
     """Create one in each process that accepts writes from clients."""
 
     def __init__(self, now: Callable[[], float] = boottime) -> None:
         self._now = now
-        self._looked = now()
+        self._checked_at = now()
         self.distrusted_until = 0.0
         """Requests that arrive before this time may be old."""
 
-    def look(self) -> float:
-        """Return the time. Call this for every write before it is passed on, and every `LOOK_S` without writes."""
+    def check(self) -> float:
+        """Return the time. Call this before passing on each write, and every `CHECK_INTERVAL_S` without writes."""
         now = self._now()
-        if now - self._looked > STILL_S:
+        if now - self._checked_at > PAUSE_MIN_S:
             self.distrusted_until = now + DISTRUST_S
-        self._looked = now
+        self._checked_at = now
         return now
 
     @staticmethod

@@ -11,9 +11,9 @@ needs.py the rights that a command needs limited.py the store of one caller guar
 right is withdrawn administration.py adds, lists and removes names
 """
 
-from raftkv_server.auth.access import Access, Door, subject_of
+from raftkv_server.auth.access import Access, Authenticator, subject_of
 from raftkv_server.auth.administration import Administration
 from raftkv_server.auth.callers import Forbidden, Unauthorized
 from raftkv_server.auth.limited import LimitedStore
 
-__all__ = ["Access", "Administration", "Door", "Forbidden", "LimitedStore", "Unauthorized", "subject_of"]
+__all__ = ["Access", "Administration", "Authenticator", "Forbidden", "LimitedStore", "Unauthorized", "subject_of"]

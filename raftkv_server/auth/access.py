@@ -12,17 +12,17 @@ from typing import Any, Final
 
 from raftkv_core.interfaces.transport import Store
 from raftkv_server._util.pause_detector import boottime
-from raftkv_server.auth.callers import Caller, Trust, Unauthorized
+from raftkv_server.auth.callers import Caller, Unauthorized, Validity
 from raftkv_server.auth.limited import LimitedStore
 from raftkv_server.auth.token_files import TokenFile
-from raftkv_server.auth.user_cache import Follower
+from raftkv_server.auth.user_cache import UserCache
 from raftkv_server.locks import Claims
 
-__all__ = ["Access", "Door", "subject_of"]
+__all__ = ["Access", "Authenticator", "subject_of"]
 
-START_S: Final = 1.0
+START_TIMEOUT_S: Final = 1.0
 """How long `start` waits for the node's names."""
-ENTERED_MAX: Final = 20_000
+CACHED_CALLERS_MAX: Final = 20_000
 """Limit on the callers that a door caches. Only valid credentials are cached, so strangers cannot fill it."""
 
 
@@ -38,15 +38,15 @@ class Access:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._follower = Follower(store)
+        self._users = UserCache(store)
         self._claims: dict[bytes, Claims] = {}
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
         """Start following the node's names. Until they are known, callers with a name get Unavailable."""
-        self._tasks = [asyncio.ensure_future(work) for work in (self._follower.follow(), self._follower.review())]
+        self._tasks = [asyncio.ensure_future(work) for work in (self._users.follow(), self._users.review())]
         with suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(self._follower.has_asked.wait(), START_S)
+            await asyncio.wait_for(self._users.has_asked.wait(), START_TIMEOUT_S)
 
     async def close(self) -> None:
         """Stop following. Call this before the store is closed."""
@@ -56,33 +56,33 @@ class Access:
         for task in tasks:
             with suppress(asyncio.CancelledError):
                 await task
-        await self._follower.reported()
+        await self._users.reported()
 
-    def door(self, *, token_file: str = "", names: bool = False) -> Door:
+    def door(self, *, token_file: str = "", names: bool = False) -> Authenticator:
         """Make the door of one listener. It is open to everybody unless it has a `token_file`, or `names` is set.
         Raises ConfigError for an unusable file."""
-        limit = partial(LimitedStore, self._store, self._follower, self._claims)
-        return Door(self._follower, limit, TokenFile(Path(token_file)) if token_file else None, names=names)
+        limit = partial(LimitedStore, self._store, self._users, self._claims)
+        return Authenticator(self._users, limit, TokenFile(Path(token_file)) if token_file else None, names=names)
 
 
-class Door:
+class Authenticator:
     """Admits the callers of one listener."""
 
     def __init__(
         self,
-        follower: Follower,
+        users: UserCache,
         limit: Callable[[Callable[[], Caller]], LimitedStore],
         file: TokenFile | None,
         *,
         names: bool,
     ) -> None:
-        self._follower = follower
+        self._users = users
         self._limit = limit
         self._file = file
         self.is_open = file is None and not names
         """Whether everybody is an admin. Credentials are then ignored."""
-        self._everybody = limit(partial(Caller, Trust(inf))) if self.is_open else None
-        self._entered: dict[bytes | str, LimitedStore] = {}
+        self._everybody = limit(partial(Caller, Validity(inf))) if self.is_open else None
+        self._callers: dict[bytes | str, LimitedStore] = {}
 
     def enter(self, token: bytes = b"", subject: str = "", address: str = "") -> LimitedStore:
         """Return the caller's store. A token takes precedence over the certificate's `subject`. The audit log records
@@ -93,27 +93,27 @@ class Door:
         if self._everybody is not None:
             return self._everybody
         credential = token or subject
-        store = self._entered.get(credential)
+        store = self._callers.get(credential)
         if store is not None and boottime() <= store.trust.until:
             return store
         try:
             if store is None:
                 store = self._limit(partial(self._caller, token, subject))
             else:
-                store.look_up()
+                store.refresh_caller()
         except Unauthorized as error:
-            self._entered.pop(credential, None)
-            self._follower.refused(error, "", address=address)
+            self._callers.pop(credential, None)
+            self._users.refused(error, "", address=address)
             raise
-        if len(self._entered) >= ENTERED_MAX:
-            self._entered.clear()
-        self._entered[credential] = store
+        if len(self._callers) >= CACHED_CALLERS_MAX:
+            self._callers.clear()
+        self._callers[credential] = store
         return store
 
     def _caller(self, token: bytes, subject: str) -> Caller:
         file = self._file
         if token and file is not None and file.allows(token):
-            return Caller(Trust(boottime() + file.unchanged_s()))
+            return Caller(Validity(boottime() + file.unchanged_s()))
         if not token and not subject:
             raise Unauthorized("this listener requires a token")
-        return self._follower.caller(token, subject)
+        return self._users.caller(token, subject)

@@ -11,20 +11,20 @@ from typing import Any, Final, cast, get_args
 
 from raftkv_core import commands
 from raftkv_core.commands.rules import TOKEN_ID_BYTES
-from raftkv_core.commands.safe_repr import shown
+from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest, Refused, RequestError, Unavailable
 from raftkv_core.interfaces.transport import Store
-from raftkv_core.values import Outcome, carried_out
-from raftkv_server.auth.callers import TOKEN_PREFIX, Caller, Right, Trust, digest_of
+from raftkv_core.values import Outcome, raise_for_status
+from raftkv_server.auth.callers import TOKEN_PREFIX, Caller, Right, Validity, digest_of
 from raftkv_server.fsm.users import Name, decode_names
 
 __all__ = ["Administration"]
 
-ADD_S: Final = 2.0
+ADD_TIMEOUT_S: Final = 2.0
 """How long `add` waits for the members, so that a new token works on all of them at once."""
-REMOVE_S: Final = 30.0
-REPORTS_S: Final = 2.0
-AGAIN_S: Final = 0.05
+REMOVE_TIMEOUT_S: Final = 30.0
+REPORTS_TIMEOUT_S: Final = 2.0
+RETRY_INTERVAL_S: Final = 0.05
 TOKEN_BYTES: Final = 32
 
 
@@ -54,7 +54,7 @@ class Administration:
         command = commands.name_add(
             name, read, write, admin=admin, metrics=metrics, subject=subject, digest=digest, now_s=int(time.time())
         )
-        unconfirmed = await self._change(command, ADD_S)
+        unconfirmed = await self._change(command, ADD_TIMEOUT_S)
         return {"name": name, "token": secret, "id": digest[:TOKEN_ID_BYTES].hex(), "unconfirmed": unconfirmed}
 
     async def remove(
@@ -73,10 +73,10 @@ class Administration:
         command = commands.name_remove(
             name, read, write, admin=admin, metrics=metrics, subject=subject, token_id=_token_id(token_id)
         )
-        return {"name": name, "unconfirmed": await self._change(command, REMOVE_S)}
+        return {"name": name, "unconfirmed": await self._change(command, REMOVE_TIMEOUT_S)}
 
     async def _change(self, command: bytes, wait_s: float) -> list[str]:
-        number = carried_out(await self._propose(command)).payload
+        number = raise_for_status(await self._propose(command)).payload
         try:
             return await self._store.names_unconfirmed(number, timeout_s=wait_s)
         except RequestError:  # the change is applied, so this must not look like a failure
@@ -84,27 +84,29 @@ class Administration:
 
     async def _propose(self, command: bytes) -> Outcome:
         """Propose, retrying briefly: members of a new cluster report their release only just after they are ready."""
-        for _attempt in range(round(REPORTS_S / AGAIN_S)):
+        for _attempt in range(round(REPORTS_TIMEOUT_S / RETRY_INTERVAL_S)):
             try:
                 return await self._store.propose(command)
             except Unavailable as error:
                 if error.code != "release_unknown":
                     raise
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_INTERVAL_S)
         return await self._store.propose(command)
 
     async def can(self, name: str, right: str, key: bytes = b"") -> dict[str, Any]:
         """Say whether a name has a right, and by which rule. `read` and `write` need a key."""
         if right not in get_args(Right):
             raise InvalidRequest(
-                f"the right must be read, write, admin or metrics, not {shown(right)}", code="bad_right"
+                f"the right must be read, write, admin or metrics, not {safe_repr(right)}", code="bad_right"
             )
         known = (await self._names()).get(name)
         if known is None:
-            raise Refused(f"there is no name {shown(name)}; `raftkv token list` shows the names", code="no_such_name")
-        caller = Caller(Trust(inf), name, known)
+            raise Refused(
+                f"there is no name {safe_repr(name)}; `raftkv token list` shows the names", code="no_such_name"
+            )
+        caller = Caller(Validity(inf), name, known)
         if right in ("admin", "metrics"):
-            return {"allowed": caller.is_admin if right == "admin" else caller.sees_figures, "rule": ""}
+            return {"allowed": caller.is_admin if right == "admin" else caller.sees_metrics, "rule": ""}
         commands.check_key(key)
         rule = caller.rule_that_allows(cast(Right, right), key)
         return {"allowed": bool(rule), "rule": rule}

@@ -6,12 +6,12 @@ import hashlib
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from raftkv_core.commands.principal import author_of, head_of
+from raftkv_core.commands.principal import encode_principal, principal_head
 from raftkv_core.commands.rules import Rules, rule_for
 from raftkv_core.errors import InvalidRequest
 from raftkv_server.fsm.users import Name
 
-__all__ = ["TOKEN_PREFIX", "Caller", "Forbidden", "Right", "Trust", "Unauthorized", "digest_of"]
+__all__ = ["TOKEN_PREFIX", "Caller", "Forbidden", "Right", "Unauthorized", "Validity", "digest_of"]
 
 Right = Literal["read", "write", "admin", "metrics"]
 
@@ -39,7 +39,7 @@ class Forbidden(InvalidRequest):
 
 
 @dataclass(slots=True)
-class Trust:
+class Validity:
     """The time on the boot clock until which a group of callers need not be looked up again."""
 
     until: float
@@ -53,18 +53,18 @@ def digest_of(token: bytes) -> bytes:
 class Caller:
     """A name's rights at one moment. Token files and open listeners give an admin without a name."""
 
-    __slots__ = ("_rules", "head", "is_admin", "name", "readable", "sees_figures", "trust", "writable")
+    __slots__ = ("_rules", "head", "is_admin", "name", "readable", "sees_metrics", "trust", "writable")
 
-    def __init__(self, trust: Trust, name: str = "", known: Name | None = None) -> None:
+    def __init__(self, trust: Validity, name: str = "", known: Name | None = None) -> None:
         known = known or Name(0, admin=True)
         self.trust = trust
         self.name = name
         self.is_admin = known.admin
-        self.sees_figures = known.admin or known.metrics
+        self.sees_metrics = known.admin or known.metrics
         write = ("*",) if known.admin else known.write
         self._rules = {"read": sorted({*known.read, *write}), "write": sorted(write)}
         self.readable, self.writable = Rules(self._rules["read"]), Rules(write)
-        self.head = head_of(author_of(name, known.epoch)) if name else b""
+        self.head = principal_head(encode_principal(name, known.epoch)) if name else b""
         """The bytes that precede each of this caller's commands."""
 
     def rule_that_allows(self, right: Right, key: bytes) -> str:

@@ -10,7 +10,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, TypeVar, cast
 
-from raftkv_core.commands.sequence_numbers import TURN_HEAD
+from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.transport import (
@@ -29,15 +29,15 @@ from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth.callers import Caller, Forbidden, Right
 from raftkv_server.auth.required_rights import check_command, key_of_put
-from raftkv_server.auth.user_cache import Follower
+from raftkv_server.auth.user_cache import UserCache
 from raftkv_server.fsm.keys.query import only_reads
 from raftkv_server.locks import Claims
 
 __all__ = ["LimitedStore"]
 
-NEWS_S: Final = 1.0
+NEW_RIGHTS_TIMEOUT_S: Final = 1.0
 """How long to wait for the new rights to reach this process, after apply refused a command under the old ones."""
-LOOK_S: Final = 0.005
+POLL_INTERVAL_S: Final = 0.005
 
 ResultT = TypeVar("ResultT")
 
@@ -54,18 +54,18 @@ class LimitedStore:
     """
 
     def __init__(
-        self, store: Store, follower: Follower, claims: dict[bytes, Claims], find: Callable[[], Caller]
+        self, store: Store, users: UserCache, claims: dict[bytes, Claims], find: Callable[[], Caller]
     ) -> None:
         """`claims` are shared by all callers of the process. `find` looks the caller up, or raises."""
         self._store = store
-        self._follower = follower
+        self._users = users
         self._claims = claims
         self._find = find
-        self.look_up()
+        self.refresh_caller()
         if self.trust.until == inf and not self.name:
             vars(self).update({method: getattr(store, method) for method in _UNCHECKED})
 
-    def look_up(self) -> None:
+    def refresh_caller(self) -> None:
         """Read the caller's rights again. Raises Unauthorized or Unavailable."""
         self._caller = caller = self._find()
         self.trust = caller.trust
@@ -74,11 +74,11 @@ class LimitedStore:
 
     def _current(self) -> Caller:
         if boottime() > self.trust.until:
-            self.look_up()
+            self.refresh_caller()
         return self._caller
 
     def _refusal(self, error: Forbidden) -> Forbidden:
-        self._follower.refused(error, error.name, right=error.right)
+        self._users.refused(error, error.name, right=error.right)
         return error
 
     # ---------------------------------------------------------------- rights
@@ -91,7 +91,7 @@ class LimitedStore:
         if right in ("read", "write"):
             if key not in (caller.readable if right == "read" else caller.writable):
                 raise self._refusal(caller.lacks_keys(right, key, key + b"\x00"))
-        elif right != "metrics" or not caller.sees_figures:
+        elif right != "metrics" or not caller.sees_metrics:
             raise self._refusal(caller.lacks(right))
 
     def require_range(self, right: Right, start: bytes, end: bytes | None) -> None:
@@ -101,7 +101,7 @@ class LimitedStore:
             raise self._refusal(caller.lacks_keys(right, start, end))
 
     def _guard(self, right: Right, start: bytes, end: bytes | None) -> Guard:
-        return Guard(partial(self.require_range, right, start, end), self._follower.guards)
+        return Guard(partial(self.require_range, right, start, end), self._users.guards)
 
     def claims(self, kind: bytes) -> Claims:
         """Return locks, elections or semaphores. Claims are keys, so the caller needs rights on `KIND/NAME/*`."""
@@ -197,7 +197,7 @@ class LimitedStore:
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         while True:
             if boottime() > self.trust.until:
-                self.look_up()
+                self.refresh_caller()
             caller = self._caller
             if not caller.is_admin and not (
                 (key := key_of_put(command)) and bisect_right(caller.writable.bounds, key) & 1
@@ -215,25 +215,25 @@ class LimitedStore:
                 raise self._refusal(caller.lacks("lease", outcome.payload))
             if outcome.status != Status.RIGHTS_CHANGED:
                 return outcome
-            await self._outlive(caller)  # nothing was applied: check the command against the new rights
+            await self._await_new_rights(caller)  # nothing was applied: check the command against the new rights
 
     async def _propose_as_reader(self, caller: Caller, command: bytes, timeout_s: float | None) -> Outcome:
         """Answer the command as a query, but refuse to give up a write: success would say that it was never applied,
         which only apply knows. A turn succeeds, because older clients settle their reading transactions too."""
         outcome = await self.query(command, timeout_s=timeout_s)
-        if only_reads(command) or command.startswith(TURN_HEAD):
+        if only_reads(command) or command.startswith(SEQUENCED_HEAD):
             return outcome
         raise self._refusal(
             caller.lacks("write", f"{caller.name} may not write any key, so it cannot give up a write")
         )
 
-    async def _outlive(self, caller: Caller) -> None:
+    async def _await_new_rights(self, caller: Caller) -> None:
         """Wait until this process knows the new rights for which apply refused the command."""
-        deadline = boottime() + NEWS_S
+        deadline = boottime() + NEW_RIGHTS_TIMEOUT_S
         while self._current().head == caller.head:
             if boottime() > deadline:
                 raise Unavailable(f"the rights of {caller.name} have just changed; retry", code="rights_changed")
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     # ---------------------------------------------------------------- the node and the cluster
 
@@ -245,7 +245,7 @@ class LimitedStore:
         caller = self._current()
         if caller.is_admin:
             return status
-        return {**status, "digest": "", "warnings": [], **({} if caller.sees_figures else {"figures": {}})}
+        return {**status, "digest": "", "warnings": [], **({} if caller.sees_metrics else {"figures": {}})}
 
     def standing(self) -> Standing:
         return self._store.standing()
@@ -292,7 +292,7 @@ class LimitedStore:
             outcome = "done"
             return result
         finally:
-            self._follower.report({**event, "name": self.name, "outcome": outcome})
+            self._users.report({**event, "name": self.name, "outcome": outcome})
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
         self.require("admin")

@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgpack
 
 from raftkv_core.commands.operations import Op
-from raftkv_core.commands.sequence_numbers import INNER, TURN_HEAD
+from raftkv_core.commands.sequence_numbers import INNER_OFFSET, SEQUENCED_HEAD
 from raftkv_core.errors import InvalidRequest
 from raftkv_server.auth.callers import Caller, Right
 
@@ -35,7 +35,7 @@ def key_of_put(command: bytes) -> bytes:
     """Return the key of a put without decoding it; b"" for other commands, and for keys over 255 bytes."""
     if command[:4] == _PLAIN_PUT_HEAD and len(command) > _PLAIN_KEY:
         return command[_PLAIN_KEY : _PLAIN_KEY + command[4]]
-    at = INNER if command[:INNER] == TURN_HEAD else 0
+    at = INNER_OFFSET if command[:INNER_OFFSET] == SEQUENCED_HEAD else 0
     try:
         if command[at : at + 2] != _PUT_HEAD or command[at + 2] not in (_NIL, _SHORT_BYTES):
             return b""
@@ -48,7 +48,7 @@ def key_of_put(command: bytes) -> bytes:
 def check_command(caller: Caller, command: bytes) -> None:
     """Raise Forbidden unless the caller may execute every part of the command, whichever branches it would take."""
     try:
-        op, _idempotency_key, *arguments = msgpack.unpackb(command.removeprefix(TURN_HEAD), use_list=False)
+        op, _idempotency_key, *arguments = msgpack.unpackb(command.removeprefix(SEQUENCED_HEAD), use_list=False)
         if op in _LEASES:
             if not caller.writable.bounds:  # leases take space
                 raise caller.lacks("write", f"{caller.name} may not write any key, so it cannot have leases")

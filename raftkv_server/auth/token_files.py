@@ -20,28 +20,28 @@ class TokenFile:
     """One token per line; blank lines and lines that begin with # are ignored. Changes are picked up within a
     second."""
 
-    LOOK_AGAIN_S: Final = 1.0
+    CHECK_INTERVAL_S: Final = 1.0
 
     def __init__(self, path: Path) -> None:
         """Raises ConfigError if the file has no usable token."""
         self._path = path
-        self._looked_at = monotonic()
+        self._checked_at = monotonic()
         self._seen = self._stamp()
         self._tokens = read_tokens(path)
 
     def allows(self, token: bytes) -> bool:
         now = monotonic()
-        if now - self._looked_at >= self.LOOK_AGAIN_S:
-            self._looked_at = now
-            self._look_again()
+        if now - self._checked_at >= self.CHECK_INTERVAL_S:
+            self._checked_at = now
+            self._reload()
         # compare with every token, so that the time does not reveal which one matched
         return sum(hmac.compare_digest(token, known) for known in self._tokens) > 0
 
     def unchanged_s(self) -> float:
         """Return for how long `allows` will give the same answers."""
-        return self._looked_at + self.LOOK_AGAIN_S - monotonic()
+        return self._checked_at + self.CHECK_INTERVAL_S - monotonic()
 
-    def _look_again(self) -> None:
+    def _reload(self) -> None:
         stamp = self._stamp()
         if stamp is not None and stamp == self._seen:
             return

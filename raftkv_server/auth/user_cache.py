@@ -14,17 +14,17 @@ from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.interfaces.transport import NamesNews, Store
 from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
-from raftkv_server.auth.callers import TOKEN_PREFIX, Caller, Trust, Unauthorized, digest_of
+from raftkv_server.auth.callers import TOKEN_PREFIX, Caller, Unauthorized, Validity, digest_of
 from raftkv_server.fsm.users import Name, decode_names
 
-__all__ = ["UNKNOWN_TOKEN", "Follower"]
+__all__ = ["UNKNOWN_TOKEN", "UserCache"]
 
 UNKNOWN_TOKEN: Final = "unknown token"  # noqa: S105 - an error message
-AGAIN_S: Final = 0.1
+RETRY_INTERVAL_S: Final = 0.1
 """Delay before retrying a node that did not answer."""
-REVIEW_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 """Interval between checks of running watches and waits against changed token files and unconfirmed names."""
-REFUSALS_A_SECOND: Final = 10
+REFUSALS_PER_S_MAX: Final = 10
 """Limit on the refusals that one process writes to the audit log for each name, so that a flood from strangers hides
 nothing else. The next line that is written counts the omitted ones.
 """
@@ -41,7 +41,7 @@ def _only_monitors(known: Name) -> bool:
     return known.metrics and not (known.admin or known.read or known.write)
 
 
-class Follower:
+class UserCache:
     """Follows the node's names. Run `follow` and `review` as tasks.
 
     Each request to the node also confirms that this process enforces the previous answer.
@@ -51,7 +51,7 @@ class Follower:
         self._store = store
         self._id = secrets.randbits(63)
         self._number = 0
-        self._trust = Trust(-inf)
+        self._trust = Validity(-inf)
         self._names: dict[str, Name] = {}
         self._credentials: dict[bytes | str, str] = {}
         """Maps each token's digest, and each subject, to its name."""
@@ -97,13 +97,13 @@ class Follower:
             except RequestError:  # the node is down; its last answer expires by itself
                 known = -1
                 self.has_asked.set()
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_INTERVAL_S)
             else:
-                self._hear(news)
+                self._update(news)
                 known = news.number
                 self.has_asked.set()
 
-    def _hear(self, news: NamesNews) -> None:
+    def _update(self, news: NamesNews) -> None:
         """Apply the node's answer. A node that has just started may be behind this process, and confirms nothing."""
         until = self._trust.until if news.trusted_until == -inf else news.trusted_until
         if news.number > self._number:
@@ -112,14 +112,14 @@ class Follower:
             self._credentials = {digest: name for name, known in names for digest, _date in known.tokens}
             self._credentials.update((known.subject, name) for name, known in names if known.subject)
             self._trust.until = -inf  # all callers are looked up again
-            self._trust = Trust(until)
+            self._trust = Validity(until)
             self._review()
         else:
             self._trust.until = until
 
     async def review(self) -> None:
         while True:
-            await asyncio.sleep(REVIEW_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
             self._review()
 
     def _review(self) -> None:
@@ -135,7 +135,7 @@ class Follower:
             self._second = second
             self._refusals.clear()
         self._refusals[name] += 1
-        if self._refusals[name] > REFUSALS_A_SECOND:
+        if self._refusals[name] > REFUSALS_PER_S_MAX:
             self._left_out[name] += 1
             return
         facts.update(code=error.code, reason=str(error), left_out=self._left_out.pop(name, 0))

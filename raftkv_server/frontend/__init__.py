@@ -24,14 +24,14 @@ shared.py     counters shared by all workers
 
 from typing import TYPE_CHECKING, Any
 
-from raftkv_core.values import carried_out
-from raftkv_server.frontend.failures import told
+from raftkv_core.values import raise_for_status
+from raftkv_server.frontend.failures import to_request_error
 from raftkv_server.frontend.settings import ServingSettings, in_workers
 
 if TYPE_CHECKING:
     from raftkv_server.frontend.streams import Client, StreamTransport
 
-__all__ = ["Client", "ServingSettings", "StreamTransport", "carried_out", "in_workers", "told"]
+__all__ = ["Client", "ServingSettings", "StreamTransport", "in_workers", "raise_for_status", "to_request_error"]
 
 
 def __getattr__(name: str) -> Any:

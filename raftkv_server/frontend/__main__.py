@@ -14,13 +14,13 @@ from typing import Any
 import uvloop
 
 from raftkv_core._util.schema import convert_table
-from raftkv_core.config.listening import END_S
+from raftkv_core.config.listening import EXIT_TIMEOUT_S
 from raftkv_core.errors import RaftkvError
 from raftkv_core.registry import Registry
-from raftkv_server._util.gc_tuning import limit_pauses
+from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server.frontend.processes import run
 from raftkv_server.frontend.settings import ServingSettings
-from raftkv_server.frontend.shared_metrics import Figures
+from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_server.frontend.sockets import listen
 from raftkv_server.frontend.worker import connect, resolved_config
 from raftkv_server.process.children import follow_supervisor, wait_for_node
@@ -40,7 +40,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
     wait_for_node()
     sockets = listen(f"transport.{name}.bind", settings.bind, count)
     logging.getLogger("raftkv.transport").info("listening at %s", settings.bind)
-    figures = Figures(settings.figures(), count)
+    figures = SharedMetrics(settings.figures(), count)
 
     async def serve(number: int) -> None:
         stop = asyncio.Event()
@@ -49,7 +49,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
         transport = make(store, settings)
         transport.listener, transport.figures = sockets[number], figures
         await transport.start()
-        limit_pauses()
+        tune_gc()
         await stop.wait()
         await transport.stop(settings.graceful_timeout_s)
         await store.close()
@@ -67,7 +67,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
         for each in sockets:
             each.close()
 
-    return run(count, work, stopping=close, stop_s=settings.graceful_timeout_s + END_S / 2)
+    return run(count, work, stopping=close, stop_s=settings.graceful_timeout_s + EXIT_TIMEOUT_S / 2)
 
 
 def _end(error: RaftkvError) -> None:

@@ -17,20 +17,20 @@ from ssl import SSLError
 from typing import Any, Final
 
 from raftkv_core.config.listening import ListenerSettings
-from raftkv_server._util.pause_detector import STILL_S
+from raftkv_server._util.pause_detector import PAUSE_MIN_S
 from raftkv_server.frontend.sockets import allow_files
 from raftkv_server.frontend.tcp import silent_s
 from raftkv_server.frontend.tls_failures import FailureLog, ReportingContext
 
-__all__ = ["NOTICE_S", "Acceptor"]
+__all__ = ["DISCONNECT_DELAY_S", "Acceptor"]
 
-NOTICE_S: Final = 0.01
+DISCONNECT_DELAY_S: Final = 0.01
 """Time in which the loop notices that clients have left."""
 RETRY_INTERVAL_S: Final = 1.0
-ACCEPTED_AT_ONCE: Final = 64
-SPARE: Final = 64
+ACCEPT_BATCH_MAX: Final = 64
+SPARE_HANDSHAKES: Final = 64
 """TLS connections above the limit that may finish their handshake, to learn why they are refused."""
-NEVER_S: Final = 86_400.0
+TLS_SHUTDOWN_TIMEOUT_S: Final = 86_400.0
 """uvloop's timeout for closing TLS. Connections have their own, which spares a client that is still reading."""
 
 _PROBES: Final = {socket.TCP_KEEPIDLE: 60, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 3}
@@ -72,7 +72,7 @@ class Acceptor:
         self._tls = settings.tls()
         self._open_max = self.connections_max
         if protocol_refuses:
-            self._open_max = sys.maxsize if self._tls is None else self.connections_max + SPARE
+            self._open_max = sys.maxsize if self._tls is None else self.connections_max + SPARE_HANDSHAKES
         if self._tls is not None and alpn:
             self._tls.set_alpn_protocols(alpn)
 
@@ -102,9 +102,9 @@ class Acceptor:
                 self._loop.remove_reader(listener)
             is_readable.clear()
             if not self._room():
-                await asyncio.sleep(NOTICE_S)
+                await asyncio.sleep(DISCONNECT_DELAY_S)
             try:
-                for _ in range(min(self._room(), ACCEPTED_AT_ONCE) or ACCEPTED_AT_ONCE):
+                for _ in range(min(self._room(), ACCEPT_BATCH_MAX) or ACCEPT_BATCH_MAX):
                     self._admit(listener.accept()[0])
             except (BlockingIOError, ConnectionError):  # nobody else waits, or a client has given up
                 continue
@@ -126,7 +126,7 @@ class Acceptor:
 
     async def _open(self, client: socket.socket) -> None:
         if self._tls is None:
-            await self._loop.connect_accepted_socket(partial(self._connect, silent_s(client) > STILL_S), client)
+            await self._loop.connect_accepted_socket(partial(self._connect, silent_s(client) > PAUSE_MIN_S), client)
             return
         context = ReportingContext(self._tls, partial(self._report, client, client.getpeername()))
         try:
@@ -135,7 +135,7 @@ class Acceptor:
                 client,
                 ssl=context,
                 ssl_handshake_timeout=self._handshake_timeout_s,
-                ssl_shutdown_timeout=NEVER_S,
+                ssl_shutdown_timeout=TLS_SHUTDOWN_TIMEOUT_S,
             )
         finally:
             context.detach()

@@ -7,7 +7,7 @@ from typing import Final
 from raftkv_core import errors
 from raftkv_core.errors import OutcomeUnknown, RequestError, StorageError, Unavailable
 
-__all__ = ["told"]
+__all__ = ["to_request_error"]
 
 KINDS: Final[tuple[type[RequestError], ...]] = (
     errors.Overloaded,
@@ -21,7 +21,7 @@ KINDS: Final[tuple[type[RequestError], ...]] = (
 )
 
 
-def told(error: Exception) -> RequestError:
+def to_request_error(error: Exception) -> RequestError:
     """Convert any exception to one of the kinds above, so that a protocol can map them to its own codes.
 
     The text has no line breaks, so it fits into a line or a header. After an unexpected exception, the outcome of a

@@ -8,13 +8,13 @@ from time import monotonic
 from typing import Final
 
 from raftkv_server.frontend.tcp import queued_bytes
-from raftkv_server.frontend.unread import Account, Backlog, Unread
+from raftkv_server.frontend.unread import Account, Backlog, UnreadBudget
 
-__all__ = ["STEP_BYTES", "TURN_S", "Input", "Output"]
+__all__ = ["STEP_BYTES", "TIME_SLICE_S", "Input", "Output"]
 
 STEP_BYTES: Final = 32 << 10
 """The most that is parsed or written in one step."""
-TURN_S: Final = 0.005
+TIME_SLICE_S: Final = 0.005
 """Time for which one client's work may go on before others get their turn."""
 
 
@@ -32,10 +32,10 @@ class Input:
     def feed(self, data: bytes) -> None:
         data, self._rest, at = self._rest + data, b"", 0
         while at < len(data) and self._parse is not None:
-            if self._is_paused or self._spent_s > TURN_S:
+            if self._is_paused or self._spent_s > TIME_SLICE_S:
                 self._rest = data[at:]
                 self._transport.pause_reading()
-                asyncio.get_running_loop().call_soon(self._go_on)
+                asyncio.get_running_loop().call_soon(self._parse_step)
                 return
             began = monotonic()
             self._parse(data[at : at + STEP_BYTES])
@@ -50,7 +50,7 @@ class Input:
     def resume(self) -> None:
         was_paused, self._is_paused = self._is_paused, False
         if was_paused and self._rest:
-            asyncio.get_running_loop().call_soon(self._go_on)
+            asyncio.get_running_loop().call_soon(self._parse_step)
         elif was_paused and not self._transport.is_closing():
             self._transport.resume_reading()
 
@@ -58,7 +58,7 @@ class Input:
         """Parse nothing more, because the connection is lost."""
         self._parse, self._rest = None, b""
 
-    def _go_on(self) -> None:
+    def _parse_step(self) -> None:
         if self._is_paused or self._transport.is_closing():
             return
         self._spent_s = 0.0
@@ -71,7 +71,7 @@ class Output(Account):
     """Holds what the socket cannot take yet, and notices a client that stops reading. The protocol passes on
     `pause_writing` and `resume_writing`. While `backlog` is empty, it may also write to the transport directly."""
 
-    def __init__(self, transport: asyncio.Transport, unread: Unread, drop: Callable[[str], None]) -> None:
+    def __init__(self, transport: asyncio.Transport, unread: UnreadBudget, drop: Callable[[str], None]) -> None:
         super().__init__(unread, drop)
         self.backlog = Backlog(self)
         self.is_full = False

@@ -21,8 +21,8 @@ from raftkv_server.process.signals import Signals
 
 __all__ = ["run"]
 
-STOPS: Final = {signal.SIGTERM, signal.SIGINT}
-REPLACE_S: Final = 0.1
+STOP_SIGNALS: Final = {signal.SIGTERM, signal.SIGINT}
+RESTART_DELAY_S: Final = 0.1
 """Pause before a killed worker is replaced, because its successor may fail in the same way."""
 
 
@@ -33,9 +33,9 @@ def run(count: int, work: Callable[[int], None], *, stopping: Callable[[], None]
 
         def start(number: int) -> BaseProcess:
             worker = get_context("fork").Process(target=_enter, args=(signals, os.getpid(), work, number))
-            signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)
+            signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
             worker.start()
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
             return worker
 
         workers = [start(number) for number in range(count)]
@@ -45,7 +45,7 @@ def run(count: int, work: Callable[[int], None], *, stopping: Callable[[], None]
             for number, worker in enumerate(workers):
                 status = max(status, worker.exitcode or 0)
                 if worker.exitcode is not None and not (status or signals.stops):
-                    time.sleep(REPLACE_S)
+                    time.sleep(RESTART_DELAY_S)
                     workers[number] = start(number)
         stopping()
         deadline = time.monotonic() + stop_s
@@ -59,6 +59,6 @@ def run(count: int, work: Callable[[int], None], *, stopping: Callable[[], None]
 
 def _enter(signals: Signals, parent_pid: int, work: Callable[[int], None], number: int) -> None:
     signals.__exit__()  # inherited handlers would swallow an early SIGTERM
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
     die_with_parent(parent_pid)
     work(number)

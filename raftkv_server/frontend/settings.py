@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from msgspec import Meta
 
-from raftkv_core.config.listening import END_S, ListenerSettings, Seconds
+from raftkv_core.config.listening import EXIT_TIMEOUT_S, ListenerSettings, Seconds
 from raftkv_core.errors import ConfigError
 from raftkv_core.hookspecs import Listener, TransportPlugin
 
@@ -63,7 +63,7 @@ def in_workers(settings: type[ServingSettings], *, load: str, summary: str = "")
                 insecure=chosen.insecure,
             )
         ],
-        stop_s=lambda chosen: chosen.graceful_timeout_s + END_S,
+        stop_s=lambda chosen: chosen.graceful_timeout_s + EXIT_TIMEOUT_S,
         check=lambda chosen: chosen.check_files(),
         waits=True,
         summary=summary,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import mmap
 from collections.abc import Sequence
 
-__all__ = ["Figures", "SharedRows"]
+__all__ = ["SharedMetrics", "SharedRows"]
 
 
 class SharedRows:
@@ -29,7 +29,7 @@ class SharedRows:
         return [sum(self.column(number)) for number in range(self._columns)]
 
 
-class Figures:
+class SharedMetrics:
     """Counters by name: `figures["requests_total"] += 1`. `totals` leaves out names that begin with `_`."""
 
     def __init__(self, names: Sequence[str], workers: int = 1) -> None:

@@ -18,7 +18,7 @@ from typing import Final
 from raftkv_core.addresses import Address
 from raftkv_core.errors import ConfigError
 
-__all__ = ["allow_files", "another", "listen"]
+__all__ = ["allow_files", "listen", "listen_again"]
 
 BACKLOG: Final = 2_048
 OTHER_FILES: Final = 128
@@ -52,7 +52,7 @@ def listen(name: str, bind: str, count: int = 1) -> list[socket.socket]:
         raise ConfigError(f"{name} = {bind!r}: {why}{hint}") from error
 
 
-def another(other: socket.socket) -> socket.socket:
+def listen_again(other: socket.socket) -> socket.socket:
     """Create another socket for the address of `other`, which must use SO_REUSEPORT."""
     return _shared(other.family, other.getsockname())
 

@@ -17,21 +17,21 @@ from typing import Any, ClassVar, Final
 
 from raftkv_core.errors import InvalidRequest, Overloaded, RequestError
 from raftkv_core.interfaces.transport import InProcessTransport, Store
-from raftkv_server._util.pause_detector import Standstill
+from raftkv_server._util.pause_detector import PauseDetector
 from raftkv_server.auth import Access, LimitedStore, subject_of
 from raftkv_server.frontend.accepting import Acceptor
-from raftkv_server.frontend.failures import told
+from raftkv_server.frontend.failures import to_request_error
 from raftkv_server.frontend.settings import ServingSettings
-from raftkv_server.frontend.shared_metrics import Figures
+from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_server.frontend.sockets import listen
 
 __all__ = ["Client", "StreamTransport"]
 
-LOOK_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 """Maximum time between checks of the deadlines."""
-TELL_S: Final = 1.0
+REPORT_INTERVAL_S: Final = 1.0
 """Time between reports of the figures to the node."""
-FAREWELL_S: Final = 1.0
+LINGER_S: Final = 1.0
 """Time for which the socket of a refused client may stay open."""
 
 _logger = logging.getLogger("raftkv.transport")
@@ -113,9 +113,9 @@ class StreamTransport(InProcessTransport):
     def __init__(self, store: Store, settings: Any) -> None:
         self.store = store
         self.settings: ServingSettings = settings
-        self.figures = Figures(settings.figures())
+        self.figures = SharedMetrics(settings.figures())
         self._access = Access(store)
-        self._door = self._access.door(token_file=settings.token_file, names=settings.access == "names")
+        self._authenticator = self._access.door(token_file=settings.token_file, names=settings.access == "names")
         self._clients: set[Client] = set()
         self._tasks: list[asyncio.Task[None]] = []
         self._stopping = False
@@ -134,7 +134,7 @@ class StreamTransport(InProcessTransport):
 
     @abstractmethod
     def failure(self, error: RequestError) -> bytes:
-        """Return the answer that reports an error. The error is one of the kinds that `told` returns."""
+        """Return the answer that reports an error. The error is one of the kinds that `to_request_error` returns."""
 
     def token(self, _request: Any) -> bytes | None:
         """Return the token in a request, which is also valid for later requests on the connection. A protocol without
@@ -162,10 +162,10 @@ class StreamTransport(InProcessTransport):
             (self.listener,) = listen(f"transport.{settings.transport}.bind", settings.bind)
         self._connections_max = self._acceptor.connections_max
         self.figures["connections"] = 0
-        if not self._door.is_open:
+        if not self._authenticator.is_open:
             await self._access.start()
         self._acceptor.start(self.listener)
-        self._tasks = [loop.create_task(self._look()), loop.create_task(self._tell())]
+        self._tasks = [loop.create_task(self._check_deadlines()), loop.create_task(self._report_metrics())]
 
     async def stop(self, deadline_s: float) -> None:
         self._stopping = True
@@ -193,10 +193,10 @@ class StreamTransport(InProcessTransport):
             return
         if len(self._clients) >= self._connections_max:
             self.figures.count_refused()
-            self._turn_away(writer, Overloaded(f"too many clients ({self._connections_max}); retry later"))
+            self._refuse(writer, Overloaded(f"too many clients ({self._connections_max}); retry later"))
             return
         if is_stale:  # only the protocol knows which requests are writes
-            self._turn_away(writer, Standstill.refusal())
+            self._refuse(writer, PauseDetector.refusal())
             return
         client.subject = subject_of(writer.get_extra_info("peercert"))
         client.address = (writer.get_extra_info("peername") or ("",))[0]
@@ -204,11 +204,11 @@ class StreamTransport(InProcessTransport):
         self._clients.add(client)
         self.figures["connections"] += 1
 
-    def _turn_away(self, writer: asyncio.StreamWriter, error: RequestError) -> None:
+    def _refuse(self, writer: asyncio.StreamWriter, error: RequestError) -> None:
         writer.write(self.failure(error))
         writer.close()
         if writer.get_extra_info("sslcontext") is not None:  # TLS waits for the client to close its side too
-            asyncio.get_running_loop().call_later(FAREWELL_S, writer.transport.abort)
+            asyncio.get_running_loop().call_later(LINGER_S, writer.transport.abort)
 
     async def _serve(self, client: Client) -> None:
         try:
@@ -235,7 +235,7 @@ class StreamTransport(InProcessTransport):
 
     def _no_request(self, error: Exception) -> RequestError:
         if isinstance(error, RequestError):
-            return told(error)
+            return to_request_error(error)
         return InvalidRequest(f"malformed request, or more than {self.request_bytes_max} bytes", code="malformed")
 
     async def _respond(self, client: Client, request: Any) -> None:
@@ -258,28 +258,28 @@ class StreamTransport(InProcessTransport):
         except Exception as error:
             if not isinstance(error, RequestError):
                 _logger.exception("a request failed")
-            await client.send(self.failure(told(error)))
+            await client.send(self.failure(to_request_error(error)))
         finally:
             client.watches = False
 
     def _admit(self, client: Client) -> None:
-        client.store = self._door.enter(client.token, client.subject, client.address)
+        client.store = self._authenticator.enter(client.token, client.subject, client.address)
         if not self.limits_callers:
             client.store.require("admin")
 
-    async def _look(self) -> None:
+    async def _check_deadlines(self) -> None:
         """Close connections at their deadlines, with one timer for all: one each would cost more than a request."""
         settings, loop = self.settings, asyncio.get_running_loop()
         shortest = min(settings.keepalive_s, settings.request_timeout_s, settings.write_timeout_s)
         while True:
-            await asyncio.sleep(min(LOOK_S, shortest / 4))
+            await asyncio.sleep(min(CHECK_INTERVAL_S, shortest / 4))
             now = loop.time()
             for client in self._clients:
                 if client.deadline is not None and client.deadline < now:
                     client.writer.transport.abort()
 
-    async def _tell(self) -> None:
+    async def _report_metrics(self) -> None:
         while True:
             with suppress(RequestError):  # the node is down
                 await self.store.tell_figures(self.settings.transport, self.figures.totals())
-            await asyncio.sleep(TELL_S)
+            await asyncio.sleep(REPORT_INTERVAL_S)

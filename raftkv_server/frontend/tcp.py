@@ -10,11 +10,11 @@ import sys
 import termios
 from typing import Final
 
-__all__ = ["ESTABLISHED", "RECENT_S", "RESET", "queued_bytes", "silent_s", "state_of"]
+__all__ = ["ESTABLISHED", "RESET", "STATE_CACHE_S", "queued_bytes", "silent_s", "state_of"]
 
 ESTABLISHED: Final = 1
 RESET: Final = 7
-RECENT_S: Final = 0.1
+STATE_CACHE_S: Final = 0.1
 """For this long a connection's state is not asked again, so that busy clients cost no system calls."""
 
 _LAST_DATA_SENT: Final = struct.Struct("44xI")

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
-__all__ = ["Account", "Backlog", "Unread"]
+__all__ = ["Account", "Backlog", "UnreadBudget"]
 
 PIECE_BYTES: Final = 16 << 10
 SHARED_ABOVE: Final = 1 / 8
@@ -21,7 +21,7 @@ STALLED_S: Final = 1.0
 """Clients that have read nothing for this long are disconnected before any other."""
 
 
-class Unread:
+class UnreadBudget:
     """The unread answers of one worker."""
 
     def __init__(self, bytes_max: int, *, spares_last: bool = False) -> None:
@@ -58,7 +58,7 @@ class Unread:
 class Account:
     """One connection's part of the unread answers."""
 
-    def __init__(self, unread: Unread, drop: Callable[[str], None]) -> None:
+    def __init__(self, unread: UnreadBudget, drop: Callable[[str], None]) -> None:
         """`drop(reason)` must close the connection and release all of its bytes before it returns."""
         self.unread = unread
         self.drop = drop

@@ -34,19 +34,19 @@ from raftkv_server.ipc.calls import (
     AdvertiseCall,
     AuditCall,
     ChangesCall,
-    FiguresCall,
     GetCall,
     GetRowsCall,
     LeaseCall,
     LeasesCall,
     MemberCall,
-    NamesCall,
+    MetricsCall,
     NoArguments,
     NodeCall,
     QueryCall,
     RangeCall,
     TransportCall,
     UnconfirmedCall,
+    UsersCall,
 )
 from raftkv_server.ipc.client import NodeClient
 from raftkv_server.ipc.messages import PROTOCOL
@@ -60,7 +60,7 @@ from raftkv_server.reads.store import ReadingStore
 __all__ = ["administration", "connect", "resolved_config"]
 
 CONNECT_WAIT_S: Final = 1.0
-NAMES_S: Final = 5.0
+USERS_TIMEOUT_S: Final = 5.0
 """Timeout for the node's answer about names, which it gives within a second."""
 
 ResultT = TypeVar("ResultT")
@@ -203,10 +203,10 @@ class WorkerStore:
         return await self._client.backup()
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
-        await self._call("tell_figures", FiguresCall(transport, dict(figures)), _NOTHING)
+        await self._call("tell_figures", MetricsCall(transport, dict(figures)), _NOTHING)
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
-        return await self._call("names", NamesCall(known, follower), _NAMES, NAMES_S)
+        return await self._call("names", UsersCall(known, follower), _NAMES, USERS_TIMEOUT_S)
 
     async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
         return await self._call("names_unconfirmed", UnconfirmedCall(number), _NODE_IDS, timeout_s)
@@ -252,7 +252,7 @@ class SharedStore(ReadingStore, WorkerStore):
     def __init__(self, config: Config, layout: Layout, open_reader: Callable[[], StorageReader]) -> None:
         WorkerStore.__init__(self, config, layout)
         self._reader = SharedReader(open_reader)
-        self._client.on_other_store = self._let_go
+        self._client.on_other_store = self._close_reader
         ReadingStore.__init__(
             self,
             Reading(self._reader, self._client.barrier, self._client.news, self._client.seen.index),
@@ -260,7 +260,7 @@ class SharedStore(ReadingStore, WorkerStore):
             timeout_s=config.limits.request_timeout_s,
         )
 
-    def _let_go(self) -> None:
+    def _close_reader(self) -> None:
         """Close the reader of a store that the node has replaced."""
         self._reading.let_go()
         self._reader.close()

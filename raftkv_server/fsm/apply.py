@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from raftkv_core.commands.arguments import plain_puts
-from raftkv_core.commands.decode import BadCommand, decode_in_turn
+from raftkv_core.commands.decode import BadCommand, decode_sequenced
 from raftkv_core.commands.operations import NO_BASE, Base, Op, count_parts, format_of
-from raftkv_core.commands.principal import name_of, split_author
+from raftkv_core.commands.principal import split_principal, user_of
 from raftkv_core.commands.records import (
     CHANGE_DELETE,
     CHANGE_KEY,
@@ -184,9 +184,9 @@ class Applier:
         state = self.state
         self.remembered.write_turns()
         self._sub = self._touched = self._touched_bytes = self._compared_bytes = 0
-        author, data = split_author(data) if self._form >= _FORM_OF_NAMES else (b"", data)
+        author, data = split_principal(data) if self._form >= _FORM_OF_NAMES else (b"", data)
         try:
-            command, data, turn, form = decode_in_turn(data, self._amend if self._released else None)
+            command, data, turn, form = decode_sequenced(data, self._amend if self._released else None)
         except BadCommand as error:
             return Outcome(Status.INVALID, state.revision, str(error))
         op = command[0]
@@ -195,7 +195,7 @@ class Applier:
             return Outcome(Status.NO_GENESIS, state.revision, "the store has no history yet")
         self._by = self.leases.by = by = self.names.authors.get(author)
         if author and by is None:
-            return Outcome(Status.RIGHTS_CHANGED, state.revision, f"the rights of {name_of(author)} have changed")
+            return Outcome(Status.RIGHTS_CHANGED, state.revision, f"the rights of {user_of(author)} have changed")
         if by is not None and command[1] is not None:
             command[1] = by.scope + command[1]
         idempotency_key = command[1]

@@ -19,9 +19,9 @@ from typing import Final
 import msgpack
 import xxhash
 
-from raftkv_core.commands.arguments import decode_put_in_turn
+from raftkv_core.commands.arguments import decode_sequenced_put
 from raftkv_core.commands.records import ROW_OVERHEAD, check_head
-from raftkv_core.commands.sequence_numbers import INNER, split_turn
+from raftkv_core.commands.sequence_numbers import INNER_OFFSET, split_sequence_number
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Outcome, Status
 from raftkv_server.fsm.storage.buffer import WriteBuffer
@@ -93,7 +93,7 @@ class Remembered:
     def knows(self, key: bytes, turn: int = 0) -> bool:
         """Return whether the command with this key was applied, so that a retry would only be answered. `turn` is its
         number, if it has one."""
-        row = self._buffer.get("dedupe", split_turn(key)[0]) if turn else None
+        row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if turn else None
         if row is not None and (last := _last_turn(row)):
             return last == turn
         return self._buffer.get("dedupe", key) is not None
@@ -101,7 +101,7 @@ class Remembered:
     def turn_of(self, key: bytes) -> int:
         """Return the turn in the key of a command that was sent without a turn's head, if other commands of this
         client had one; otherwise 0."""
-        name, turn = split_turn(key)
+        name, turn = split_sequence_number(key)
         row = self._buffer.get("dedupe", name) if turn else None
         return turn if row is not None and _last_turn(row) else 0
 
@@ -118,7 +118,7 @@ class Remembered:
         """Return the answer for a command that must not be executed; None if it must be. Set `released` for commands
         of the first release, which had no limit in bytes."""
         state = self._state
-        row = self._buffer.get("dedupe", split_turn(key)[0]) if turn else None
+        row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if turn else None
         last = 0 if row is None else _last_turn(row)
         if 0 < last < turn:
             return None
@@ -147,11 +147,11 @@ class Remembered:
     ) -> tuple[bytes, bytes] | None:
         """Return key and value if the command is a plain put and the client's next turn, and needs no other handling.
         The caller must execute it as `revision`, which is remembered."""
-        put = decode_put_in_turn(data)
+        put = decode_sequenced_put(data)
         if put is None:
             return None
         idempotency_key, key, value = put
-        name, number = split_turn(scope + idempotency_key)
+        name, number = split_sequence_number(scope + idempotency_key)
         before = self._turns.get(name) or self._turn_before(name, settings)
         if before is None or number <= before[0]:
             return None
@@ -173,7 +173,7 @@ class Remembered:
         turns, self._turns = self._turns, {}
         for name, (number, revision, data, expiry) in turns.items():
             answer = _TURN_HEAD + number.to_bytes(8, "big") + _pack(revision) + _NIL
-            self._put(name, _HEAD + _request_hash(data[INNER:]) + expiry + answer)
+            self._put(name, _HEAD + _request_hash(data[INNER_OFFSET:]) + expiry + answer)
 
     def _expiry(self, settings: Mapping[str, int]) -> int:
         """Return the earliest expiry for a key remembered now."""
@@ -188,7 +188,7 @@ class Remembered:
         expiry = self._expiry(settings)
         if turn:
             packed = _TURN_HEAD + turn.to_bytes(8, "big") + packed[1:]
-            key = split_turn(key)[0]
+            key = split_sequence_number(key)[0]
             row = self._buffer.get("dedupe", key)
             known = 0 if row is None else _expiry(row)
             if known < expiry:

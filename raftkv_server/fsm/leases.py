@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 
 from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX, WIDE_WEIGHT_MAX
 from raftkv_core.commands.operations import Op, format_of
-from raftkv_core.commands.principal import name_of
+from raftkv_core.commands.principal import user_of
 from raftkv_core.commands.records import check_head, table_key
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
 from raftkv_core.values import Status
@@ -110,7 +110,7 @@ class Leases:
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             return 0
-        if self.by is not None and name_of(row.author) == self.by.name:
+        if self.by is not None and user_of(row.author) == self.by.name:
             row = row._replace(author=self.by.encoded)
         self._move(lease, row, expiry_ms(self._state, given_ms(row.ttl_ms), tick_ms))
         return row.ttl_ms
@@ -132,7 +132,7 @@ class Leases:
         if row is None or not row.expiry_ms:
             return False
         if by is not None and not by.is_admin:
-            if name_of(row.author) != by.name:
+            if user_of(row.author) != by.name:
                 return False
             if self._has_foreign_key(lease, by):
                 return row.author == by.encoded
@@ -167,7 +167,7 @@ class Leases:
         return False
 
     def _check_owner(self, lease: int, row: LeaseRow) -> None:
-        if self.by is not None and not self.by.is_admin and name_of(row.author) != self.by.name:
+        if self.by is not None and not self.by.is_admin and user_of(row.author) != self.by.name:
             raise Refusal(Status.FORBIDDEN, f"lease {lease:x} does not belong to {self.by.name}")
 
     def attach(self, lease: int, key: bytes) -> None:

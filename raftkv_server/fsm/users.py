@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from raftkv_core.commands.principal import author_of
+from raftkv_core.commands.principal import encode_principal
 from raftkv_core.commands.records import check_head, encode_attributes, row_hash
 from raftkv_core.commands.rules import TOKEN_ID_BYTES, Rules
 from raftkv_core.limits import FORMAT, VALUE_BYTES_MAX
@@ -50,7 +50,7 @@ class Author:
 
     def __init__(self, name: str, known: Name) -> None:
         self.name = name
-        self.encoded = author_of(name, known.epoch)
+        self.encoded = encode_principal(name, known.epoch)
         self.is_admin = known.admin
         self.writable = Rules(known.write)
         self.scope = b"\x00%s\x00" % name.encode()
@@ -160,8 +160,8 @@ class Names:
         self._state.local_digest = (digest - (row_hash(NAMES_KEY, self.row) if self.row else 0)) & _MASK
         self._buffer.put("meta", NAMES_KEY, row)
         if name in self._names:
-            del self.authors[author_of(name, self._names[name].epoch)]
+            del self.authors[encode_principal(name, self._names[name].epoch)]
         if new is not None:
-            self.authors[author_of(name, new.epoch)] = Author(name, new)
+            self.authors[encode_principal(name, new.epoch)] = Author(name, new)
         self.row, self.number, self._names = row, self.number + 1, names
         return self.number

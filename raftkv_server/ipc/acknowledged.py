@@ -4,8 +4,8 @@ A linearizable read sees everything that was acknowledged before it began. A mem
 for that index, because another member may lead by now. A node that decides alone knows the index, and writes it to
 memory that its workers map:
 
-    node     acknowledged = Acknowledged(); acknowledged.say(index)     # before the client gets its answer
-    worker   seen = Seen(); seen.begin(acknowledged.place, acknowledged.token, socket)
+    node     acknowledged = IndexPublisher(); acknowledged.publish(index)     # before the client gets its answer
+    worker   seen = IndexReader(); seen.begin(acknowledged.place, acknowledged.token, socket)
              index = seen.index()                                       # 0: ask the node
 
 The memory outlives the node, with an index that may be out of date. So the worker checks its connection after reading
@@ -19,14 +19,14 @@ import os
 import select
 from typing import Final
 
-__all__ = ["Acknowledged", "Seen"]
+__all__ = ["IndexPublisher", "IndexReader"]
 
 TOKEN_BYTES: Final = 16
 _INDEX_BYTES: Final = 8
 _NOTHING: Final = memoryview(bytes(_INDEX_BYTES)).cast("Q")
 
 
-class Acknowledged:
+class IndexPublisher:
     """The node's side."""
 
     def __init__(self) -> None:
@@ -43,19 +43,19 @@ class Acknowledged:
     def place(self) -> str:
         return f"/proc/{os.getpid()}/fd/{self._descriptor}"
 
-    def say(self, index: int) -> None:
+    def publish(self, index: int) -> None:
         """Publish the acknowledged index. 0 means that workers must ask for a barrier."""
         self._index[0] = index
 
     def close(self) -> None:
         """Publish 0 for workers that still read the memory, and release it."""
-        self.say(0)
+        self.publish(0)
         self._index.release()
         self._memory.close()
         os.close(self._descriptor)
 
 
-class Seen:
+class IndexReader:
     """The worker's side. It reads the memory between `begin` and `end`, while it is connected to the node."""
 
     def __init__(self) -> None:

@@ -22,13 +22,12 @@ __all__ = [
     "AuditCall",
     "Calls",
     "ChangesCall",
-    "FiguresCall",
     "GetCall",
     "GetRowsCall",
     "LeaseCall",
     "LeasesCall",
     "MemberCall",
-    "NamesCall",
+    "MetricsCall",
     "NoArguments",
     "NodeCall",
     "QueryCall",
@@ -36,6 +35,7 @@ __all__ = [
     "RowStore",
     "TransportCall",
     "UnconfirmedCall",
+    "UsersCall",
 ]
 
 
@@ -63,7 +63,7 @@ class GetRowsCall(Struct, array_like=True, frozen=True):
     level: Level
 
 
-class FiguresCall(Struct, array_like=True, frozen=True):
+class MetricsCall(Struct, array_like=True, frozen=True):
     transport: str
     figures: dict[str, float]
 
@@ -115,7 +115,7 @@ class LeasesCall(Struct, array_like=True, frozen=True):
     owner: str | None = None
 
 
-class NamesCall(Struct, array_like=True, frozen=True):
+class UsersCall(Struct, array_like=True, frozen=True):
     known: int
     follower: int
 
@@ -166,7 +166,7 @@ class Calls:
             "get": (decoder(GetCall), store.get),
             "get_rows": (decoder(GetRowsCall), store.get_rows),
             "get_many": (decoder(GetRowsCall), store.get_many),
-            "tell_figures": (decoder(FiguresCall), _untimed(store.tell_figures)),
+            "tell_figures": (decoder(MetricsCall), _untimed(store.tell_figures)),
             "advertise": (decoder(AdvertiseCall), _untimed(store.advertise)),
             "client_urls": (decoder(TransportCall), _untimed(store.client_urls)),
             "range": (decoder(RangeCall), store.range),
@@ -174,7 +174,7 @@ class Calls:
             "lease": (decoder(LeaseCall), store.lease),
             "leases": (decoder(LeasesCall), store.leases),
             "changes": (decoder(ChangesCall), _untimed(store.changes)),
-            "names": (decoder(NamesCall), _untimed(store.names)),
+            "names": (decoder(UsersCall), _untimed(store.names)),
             "names_unconfirmed": (decoder(UnconfirmedCall), store.names_unconfirmed),
             "audit": (decoder(AuditCall), _untimed(store.audit)),
             "status": (decoder(NoArguments), _untimed(store.status)),

@@ -25,8 +25,8 @@ from raftkv_core.errors import OutcomeUnknown, Overloaded, RequestError, Unavail
 from raftkv_core.interfaces.consensus import Level, Position
 from raftkv_core.values import LeaderState, Standing
 from raftkv_server._util.deadlines import Deadlines
-from raftkv_server._util.pause_detector import LOOK_S, Standstill
-from raftkv_server.ipc.acknowledged import Seen
+from raftkv_server._util.pause_detector import CHECK_INTERVAL_S, PauseDetector
+from raftkv_server.ipc.acknowledged import IndexReader
 from raftkv_server.ipc.calls import CHANGES
 from raftkv_server.ipc.frames import FrameProtocol
 from raftkv_server.ipc.incoming import IncomingStream
@@ -64,8 +64,8 @@ from raftkv_server.reads.revision_notifier import RevisionNews
 
 __all__ = ["NodeClient"]
 
-RECONNECT_FIRST_S: Final = 0.02
-RECONNECT_MOST_S: Final = 1.0
+RECONNECT_MIN_S: Final = 0.02
+RECONNECT_MAX_S: Final = 1.0
 GRACE_S: Final = 0.25
 """Extra time to wait for the node's answer after a deadline. The node enforces deadlines itself, and its errors are
 more precise."""
@@ -107,9 +107,9 @@ class NodeClient:
         handled."""
         self._generation = 0
         self._deadlines = Deadlines(self._loop)
-        self._standstill = Standstill()
+        self._pause_detector = PauseDetector()
         self._protocol: _NodeProtocol | None = None
-        self._why_not = "no connection yet"
+        self._disconnect_reason = "no connection yet"
         self._changed = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._next_id = 1
@@ -118,7 +118,7 @@ class NodeClient:
         self._requests: dict[int, tuple[asyncio.Future[Any], bool]] = {}
         """The future, and whether the request may change something."""
         self._streams: dict[int, IncomingStream] = {}
-        self.seen = Seen()
+        self.seen = IndexReader()
         """The node's acknowledged index: a read that sees it is linearizable. With 0, ask for a `barrier`."""
         self.news = RevisionNews(on_watched=self._watched, check=self._check_connected)
         self.feed = Feed(self._watch, self.news.hurry, check=self._check_connected)
@@ -130,7 +130,7 @@ class NodeClient:
 
     async def start(self, wait_s: float = 1.0) -> None:
         """Start connecting. Returns when connected or after `wait_s`."""
-        self._tasks = [self._loop.create_task(work) for work in (self._keep_connected(), self._keep_looking())]
+        self._tasks = [self._loop.create_task(work) for work in (self._keep_connected(), self._detect_pauses())]
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._wait_connected(), wait_s)
 
@@ -154,7 +154,7 @@ class NodeClient:
 
     def unavailable(self) -> Unavailable:
         """Make the error for requests that cannot be sent now."""
-        return Unavailable(f"not connected to the node ({self._why_not}); retry", code="node_away")
+        return Unavailable(f"not connected to the node ({self._disconnect_reason}); retry", code="node_away")
 
     async def _wait_connected(self) -> None:
         while self._protocol is None:
@@ -162,23 +162,23 @@ class NodeClient:
             await self._changed.wait()
 
     async def _keep_connected(self) -> None:
-        delay = RECONNECT_FIRST_S
+        delay = RECONNECT_MIN_S
         while True:
             try:
                 path = self._socket_path()
                 _transport, protocol = await self._loop.create_unix_connection(lambda: _NodeProtocol(self), str(path))
                 await protocol.greet(self._hello)
-                delay = RECONNECT_FIRST_S
+                delay = RECONNECT_MIN_S
                 await protocol.ended
             except (OSError, RequestError) as error:
-                self._why_not = str(error)
+                self._disconnect_reason = str(error)
             await asyncio.sleep(delay)
-            delay = min(2 * delay, RECONNECT_MOST_S)
+            delay = min(2 * delay, RECONNECT_MAX_S)
 
-    async def _keep_looking(self) -> None:
+    async def _detect_pauses(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S)
-            self._standstill.look()
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            self._pause_detector.check()
 
     def welcomed(self, protocol: _NodeProtocol, welcome: Welcome) -> None:
         self._protocol = protocol
@@ -196,7 +196,7 @@ class NodeClient:
         if protocol is not self._protocol:
             return
         self._protocol = None
-        self._why_not = reason
+        self._disconnect_reason = reason
         self.seen.end()
         self.leader_monitor.update(LeaderState.PRESENT)  # requests now fail with `node_away`
         gathered, self._gathered = self._gathered, []
@@ -233,7 +233,7 @@ class NodeClient:
         if not self._gathered:
             self._loop.call_soon(self.flush)
         self._gathered.append((command, max(1, int(timeout_s * 1_000)), future))
-        self._deadlines.watch((self._loop.time() + timeout_s + GRACE_S, future, self._too_late))
+        self._deadlines.watch((self._loop.time() + timeout_s + GRACE_S, future, self._fail_timed_out))
         if len(self._gathered) >= COMMANDS_TARGET:
             self.flush()
         return await future
@@ -286,10 +286,10 @@ class NodeClient:
         if protocol is None or not self._gathered or not protocol.writable:
             return
         gathered, self._gathered = self._gathered, []
-        now = self._standstill.look()
-        if now < self._standstill.distrusted_until:
+        now = self._pause_detector.check()
+        if now < self._pause_detector.distrusted_until:
             for _command, _timeout_ms, future in gathered:
-                _fail(future, self._standstill.refusal())
+                _fail(future, self._pause_detector.refusal())
             return
         messages: list[WorkerMessage] = []
         batch: list[bytes] = []
@@ -324,7 +324,7 @@ class NodeClient:
         self._deadlines.watch((deadline, future, _no_answer if changes else _no_reading))
         return request_id, future
 
-    def _too_late(self, future: asyncio.Future[Outcome]) -> RequestError:
+    def _fail_timed_out(self, future: asyncio.Future[Outcome]) -> RequestError:
         if any(waiting is future for _command, _timeout_ms, waiting in self._gathered):
             return Unavailable("the node was too busy to take the command in time; retry")
         return _no_answer(future)

@@ -86,7 +86,7 @@ class Propose(Struct, array_like=True, tag=1, frozen=True):
     timeout_ms: int
     commands: list[bytes]
     sent_s: float = 0.0
-    """Start of the timeout, by `standstill.boottime`, however late the node reads the message. With 0 it starts
+    """Start of the timeout, by `pause_detector.boottime`, however late the node reads the message. With 0 it starts
     then."""
 
 

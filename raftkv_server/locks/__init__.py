@@ -1,7 +1,7 @@
 """Locks, elections and semaphores on top of any `Store`, for transports that offer them.
 
     locks = Claims(store, b"locks")
-    claim = await locks.claim("nightly", ttl_ms=10_000, wait_s=60.0, who=Who("host-7", "10.0.0.5"))
+    claim = await locks.claim("nightly", ttl_ms=10_000, wait_s=60.0, who=HolderInfo("host-7", "10.0.0.5"))
     claim.token, claim.lease        # the fencing token for the protected resource; the lease to keep alive
 
 A claim is a key below the prefix of its name. It has its own lease, and the key ends with the lease's id. The oldest
@@ -14,6 +14,6 @@ places. Clients of etcd use the same layout, so they and RaftKV's clients exclud
 """
 
 from raftkv_server.locks.claims import Claims, Held
-from raftkv_server.locks.layout import Claim, Who, holding
+from raftkv_server.locks.layout import Claim, HolderInfo, holding
 
-__all__ = ["Claim", "Claims", "Held", "Who", "holding"]
+__all__ = ["Claim", "Claims", "Held", "HolderInfo", "holding"]

@@ -14,21 +14,21 @@ import msgspec
 
 from raftkv_core import commands
 from raftkv_core.commands import Operator, Outcome, Status, Target
-from raftkv_core.commands.lease_ids import Drawing
+from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.errors import NotApplied, OutcomeUnknown, Overloaded, RaftkvError, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import Store
-from raftkv_core.values import carried_out
-from raftkv_server.locks.layout import Claim, Who, claim_of, holding, prefix_of
-from raftkv_server.locks.waiting import Changes
+from raftkv_core.values import raise_for_status
+from raftkv_server.locks.layout import Claim, HolderInfo, claim_of, holding, prefix_of
+from raftkv_server.locks.waiting import ClaimWatcher
 
 __all__ = ["Claims", "Held"]
 
-ALIVE_PART: Final = 3
+KEEPALIVES_PER_TTL: Final = 3
 """How often a waiting claim is kept alive within its time to live."""
-AGAIN_S: Final = 0.5
+RETRY_INTERVAL_S: Final = 0.5
 """Delay before trying again to remove an abandoned claim."""
-CLAIMS_MOST: Final = 10_000
+CLAIMS_MAX: Final = 10_000
 """Limit on claims for one name."""
 
 Guarding = Callable[[Literal["read", "write"], bytes, bytes], contextlib.AbstractContextManager[None]]
@@ -52,9 +52,9 @@ class Claims:
         self._store = self._whole_store = store
         self._guard: Guarding = lambda _right, _start, _end: contextlib.nullcontext()
         self._kind = kind
-        self._changes = Changes(store, kind + b"/", kind + b"0")
+        self._changes = ClaimWatcher(store, kind + b"/", kind + b"0")
         self._tasks: set[asyncio.Task[None]] = set()
-        self._looking: dict[bytes, asyncio.Future[tuple[list[Claim], int]]] = {}
+        self._pending_reads: dict[bytes, asyncio.Future[tuple[list[Claim], int]]] = {}
 
     def of_caller(self, store: Store, guard: Guarding) -> Claims:
         """Return claims that act through a caller's limited store. They share the watch with all other callers."""
@@ -66,13 +66,13 @@ class Claims:
         """Return all claims on a name, oldest first. Raises Refused if a key among them is not a claim."""
         prefix = prefix_of(self._kind, name)
         with self._guard("read", prefix, _end(prefix)):
-            claims, _revision = await self._look(prefix)
+            claims, _revision = await self._read(prefix)
         return claims
 
     async def claim(
         self,
         name: str,
-        who: Who,
+        who: HolderInfo,
         *,
         ttl_ms: int,
         wait_s: float = 0.0,
@@ -94,11 +94,11 @@ class Claims:
         guard = self._guard("write", prefix, _end(prefix))
         with guard:
             if not wait_s:
-                claims, _revision = await self._look(prefix)
+                claims, _revision = await self._read(prefix)
                 _check_places(who, claims)
-                if _in_the_way(who, claims) and lease not in [claim.lease for claim in claims]:
+                if _blocking_claims(who, claims) and lease not in [claim.lease for claim in claims]:
                     raise _held(name, holding(claims))
-        lease = lease or Drawing()()
+        lease = lease or LeaseIdGenerator()()
         key = prefix + b"%x" % lease
         mine = msgspec.structs.replace(who, since=round(time.time(), 3), request=f"{secrets.randbits(64):016x}")
         command = commands.put(key, msgspec.json.encode(mine), lease=lease, ttl_ms=ttl_ms)
@@ -108,10 +108,10 @@ class Claims:
             if outcome.status == Status.LEASE_EXISTS:
                 # The lease was not kept alive since the last request was interrupted.
                 await self._store.propose(commands.lease_keepalive([lease]))
-                claims, _revision = await self._look(prefix)
-                claim = await self._say(claims[_place(claims, key)], mine)
+                claims, _revision = await self._read(prefix)
+                claim = await self._record_holder(claims[_place(claims, key)], mine)
             else:
-                carried_out(outcome)
+                raise_for_status(outcome)
                 claim = Claim(key, lease, outcome.revision, mine)
             keeping = asyncio.ensure_future(self._keep_alive(lease, ttl_ms))
             try:
@@ -127,7 +127,7 @@ class Claims:
     async def release(self, name: str, lease: int) -> bool:
         """Release a claim. Returns False if it no longer existed."""
         key = prefix_of(self._kind, name) + b"%x" % lease
-        outcome = carried_out(await self._store.propose(commands.delete(key)))
+        outcome = raise_for_status(await self._store.propose(commands.delete(key)))
         return bool(outcome.payload[0])
 
     async def changed(self, name: str, token: int, wait_s: float) -> list[Claim]:
@@ -135,13 +135,13 @@ class Claims:
         prefix = prefix_of(self._kind, name)
         until = asyncio.get_running_loop().time() + wait_s
         with self._guard("read", prefix, _end(prefix)):
-            claims, revision = await self._look(prefix)
+            claims, revision = await self._read(prefix)
             if _first_token(claims) != token:
                 return claims
             with self._changes.of(prefix, token + 1 if token else 0, revision) as waiter:
                 while True:
-                    claims, revision = await self._look_together(prefix, revision)
-                    if _first_token(claims) != token or not await self._in_time(until, waiter.changes(revision)):
+                    claims, revision = await self._read_shared(prefix, revision)
+                    if _first_token(claims) != token or not await self._wait_until(until, waiter.changes(revision)):
                         return claims
 
     # ---------------------------------------------------------------- steps
@@ -150,20 +150,20 @@ class Claims:
         self, name: str, prefix: bytes, claim: Claim, until: float, keeping: asyncio.Future[None]
     ) -> Claim:
         """Wait until there is a free place for this claim."""
-        claims, revision = await self._look(prefix, level="stale", min_revision=claim.token)
+        claims, revision = await self._read(prefix, level="stale", min_revision=claim.token)
         if not _ahead(claims, claim):
             return claim
         with self._changes.of(prefix, claim.token, revision) as waiter:
             while not keeping.done():
-                claims, revision = await self._look(prefix, level="stale", min_revision=revision)
+                claims, revision = await self._read(prefix, level="stale", min_revision=revision)
                 ahead = _ahead(claims, claim)
                 if not ahead:
-                    return await self._say(claim, claim.who)
-                if not await self._in_time(until, waiter.changes(revision, ahead), keeping):
+                    return await self._record_holder(claim, claim.who)
+                if not await self._wait_until(until, waiter.changes(revision, ahead), keeping):
                     raise _held(name, holding(claims))
         raise _lost()
 
-    async def _in_time(self, until: float, *awaited: asyncio.Future[None]) -> bool:
+    async def _wait_until(self, until: float, *awaited: asyncio.Future[None]) -> bool:
         """Wait until `until` for any of the futures. Returns whether one is done. Raises Unavailable if the node is
         cut off, because it would not see a release."""
         left_s = until - asyncio.get_running_loop().time()
@@ -172,43 +172,43 @@ class Claims:
                 await asyncio.wait(awaited, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
         return any(each.done() for each in awaited)
 
-    async def _say(self, claim: Claim, who: Who) -> Claim:
+    async def _record_holder(self, claim: Claim, who: HolderInfo) -> Claim:
         """Record the holder, and the time. This also proves that the claim still exists and belongs to this
         request."""
         who = msgspec.structs.replace(who, since=round(time.time(), 3))
         is_there = commands.compare(claim.key, Target.VALUE, Operator.EQUAL, msgspec.json.encode(claim.who))
         said = commands.op_put(claim.key, msgspec.json.encode(who), lease=claim.lease)
-        outcome = carried_out(await self._store.propose(commands.txn([is_there], [said])))
+        outcome = raise_for_status(await self._store.propose(commands.txn([is_there], [said])))
         if not outcome.payload[0]:
             raise _lost()
         return claim._replace(who=who)
 
-    async def _look(
+    async def _read(
         self, prefix: bytes, *, level: Level = "linearizable", min_revision: int | None = None
     ) -> tuple[list[Claim], int]:
         """Read the claims on a name. Callers share reads, so a separate guard checks each caller's right."""
         found = await self._whole_store.range(
-            prefix, _end(prefix), level=level, min_revision=min_revision, limit=CLAIMS_MOST
+            prefix, _end(prefix), level=level, min_revision=min_revision, limit=CLAIMS_MAX
         )
         if found.more:
-            raise Overloaded(f"this name has more than {CLAIMS_MOST} claims; retry later")
+            raise Overloaded(f"this name has more than {CLAIMS_MAX} claims; retry later")
         claims = [claim_of(prefix, key, record) for key, record in found.rows]
         return sorted(claims, key=lambda claim: claim.token), found.info.revision
 
-    async def _look_together(self, prefix: bytes, revision: int) -> tuple[list[Claim], int]:
+    async def _read_shared(self, prefix: bytes, revision: int) -> tuple[list[Claim], int]:
         """Read the claims from this node, at `revision` or later. All observers of the same change share one read.
         Waiters for the lock read on their own: sharing a read that waits for a newer revision would delay them."""
 
-        async def look() -> tuple[list[Claim], int]:
+        async def read() -> tuple[list[Claim], int]:
             try:
-                return await self._look(prefix, level="stale", min_revision=revision)
+                return await self._read(prefix, level="stale", min_revision=revision)
             finally:
-                del self._looking[prefix]
+                del self._pending_reads[prefix]
 
         while True:
-            if prefix not in self._looking:
-                self._looking[prefix] = asyncio.ensure_future(look())
-            claims, seen = await asyncio.shield(self._looking[prefix])
+            if prefix not in self._pending_reads:
+                self._pending_reads[prefix] = asyncio.ensure_future(read())
+            claims, seen = await asyncio.shield(self._pending_reads[prefix])
             if seen >= revision:  # otherwise the read began for an older revision
                 return claims, seen
 
@@ -218,14 +218,14 @@ class Claims:
         Returns when the claim is gone or may be gone: a node that is cut off still shows the old holder, and the
         client can ask another node.
         """
-        every_s = ttl_ms / 1_000 / ALIVE_PART
+        every_s = ttl_ms / 1_000 / KEEPALIVES_PER_TTL
         missed = 0
-        while missed < ALIVE_PART:
+        while missed < KEEPALIVES_PER_TTL:
             await asyncio.sleep(every_s)
             missed += 1
             with contextlib.suppress(RequestError):
                 outcome = await self._store.propose(commands.lease_keepalive([lease]), timeout_s=every_s)
-                missed = 0 if carried_out(outcome).payload[0] else ALIVE_PART
+                missed = 0 if raise_for_status(outcome).payload[0] else KEEPALIVES_PER_TTL
 
     async def _remove(self, key: bytes, request: str, ttl_ms: int, put: asyncio.Future[Outcome]) -> None:
         """Remove an abandoned claim, even if its caller may no longer write it.
@@ -243,11 +243,11 @@ class Claims:
                 if record is not None and request.encode() in record.value:
                     is_same = commands.compare(key, Target.MOD, Operator.EQUAL, record.mod_revision)
                     outcome = await self._whole_store.propose(commands.txn([is_same], [commands.op_delete(key)]))
-                    if carried_out(outcome).payload[0]:
+                    if raise_for_status(outcome).payload[0]:
                         return
                 elif is_known:
                     return
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_INTERVAL_S)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.ensure_future(work)
@@ -276,10 +276,10 @@ def _ahead(claims: list[Claim], claim: Claim) -> int:
     """Return how many older claims must go before this claim holds."""
     place = _place(claims, claim.key)
     _check_places(claim.who, claims)
-    return _in_the_way(claim.who, claims[:place])
+    return _blocking_claims(claim.who, claims[:place])
 
 
-def _in_the_way(who: Who, older: list[Claim]) -> int:
+def _blocking_claims(who: HolderInfo, older: list[Claim]) -> int:
     """Return how many of these claims must go before a newer one holds. A shared claim also waits for exclusive ones
     that are still waiting, so readers cannot starve a writer."""
     if who.shared:
@@ -287,7 +287,7 @@ def _in_the_way(who: Who, older: list[Claim]) -> int:
     return max(0, len(older) - who.holders + 1)
 
 
-def _check_places(who: Who, claims: list[Claim]) -> None:
+def _check_places(who: HolderInfo, claims: list[Claim]) -> None:
     """Raise Held if a claim disagrees about the number of holders, because together they would allow too many."""
     if claims and claims[0].who.holders != who.holders:
         raise Held(

@@ -13,14 +13,14 @@ from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.transport import Record
 from raftkv_core.limits import KEY_BYTES_MAX
 
-__all__ = ["Claim", "Who", "claim_of", "holding", "is_claim", "prefix_of"]
+__all__ = ["Claim", "HolderInfo", "claim_of", "holding", "is_claim", "prefix_of"]
 
 LEASE_DIGITS_MAX = 16
-VALUE_BYTES_MOST = 1024
+VALUE_BYTES_MAX = 1024
 """Size limit for a claim's value, which holds names and addresses."""
 
 
-class Who(Struct, omit_defaults=True):
+class HolderInfo(Struct, omit_defaults=True):
     """Information about a claimant, for other clients. Any field may be missing, because other clients write other
     values."""
 
@@ -47,7 +47,7 @@ class Claim(NamedTuple):
     lease: int
     token: int
     """The revision that created the key. A later holder has a higher token."""
-    who: Who
+    who: HolderInfo
 
 
 def holding(claims: list[Claim]) -> list[Claim]:
@@ -75,7 +75,7 @@ def prefix_of(kind: bytes, name: str) -> bytes:
 
 def is_claim(key: bytes, value: bytes, lease: int) -> bool:
     """Return whether a put creates or updates a claim."""
-    return lease > 0 and key.endswith(b"/%x" % lease) and len(value) <= VALUE_BYTES_MOST
+    return lease > 0 and key.endswith(b"/%x" % lease) and len(value) <= VALUE_BYTES_MAX
 
 
 def claim_of(prefix: bytes, key: bytes, record: Record) -> Claim:
@@ -89,7 +89,7 @@ def claim_of(prefix: bytes, key: bytes, record: Record) -> Claim:
             code="foreign_key",
         )
     try:
-        who = msgspec.json.decode(record.value, type=Who)
+        who = msgspec.json.decode(record.value, type=HolderInfo)
     except msgspec.MsgspecError:
-        who = Who(holder=record.value.decode(errors="replace"))
+        who = HolderInfo(holder=record.value.decode(errors="replace"))
     return Claim(key, record.lease, record.create_revision, who)

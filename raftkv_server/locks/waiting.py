@@ -15,9 +15,9 @@ from raftkv_core.errors import RaftkvError
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Change
 
-__all__ = ["Changes", "Waiter"]
+__all__ = ["ClaimWatcher", "Waiter"]
 
-AGAIN_S = 0.2
+RETRY_INTERVAL_S = 0.2
 """Delay before a failed watch is started again."""
 
 
@@ -26,7 +26,7 @@ class Waiter:
 
     def __init__(self, token: int) -> None:
         self._token = token
-        self._heard: list[int] = []
+        self._count: list[int] = []
         """Revisions of the counted changes, in order."""
         self._awaited = 0
         self._may_have_missed = False
@@ -35,20 +35,20 @@ class Waiter:
     def changes(self, after: int, count: int = 1) -> asyncio.Future[None]:
         """Return a future that is done after `count` changes since revision `after`, which the caller has read. It
         may be done earlier."""
-        self._heard = [revision for revision in self._heard if revision > after]
+        self._count = [revision for revision in self._count if revision > after]
         self._awaited = 0 if self._may_have_missed else count
         self._may_have_missed = False
         self._enough = asyncio.get_running_loop().create_future()
         self._check()
         return self._enough
 
-    def hear(self, change: Change) -> None:
+    def notify(self, change: Change) -> None:
         if change.record is not None:
             counts = not self._token
         else:
             counts = change.previous is None or change.previous.create_revision < self._token
         if counts:
-            self._heard.append(change.revision)
+            self._count.append(change.revision)
             self._check()
 
     def wake(self) -> None:
@@ -59,11 +59,11 @@ class Waiter:
         self._check()
 
     def _check(self) -> None:
-        if self._enough is not None and not self._enough.done() and len(self._heard) >= self._awaited:
+        if self._enough is not None and not self._enough.done() and len(self._count) >= self._awaited:
             self._enough.set_result(None)
 
 
-class Changes:
+class ClaimWatcher:
     """Watches claims for waiters. Inside `with changes.of(prefix, token, after) as waiter:`, read the claims, then
     await `waiter.changes(...)`."""
 
@@ -98,7 +98,7 @@ class Changes:
                 async for page in self._store.watch(after, start=self._start, end=self._end):
                     for change in page.changes:
                         for waiter in self._waiting.get(change.key.rpartition(b"/")[0] + b"/", ()):
-                            waiter.hear(change)
+                            waiter.notify(change)
             except RaftkvError:  # the watch fell behind, the node is unreachable, or storage dropped the snapshot
                 after = await self._present()
                 for waiters in self._waiting.values():
@@ -108,6 +108,6 @@ class Changes:
     async def _present(self) -> int:
         """Retry a read until it succeeds, and return its revision. Later reads see at least that revision."""
         while True:
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_INTERVAL_S)
             with contextlib.suppress(RaftkvError):
                 return (await self._store.range(b"", None, level="stale", limit=1, keys_only=True)).info.revision

@@ -19,7 +19,7 @@ from raftkv_core.config import Config
 from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import ConfigError, RaftkvError, debugging
 from raftkv_core.registry import Registry
-from raftkv_server._util.gc_tuning import limit_pauses
+from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.children import follow_supervisor, notify_ready
 from raftkv_server.process.datadir import DataDirectory
@@ -69,7 +69,7 @@ async def _serve(runtime: NodeRuntime) -> None:
     stopping.cancel()
     starting.result()
     notify_ready()
-    limit_pauses()  # before the transports start listening
+    tune_gc()  # before the transports start listening
     await runtime.serve_until_stopped(stop)
 
 

@@ -37,7 +37,7 @@ from raftkv_core.interfaces.consensus import (
 from raftkv_core.interfaces.storage import ReadTransaction, Storage
 from raftkv_core.registry import Registry
 from raftkv_core.values import LeaderState, Standing
-from raftkv_server._util.pause_detector import Standstill
+from raftkv_server._util.pause_detector import PauseDetector
 from raftkv_server.fsm.leases import LEASE_RULES_FORM
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.ipc.calls import Calls
@@ -328,7 +328,7 @@ class Assembly:
             catching_up=self.catching_up,
         )
         self.sealing = Sealing(machine, self.proposer.propose, partial(self.around.random_bytes, 16))
-        self.standstill = Standstill(self.around.clock.boottime)
+        self.standstill = PauseDetector(self.around.clock.boottime)
         self.store = LocalStore(
             storage=self.storage,
             barrier=self.barrier,

@@ -19,7 +19,7 @@ import msgpack
 
 from raftkv_core.commands.entries import DecodedEntry
 from raftkv_core.commands.operations import Op
-from raftkv_core.commands.principal import name_of, split_author
+from raftkv_core.commands.principal import split_principal, user_of
 from raftkv_core.commands.rules import TOKEN_ID_BYTES, Rules, check_rules
 from raftkv_core.config import SecuritySettings
 from raftkv_core.errors import ConfigError, InvalidRequest
@@ -122,8 +122,8 @@ class AuditLog:
         for data, outcome in zip(entry.commands, outcomes, strict=True):
             if outcome.status or outcome.replayed:
                 continue
-            author, command = split_author(data)
-            op, name = command[1], name_of(author)
+            author, command = split_principal(data)
+            op, name = command[1], user_of(author)
             if outcome.revision > revision and self._keys.bounds:
                 revision = outcome.revision
                 for key, is_put in self._machine.changes_at(revision):

@@ -363,7 +363,7 @@ class NodeRuntime:
 
     async def _poll(self) -> None:
         while True:
-            self.parts.standstill.look()
+            self.parts.standstill.check()
             self.parts.ticker.poll()
             await self._around.clock.sleep(POLL_S)
 

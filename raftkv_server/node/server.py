@@ -31,7 +31,7 @@ from raftkv_core.errors import (
 from raftkv_core.interfaces.consensus import Level, Snapshot
 from raftkv_core.values import ChangesPage, LeaderState, Standing
 from raftkv_server._util.pause_detector import boottime
-from raftkv_server.ipc.acknowledged import Acknowledged
+from raftkv_server.ipc.acknowledged import IndexPublisher
 from raftkv_server.ipc.calls import CHANGES, Calls
 from raftkv_server.ipc.frames import FrameError, FrameProtocol
 from raftkv_server.ipc.messages import (
@@ -119,7 +119,7 @@ class NodeServer:
         self._services = services
         self._server: asyncio.AbstractServer | None = None
         self._watching: asyncio.Task[None] | None = None
-        self._acknowledged: Acknowledged | None = None
+        self._acknowledged: IndexPublisher | None = None
         self.connections: set[_Connection] = set()
         self.standing = Standing()
         self.leader_state = LeaderState.PRESENT
@@ -132,7 +132,7 @@ class NodeServer:
         `prepare` returns a free path when the socket file has been removed, as happens when temporary folders are
         cleaned. Without it, a removed socket is not replaced.
         """
-        self._acknowledged = Acknowledged()
+        self._acknowledged = IndexPublisher()
         await self._listen(path)
         if prepare is not None:
             self._watching = asyncio.get_running_loop().create_task(self._keep_reachable(path, prepare))
@@ -186,7 +186,7 @@ class NodeServer:
     def acknowledged(self, index: int) -> None:
         """Tell workers that a read at `index` is fresh enough without asking; 0 means that they must ask."""
         if self._acknowledged is not None:
-            self._acknowledged.say(index)
+            self._acknowledged.publish(index)
 
     def show(self, index: int, term: int, generation: int) -> bool:
         """Publish what storage shows now. Returns whether it is another store; then all workers are notified at once,
@@ -222,7 +222,7 @@ class NodeServer:
 class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
     """One worker's connection, and the sink of its commands."""
 
-    def __init__(self, server: NodeServer, services: Services, acknowledged: Acknowledged) -> None:
+    def __init__(self, server: NodeServer, services: Services, acknowledged: IndexPublisher) -> None:
         super().__init__(_decoder)
         self._server = server
         self._services = services

@@ -12,7 +12,7 @@ from raftkv_core.commands import Outcome, check_key
 from raftkv_core.interfaces.consensus import Consensus, Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, Storage
 from raftkv_core.interfaces.transport import ReadInfo, Standing
-from raftkv_server._util.pause_detector import Standstill
+from raftkv_server._util.pause_detector import PauseDetector
 from raftkv_server.fsm.storage import reads
 from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.reads.barrier import ReadBarrier
@@ -69,7 +69,7 @@ class LocalStore(ReadingStore):
         standing: Callable[[], Standing],
         advertiser: Advertiser,
         backup: Callable[[], Awaitable[Snapshot]],
-        standstill: Standstill,
+        standstill: PauseDetector,
         names: NamesWatch,
         audit: AuditLog,
         timeout_s: float,
@@ -103,7 +103,7 @@ class LocalStore(ReadingStore):
         return info, rows
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        now = self._standstill.look()
+        now = self._standstill.check()
         if now < self._standstill.distrusted_until:
             raise self._standstill.refusal()
         sink = FutureSink(self._loop)

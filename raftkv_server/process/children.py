@@ -19,7 +19,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from typing import IO, Final
 
-from raftkv_server._util.gc_tuning import limit_pauses
+from raftkv_server._util.gc_tuning import tune_gc
 
 __all__ = [
     "PARENT_PID",
@@ -81,7 +81,7 @@ def wait_for_node() -> None:
     """Return when the node is ready. For a transport's first process, after `follow_supervisor`. It uses the time to
     scan all imported objects for garbage collection once, so that its workers need not."""
     if number := os.environ.pop(WAIT_FD, None):
-        limit_pauses()
+        tune_gc()
         fd = int(number)
         os.read(fd, 1)
         os.close(fd)

@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 from raftkv_core.machine import arguments
-from raftkv_core.machine.authors import author_of, head_of
 from raftkv_core.machine.entries import ProposalId, encode_entry
 from raftkv_core.machine.operations import Op, Operator, Target, format_of
 from raftkv_core.machine.settings import SETTINGS
-from raftkv_core.machine.turns import TURN_HEAD
 
+from raftkv_core.commands.principal import encode_principal as author_of
+from raftkv_core.commands.principal import principal_head as head_of
+from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD as TURN_HEAD
 from tests.server.fsm.harness import HISTORY
 
 RELEASED: dict[int, dict[int, tuple[str, int | None]]] = {

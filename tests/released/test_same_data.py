@@ -13,9 +13,10 @@ from typing import Any
 import msgpack
 import pytest
 from raftkv_core.machine import commands
-from raftkv_core.machine.authors import author_of, head_of
 from raftkv_core.machine.entries import ProposalId, encode_entry
 
+from raftkv_core.commands.principal import encode_principal as author_of
+from raftkv_core.commands.principal import principal_head as head_of
 from raftkv_core.values import Status
 from tests.released.archives import unpack
 from tests.server.fsm.harness import HISTORY, genesis

@@ -19,7 +19,7 @@ from raftkv_transport_etcd.services.watches import NO_WATCH, Watches
 
 from raftkv_core.values import Change, Record
 from raftkv_server.auth import Access, LimitedStore
-from raftkv_server.frontend.shared_metrics import Figures
+from raftkv_server.frontend.shared_metrics import SharedMetrics
 from tests.simulation.watchers import HEARTBEATS_S, Watch, Watcher, Watchers
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class Stream(Watcher):
         choice = self._random
         if parts not in self._services:
             settings = EtcdSettings(progress_s=choice.choice(HEARTBEATS_S))
-            figures = Figures(settings.figures())
+            figures = SharedMetrics(settings.figures())
             service = Watches(Node(parts.store, host.node_id, figures), settings, figures)
             self._services[parts] = service, Access(parts.store).door().enter()
         service, store = self._services[parts]

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv_core import commands
 from raftkv_core.commands import Outcome, Status
 from raftkv_core.errors import RequestError
-from raftkv_server.locks import Claims, Who
+from raftkv_server.locks import Claims, HolderInfo
 from tests.simulation.clients import Client
 from tests.simulation.node import Died
 
@@ -168,7 +168,7 @@ class Holder(Client):
         host, ttl_s, wait_s = self._pick(), self._random.choice(TTLS_S), self._random.choice((0.0, 2.0, 5.0))
         if host is None:
             return
-        who = Who(holder=self._name)
+        who = HolderInfo(holder=self._name)
         try:
             claim = await host.calls(
                 lambda parts: _claims(parts).claim(LOCK, who, ttl_ms=round(ttl_s * 1_000), wait_s=wait_s)

@@ -534,7 +534,7 @@ def _() -> Patches:
 
 @bug("trusting", "a node that stood still carries out what it reads then", seeds=10, **WRITERS)
 def _() -> Patches:
-    return [(standstill, "STILL_S", math.inf)]
+    return [(standstill, "PAUSE_MIN_S", math.inf)]
 
 
 # -------------------------------------------------------------------- watches

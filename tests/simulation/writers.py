@@ -20,8 +20,8 @@ from raftkv_client.nodes import Nodes
 from raftkv_client.wire import Incoming, NotSent, Request
 from raftkv_core import commands
 from raftkv_core.errors import RequestError
-from raftkv_core.values import carried_out
-from raftkv_server._util.pause_detector import STILL_S
+from raftkv_core.values import raise_for_status
+from raftkv_server._util.pause_detector import PAUSE_MIN_S
 from tests.simulation.node import Died
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ REQUEST_S: Final = 1.0
 """A node's timeout for a write, `request_timeout_s`."""
 ELECTION_S: Final = 2.0
 """A leader that was paused for less than this may accept an entry that another member sent before the pause."""
-LATE_S: Final = STILL_S + REQUEST_S + ELECTION_S
+LATE_S: Final = PAUSE_MIN_S + REQUEST_S + ELECTION_S
 TIMEOUTS_S = (0.3, 1.0, 3.0)
 REMEMBERED_S: Final = 60
 """The value that the simulated nodes are configured with."""
@@ -154,7 +154,7 @@ async def _answer(parts: Assembly, data: bytes) -> Incoming:
     command = commands.put(name, body, **options) if method == "PUT" else commands.txn([], [], **options)
     answer = Incoming()
     try:
-        carried_out(await parts.store.propose(command, timeout_s=REQUEST_S))
+        raise_for_status(await parts.store.propose(command, timeout_s=REQUEST_S))
     except RequestError as error:
         problem: Problem = from_error(error)
         if problem.code == "turn_passed":

@@ -178,7 +178,7 @@ class LetsEverybodyIn(ReferenceTransport):
 
 
 class WaitsForEver(ReferenceTransport):
-    async def _look(self) -> None:
+    async def _check_deadlines(self) -> None:
         """At no deadline."""
 
 

@@ -14,7 +14,7 @@ from raftkv_core.commands import Operator, Outcome, Target
 from raftkv_core.errors import InvalidRequest, Refused, RequestError
 from raftkv_core.hookspecs import TransportPlugin
 from raftkv_server.frontend import Client as Connection
-from raftkv_server.frontend import ServingSettings, StreamTransport, carried_out, in_workers
+from raftkv_server.frontend import ServingSettings, StreamTransport, in_workers, raise_for_status
 from raftkv_testing.transport.client import Client, Event, Got, open_socket
 
 FRAME_BYTES_MAX = 3 << 20
@@ -55,9 +55,9 @@ class ReferenceTransport(StreamTransport):
         return self.outcome(op, await self.store.propose(command))
 
     def outcome(self, op: str, outcome: Outcome) -> Answer:
-        if op == "create" and not carried_out(outcome).payload[0]:
+        if op == "create" and not raise_for_status(outcome).payload[0]:
             raise Refused("the compare does not hold")
-        return {"revision": carried_out(outcome).revision}
+        return {"revision": raise_for_status(outcome).revision}
 
     async def watch(self, request: Answer) -> AsyncIterator[bytes]:
         async for page in self.store.watch(request["after"]):

@@ -197,5 +197,5 @@ def _settings_table() -> Iterator[str]:
     yield "| setting | default | least | most | meaning |"
     yield "|---|---|---|---|---|"
     for name, setting in SETTINGS.items():
-        if setting.least < setting.most:  # `format` has one value and no effect; stores and old files still name it
-            yield f"| `{name}` | {setting.default} | {setting.least} | {setting.most} | {setting.doc} |"
+        if setting.minimum < setting.maximum:  # `format` has no effect; stores and old files still name it
+            yield f"| `{name}` | {setting.default} | {setting.minimum} | {setting.maximum} | {setting.doc} |"

@@ -12,7 +12,7 @@ from urllib.parse import quote_from_bytes, unquote_to_bytes
 from raftkv_core import commands
 from raftkv_core.errors import InvalidRequest, RequestError
 from raftkv_core.hookspecs import Register, hookimpl
-from raftkv_server.frontend import Client, ServingSettings, StreamTransport, carried_out, in_workers
+from raftkv_server.frontend import Client, ServingSettings, StreamTransport, in_workers, raise_for_status
 
 
 class LinesSettings(ServingSettings):
@@ -31,7 +31,7 @@ class LinesTransport(StreamTransport):
     async def answer(self, request: list[bytes]) -> bytes:
         match request:
             case [b"put", key, value]:
-                outcome = carried_out(await self.store.propose(commands.put(key, value)))
+                outcome = raise_for_status(await self.store.propose(commands.put(key, value)))
                 return b"ok %d\n" % outcome.revision
             case [b"get", key]:
                 record, info = await self.store.get(key)

@@ -13,7 +13,7 @@ from typing import Final
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_core import commands
 from raftkv_core.errors import InvalidRequest, RequestError
-from raftkv_core.values import carried_out
+from raftkv_core.values import raise_for_status
 
 __all__ = ["Tokens", "propose"]
 
@@ -47,7 +47,7 @@ async def propose(
     does."""
     timeout_s = TIMEOUT_S if left_s is None else max(0.001, min(TIMEOUT_S, left_s - ANSWER_S))
     try:
-        carried_out(await send(_encoded(command), timeout_s))
+        raise_for_status(await send(_encoded(command), timeout_s))
     except RequestError as error:
         unknown = error.outcome == "unknown"
         return pb.ApplyResponse(outcome=pb.OUTCOME_UNKNOWN if unknown else pb.OUTCOME_NOT_APPLIED, error=str(error))

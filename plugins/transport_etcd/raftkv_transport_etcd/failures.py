@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from raftkv_core import errors
-from raftkv_server.frontend import told
+from raftkv_server.frontend import to_request_error
 
 __all__ = ["Failure", "GrpcStatus", "failure_of", "printable"]
 
@@ -95,7 +95,7 @@ def failure_of(error: Exception) -> Failure:
     """
     if not isinstance(error, errors.RequestError):
         _logger.error("a request failed", exc_info=error)
-    known = told(error)
+    known = to_request_error(error)
     detail = str(known)[:TEXT_CHARACTERS_MAX]
     otherwise = GrpcStatus.UNAVAILABLE if known.retryable else GrpcStatus.FAILED_PRECONDITION, ""
     status, text = _BY_CODE.get(known.code) or _BY_KIND.get(type(known), otherwise)

@@ -43,7 +43,7 @@ def test_a_put_whose_connection_was_closed_is_dropped(server, etcd, resets):
 
 def test_a_connection_that_waited_long_gets_reads_and_later_writes(server, monkeypatch):
     """Its first writes may be older than the store promises, as after a worker was replaced."""
-    monkeypatch.setattr(accepting, "STILL_S", -1.0)
+    monkeypatch.setattr(accepting, "PAUSE_MIN_S", -1.0)
     monkeypatch.setattr(client_socket, "DISTRUST_S", 3_600.0)
     for client in (server.grpc(), server.json()):
         with pytest.raises(Failed) as failed:

@@ -4,7 +4,7 @@ import pytest
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
-from raftkv_server.locks import Claims, Held, Who
+from raftkv_server.locks import Claims, Held, HolderInfo
 from raftkv_testing.transport.kit import eventually
 
 
@@ -38,12 +38,12 @@ def test_a_lock_goes_to_its_waiters_in_order(server, etcd):
 def test_etcds_locks_and_ours_exclude_each_other(server, etcd):
     """Each kind of lock blocks the other."""
     ours, run = Claims(server.store, b"locks"), server.host.loop.run
-    claim = run(ours.claim("x", Who(), ttl_ms=60_000))
+    claim = run(ours.claim("x", HolderInfo(), ttl_ms=60_000))
     waiting = wait(server, etcd, 1)
     run(ours.release("x", claim.lease))
     assert next(waiting).header.revision == server.store.revision
     with pytest.raises(Held):
-        run(ours.claim("x", Who(), ttl_ms=60_000))
+        run(ours.claim("x", HolderInfo(), ttl_ms=60_000))
 
 
 def test_a_waiter_that_leaves_gives_up_its_place(server, etcd):

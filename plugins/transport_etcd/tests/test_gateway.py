@@ -191,7 +191,7 @@ def test_a_stream_that_sends_ahead_is_slowed_and_not_failed(server):
 
 def test_long_answers_are_encoded_over_many_turns(server, etcd, monkeypatch):
     """Ranges, transactions and events are the same as over gRPC, and events keep their order."""
-    monkeypatch.setattr(gateway, "TURN_S", -1.0)
+    monkeypatch.setattr(gateway, "TIME_SLICE_S", -1.0)
     turns, step = [], Exchange._step
     monkeypatch.setattr(Exchange, "_step", lambda *arguments: turns.append(step(*arguments)))
     everything = {"key": b"k", "range_end": b"l"}

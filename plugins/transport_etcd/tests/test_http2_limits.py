@@ -154,7 +154,7 @@ def test_errors_earn_credit_like_answers(serve, monkeypatch):
 
 def test_tiny_frames_let_other_clients_take_turns(server, monkeypatch):
     """A request in frames of one byte is parsed over several turns of the loop, and served."""
-    monkeypatch.setattr(flow, "TURN_S", 0.0)
+    monkeypatch.setattr(flow, "TIME_SLICE_S", 0.0)
     body = framed(pb.PutRequest(key=b"a", value=bytes(20_000)))
     frames = b"".join(frame(DATA, 0, 1, bytes([byte])) for byte in body) + frame(DATA, END_STREAM, 1)
     server.keep(open_socket(server.address))

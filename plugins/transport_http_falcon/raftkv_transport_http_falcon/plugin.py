@@ -15,7 +15,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from raftkv_core.config.listening import END_S, ListenerSettings, Seconds
+from raftkv_core.config.listening import EXIT_TIMEOUT_S, ListenerSettings, Seconds
 from raftkv_core.hookspecs import CommandPlugin, Listener, Register, TransportPlugin, hookimpl
 from raftkv_transport_http_falcon.commands import COMMANDS
 
@@ -136,7 +136,7 @@ def raftkv_register_transport(register: Register) -> None:
             settings=HttpSettings,
             command=lambda _settings: [sys.executable, "-m", "raftkv_transport_http_falcon"],
             listeners=_listeners,
-            stop_s=lambda settings: settings.graceful_timeout_s + END_S,
+            stop_s=lambda settings: settings.graceful_timeout_s + EXIT_TIMEOUT_S,
             waits=True,
             check=lambda settings: settings.check_files(),
             summary="HTTP API: Falcon under gunicorn, in separate processes",

@@ -553,7 +553,7 @@ class TestConnections:
 
     def test_a_connection_that_waited_long_gets_only_a_read(self, served: Any, monkeypatch: Any) -> None:
         """Its writes may be older than the store promises, as after a worker was replaced."""
-        monkeypatch.setattr(accepting, "STILL_S", -1.0)
+        monkeypatch.setattr(accepting, "PAUSE_MIN_S", -1.0)
         rest = b" HTTP/1.1\r\n" + HOST + b"Content-Length: 20000\r\n\r\n" + bytes(20_000)
         for request in (b"PUT /v1/kv/a", b"POST /v1/import"):
             assert_refused(served.raw(request + rest), 503, "stood_still")
@@ -566,7 +566,7 @@ class TestConnections:
         self, served: Any, eventually: Callable[..., Any], monkeypatch: Any, closes: bool, statuses: list[int]
     ) -> None:
         """A client that has closed may have given up, and written something newer elsewhere."""
-        monkeypatch.setattr("raftkv_transport_http_falcon.connections.connection.STILL_S", -1.0)
+        monkeypatch.setattr("raftkv_transport_http_falcon.connections.connection.PAUSE_MIN_S", -1.0)
         served.call(served.store.hold)
         with served.connect() as connection:
             write = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Connection: close\r\nContent-Length: 20000\r\n\r\n"

@@ -58,7 +58,7 @@ def test_a_withdrawn_token_gets_nothing_more(
     serve: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, eventually: Callable[..., Any]
 ) -> None:
     """A client that waits for changes or a lock is refused when its token is removed, and holds no lock."""
-    monkeypatch.setattr(TokenFile, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(TokenFile, "CHECK_INTERVAL_S", 0.0)
     file = tmp_path / "tokens"
     file.write_text("stays\nremoved")
     served = serve(token_file=str(file))

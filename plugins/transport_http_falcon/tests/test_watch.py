@@ -258,7 +258,7 @@ def test_a_withdrawn_token_ends_its_watches(
     serve: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The watch ends before the next event."""
-    monkeypatch.setattr(TokenFile, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(TokenFile, "CHECK_INTERVAL_S", 0.0)
     file = tmp_path / "tokens"
     file.write_text("one\nother")
     served = serve(token_file=str(file), heartbeat_s=0.05)

@@ -13,7 +13,7 @@ from typing import Final
 import xxhash
 
 from raftkv_core.commands.arguments import decode_put
-from raftkv_core.commands.principal import AUTHOR, BY_HEAD
+from raftkv_core.commands.principal import PRINCIPAL_HEAD, PRINCIPAL_OFFSET
 from raftkv_core.commands.records import (
     CHANGE_HEAD,
     CHANGE_KEY,
@@ -28,7 +28,7 @@ from raftkv_core.commands.records import (
     RECORD_HEAD,
     decode_pointer,
 )
-from raftkv_core.commands.sequence_numbers import INNER, TURN_HEAD
+from raftkv_core.commands.sequence_numbers import INNER_OFFSET, SEQUENCED_HEAD
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Outcome, Status, new
 from raftkv_server.fsm.idempotency import Remembered
@@ -73,12 +73,12 @@ def put_run(  # noqa: PLR0917 - a single call for a run
     for place in range(start, len(commands)):
         data = commands[place]
         by = None
-        if authors and data[:3] == BY_HEAD and len(data) > AUTHOR:
-            inner = AUTHOR + data[3]
-            if (by := authors.get(data[AUTHOR:inner])) is None:
+        if authors and data[:3] == PRINCIPAL_HEAD and len(data) > PRINCIPAL_OFFSET:
+            inner = PRINCIPAL_OFFSET + data[3]
+            if (by := authors.get(data[PRINCIPAL_OFFSET:inner])) is None:
                 break
             data = data[inner:]
-        if data[:INNER] == TURN_HEAD and remembered is not None:
+        if data[:INNER_OFFSET] == SEQUENCED_HEAD and remembered is not None:
             put = remembered.next_put(data, first + len(keys), settings, by.scope if by else b"")
         else:
             put = decode_put(data)

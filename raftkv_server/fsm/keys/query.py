@@ -14,9 +14,9 @@ from typing import Any, Final, NoReturn
 import msgpack
 
 from raftkv_core import limits
-from raftkv_core.commands.decode import BadCommand, decode_in_turn
+from raftkv_core.commands.decode import BadCommand, decode_sequenced
 from raftkv_core.commands.operations import Op
-from raftkv_core.commands.sequence_numbers import TURN_HEAD
+from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.values import Outcome, Status
@@ -36,7 +36,9 @@ def only_reads(command: bytes) -> bool:
     An empty transaction with an idempotency key counts as a write. Clients send it to use up the key of a write that
     they gave up.
     """
-    _op, idempotency_key, compares, then, otherwise = msgpack.unpackb(command.removeprefix(TURN_HEAD), use_list=False)
+    _op, idempotency_key, compares, then, otherwise = msgpack.unpackb(
+        command.removeprefix(SEQUENCED_HEAD), use_list=False
+    )
     if not (compares or then or otherwise):
         return idempotency_key is None
     return _are_reads(then) and _are_reads(otherwise)
@@ -55,7 +57,7 @@ class Query:
     def __init__(self, command: bytes) -> None:
         """Raises InvalidRequest for any other command."""
         try:
-            op, _idempotency_key, *self._parts = decode_in_turn(command)[0]
+            op, _idempotency_key, *self._parts = decode_sequenced(command)[0]
         except BadCommand as error:
             raise InvalidRequest(f"malformed command: {error}", code="malformed") from error
         if op not in _TRANSACTIONS or not all(map(_are_reads, self._parts[1:])):

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-from raftkv_core.commands.principal import name_of
+from raftkv_core.commands.principal import user_of
 from raftkv_core.commands.records import (
     CHANGE_DELETE,
     CHANGE_KEY,
@@ -65,7 +65,7 @@ def leases(txn: ReadTransaction, first: int, limit: int, *, keys: bool, owner: s
     found = []
     stored = txn.scan("lease", lease_key(first), lease_key(first + 1) if keys else None)
     rows = ((key, decode_lease(packed)) for key, packed in stored)
-    for key, row in islice((each for each in rows if owner in (None, name_of(each[1].author))), limit):
+    for key, row in islice((each for each in rows if owner in (None, user_of(each[1].author))), limit):
         until_ms = row.due_ms(meta.state, tick_ms) - meta.state.clock_ms - tick_ms if row.expiry_ms else 0
         left_ms = min(row.ttl_ms, max(0, until_ms))
         lease = int.from_bytes(key, "big")

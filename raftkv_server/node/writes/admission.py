@@ -15,11 +15,11 @@ from itertools import starmap
 from typing import Any, Final
 
 from raftkv_core import limits
-from raftkv_core.commands.decode import BadCommand, decode_in_turn
+from raftkv_core.commands.decode import BadCommand, decode_sequenced
 from raftkv_core.commands.entries import command_weight, operation_of
 from raftkv_core.commands.operations import Op, count_parts, format_of, transactions
-from raftkv_core.commands.principal import split_author
-from raftkv_core.commands.sequence_numbers import INNER
+from raftkv_core.commands.principal import split_principal
+from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError
 from raftkv_server.fsm.apply import SEALED
 from raftkv_server.fsm.state import StateMachine
@@ -63,7 +63,7 @@ _ADD: Final = int(Op.ADD)
 _IN_TURN: Final = int(Op.IN_TURN)
 _BY: Final = int(Op.BY)
 _FORM_OF_NAMES: Final = format_of(Op.BY)
-_INNER_OPERATION: Final = INNER + 1
+_INNER_OPERATION: Final = INNER_OFFSET + 1
 _FORM_OF_TURNS: Final = format_of(Op.IN_TURN)
 
 
@@ -104,7 +104,7 @@ class Admission:
                 operations = [*map(operation_of, commands)]
             elif _IN_TURN in operations:
                 if self._machine.state.form < _FORM_OF_TURNS and not self._knows_turns():
-                    commands = [command[INNER:] if command[1] == _IN_TURN else command for command in commands]
+                    commands = [command[INNER_OFFSET:] if command[1] == _IN_TURN else command for command in commands]
                 operations = [command[_INNER_OPERATION if command[1] == _IN_TURN else 1] for command in commands]
             puts = operations.count(Op.PUT) == len(commands) and max(map(len, commands)) <= self._value_bytes
         except IndexError:
@@ -181,7 +181,7 @@ class Admission:
     def _check(self, command: bytes) -> tuple[bytes, list[Any]]:
         """Return the author and the decoded form of a command that may be proposed now; raise the client's error
         otherwise."""
-        author, command = split_author(command)
+        author, command = split_principal(command)
         if len(command) > limits.COMMAND_BYTES_MAX:
             raise InvalidRequest(
                 f"the command has {len(command)} bytes; the largest allowed has {limits.COMMAND_BYTES_MAX}",
@@ -189,7 +189,7 @@ class Admission:
             )
         self._checked_parts += len(command) // PART_BYTES
         try:
-            decoded, command, turn, form = decode_in_turn(command)
+            decoded, command, turn, form = decode_sequenced(command)
         except BadCommand as error:
             raise InvalidRequest(f"malformed command: {error}", code="malformed") from error
         self._checked_parts += count_parts(decoded)

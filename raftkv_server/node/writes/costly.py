@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from raftkv_core.commands.operations import Op, transactions
-from raftkv_core.commands.principal import name_of, split_author
+from raftkv_core.commands.principal import split_principal, user_of
 from raftkv_core.limits import VALUE_BYTES_MAX, WIDE_EXAMINED_ROWS_MAX
 from raftkv_server.fsm.keys.wide import ROW_BYTES
 from raftkv_server.fsm.storage.meta import State
@@ -56,7 +56,7 @@ class CostlyQueue:
         return (batch for line in self.lines.values() for batch in line)
 
     def add(self, batch: Batch) -> None:
-        name = name_of(split_author(batch.commands[0])[0])
+        name = user_of(split_principal(batch.commands[0])[0])
         self.lines.setdefault((name, batch.cost.bit_length()), deque()).append(batch)
         batch.cost = min(batch.cost, COST_MAX)
 

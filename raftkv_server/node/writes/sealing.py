@@ -20,7 +20,7 @@ from raftkv_core.commands import Outcome, Status
 from raftkv_core.config import Config
 from raftkv_core.errors import NotApplied
 from raftkv_core.interfaces.consensus import MemberStatus
-from raftkv_core.values import carried_out
+from raftkv_core.values import raise_for_status
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.ipc.calls import NoArguments
 from raftkv_server.ipc.client import NodeClient
@@ -86,7 +86,7 @@ class Sealing:
                 await asyncio.sleep(AGAIN_S)
                 continue
             if outcome.status != Status.SEALED:  # otherwise another caller sealed it first
-                carried_out(outcome)
+                raise_for_status(outcome)
         sealed = await self.now()
         assert sealed is not None, "its outcome came from apply"
         return sealed

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv_core.commands import Operator, Target, compare
 from raftkv_core.errors import InvalidRequest
-from raftkv_server.frontend import told
+from raftkv_server.frontend import to_request_error
 
 TARGETS = "use Target.CREATE, Target.MOD, Target.VERSION, Target.VALUE, Target.LEASE"
 OPERATORS = "use Operator.EQUAL, Operator.NOT_EQUAL, Operator.LESS, Operator.GREATER"
@@ -25,6 +25,6 @@ def test_a_wrong_name_is_refused_with_the_list(make, text) -> None:
     """The transport's client learns that its request was invalid, not that the outcome is unknown."""
     with pytest.raises(InvalidRequest) as caught:
         make()
-    error = told(caught.value)
+    error = to_request_error(caught.value)
     assert (type(error), error.code, str(error)) == (InvalidRequest, "bad_compare", f"there is no compare {text}")
     assert not hasattr(Target, "MOD_REVISION")

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from raftkv_core import commands
 from raftkv_core.commands import Op, Operator, Status, Target, entries
-from raftkv_core.commands.decode import decode_command, decode_in_turn
+from raftkv_core.commands.decode import decode_command, decode_sequenced
 from raftkv_core.commands.entries import (
     ProposalId,
     check_entry,
@@ -216,8 +216,8 @@ def test_no_command_replaces_more_than_its_weight(storages: Storages, plan: list
             (outcome,) = node.do(command.data)
             if outcome.status in (Status.INVALID, Status.UNSUPPORTED, Status.SEALED):
                 continue
-            weight = command_weight(decode_in_turn(command.data)[0])
-            heaviest = 48 if decode_in_turn(command.data)[0][0] in (Op.TXN_WIDE, Op.LEASE_REVOKE, Op.EXPIRE) else 16
+            weight = command_weight(decode_sequenced(command.data)[0])
+            heaviest = 48 if decode_sequenced(command.data)[0][0] in (Op.TXN_WIDE, Op.LEASE_REVOKE, Op.EXPIRE) else 16
             assert 1 <= weight <= heaviest
             new = Pending(node.machine).scan("changes", (revision + 1).to_bytes(8, "big"))
             replaced = [row for _key, row in new if decode_change(row).preimage is not None]

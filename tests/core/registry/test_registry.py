@@ -324,7 +324,7 @@ def test_disabling_what_is_not_there_is_noticed() -> None:
     """A misspelt name in `disabled` disables nothing, which a person would want to know."""
     registry = registry_of(storage())
     registry.disable(["lmdb", "solo", "lmbd"])
-    assert registry.disabled_in_vain == ["lmbd"]
+    assert registry.unknown_disabled == ["lmbd"]
 
 
 def test_one_of_a_distributions_plugins_is_disabled_by_its_package() -> None:

@@ -42,16 +42,16 @@ def _in_node(path: Path) -> None:
 
 
 def _in_workers(path: Path) -> None:
-    from raftkv_server.auth import Door
+    from raftkv_server.auth import Authenticator
 
-    enter = Door.enter
+    enter = Authenticator.enter
 
-    def entering(self: Door, *credentials: Any) -> Any:
-        Door.enter = enter  # type: ignore[method-assign]
+    def entering(self: Authenticator, *credentials: Any) -> Any:
+        Authenticator.enter = enter  # type: ignore[method-assign]
         Probe(path, sys._getframe(1).f_globals["__name__"].partition(".")[0])
         return enter(self, *credentials)
 
-    Door.enter = entering  # type: ignore[method-assign]
+    Authenticator.enter = entering  # type: ignore[method-assign]
 
 
 class Probe:

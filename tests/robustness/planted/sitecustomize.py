@@ -116,15 +116,15 @@ def trimmed_too_far() -> None:
 def rights_for_ever() -> None:
     """A worker never looks a caller up again."""
     from raftkv_server.auth import LimitedStore
-    from raftkv_server.auth.callers import Trust
+    from raftkv_server.auth.callers import Validity
 
-    look_up = LimitedStore.look_up
+    refresh_caller = LimitedStore.refresh_caller
 
     def planted(self: LimitedStore) -> None:
-        look_up(self)
-        self.trust = Trust(1e18)
+        refresh_caller(self)
+        self.trust = Validity(1e18)
 
-    LimitedStore.look_up = planted  # type: ignore[method-assign]
+    LimitedStore.refresh_caller = planted  # type: ignore[method-assign]
 
 
 def careless_etcd() -> None:

@@ -39,7 +39,7 @@ class Teams:
 @pytest.fixture(autouse=True)
 def patient_names(monkeypatch):
     """Extend the short waits after which the product goes on without the newest names."""
-    for wait in ("access.START_S", "administration.ADD_S", "limited.NEWS_S"):
+    for wait in ("access.START_TIMEOUT_S", "administration.ADD_TIMEOUT_S", "limited.NEW_RIGHTS_TIMEOUT_S"):
         monkeypatch.setattr(f"raftkv_server.auth.{wait}", 60.0)
 
 

@@ -9,12 +9,12 @@ from raftkv_core.errors import Refused, Unavailable
 from raftkv_server.auth import Forbidden, Unauthorized, subject_of
 from raftkv_server.auth import user_cache as following
 from raftkv_server.auth.token_files import TokenFile
-from raftkv_server.locks import Who
+from raftkv_server.locks import HolderInfo
 
 
 @pytest.fixture
 def token_file(tmp_path, monkeypatch):
-    monkeypatch.setattr(TokenFile, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(TokenFile, "CHECK_INTERVAL_S", 0.0)
     monkeypatch.setattr(following, "REVIEW_S", 0.01)
     path = tmp_path / "tokens"
     path.write_text("old\n")
@@ -114,8 +114,8 @@ async def test_a_name_that_is_made_again_does_not_revive_old_tokens(teams):
 async def test_watches_and_waits_end_with_their_right(teams):
     """They raise Forbidden at once. The waiter's claim is removed, and other watches continue."""
     locks = teams.red.claims(b"locks")
-    holder = await locks.claim("red-job", Who(), ttl_ms=600_000)
-    waiter = asyncio.ensure_future(locks.claim("red-job", Who(), ttl_ms=600_000, wait_s=600))
+    holder = await locks.claim("red-job", HolderInfo(), ttl_ms=600_000)
+    waiter = asyncio.ensure_future(locks.claim("red-job", HolderInfo(), ttl_ms=600_000, wait_s=600))
     await teams.until(lambda: teams.store.revision == 2)
     ending = [
         waiter,

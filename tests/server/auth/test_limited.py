@@ -6,12 +6,12 @@ import pytest
 
 from raftkv_core import commands as c
 from raftkv_core.commands import Operator, Status, Target
-from raftkv_core.commands.lease_ids import Drawing
+from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.consensus import Member
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth import Administration, Forbidden, Unauthorized
-from raftkv_server.locks import Who
+from raftkv_server.locks import HolderInfo
 
 
 def is_one(key):
@@ -192,7 +192,7 @@ async def test_a_lease_belongs_to_its_name(teams):
 
 async def test_a_lease_needs_the_right_to_its_keys(teams):
     """A holder that lost its right to a lock cannot renew or end it; its other leases go on."""
-    claim = await teams.red.claims(b"locks").claim("red-job", Who(), ttl_ms=9_000)
+    claim = await teams.red.claims(b"locks").claim("red-job", HolderInfo(), ttl_ms=9_000)
     await teams.red.propose(c.put(b"red/a", b"", lease=7, ttl_ms=9_000))
     await teams.names.remove("red", write=["locks/red*"])
     for command in (c.lease_keepalive([claim.lease]), c.lease_revoke(claim.lease)):
@@ -220,18 +220,18 @@ async def test_a_name_without_write_rules_proposes_no_change(teams, rights):
         with pytest.raises(Forbidden):
             await name.propose(command)
     with pytest.raises(Forbidden):
-        await name.claims(b"locks").claim("job", Who(), ttl_ms=9_000)
+        await name.claims(b"locks").claim("job", HolderInfo(), ttl_ms=9_000)
     assert teams.store.index == index
 
 
 async def test_locks_need_their_keys(teams):
     """Taking, releasing, inspecting and watching a lock all need a right on its keys."""
-    mine = await teams.red.claims(b"locks").claim("red-job", Who(), ttl_ms=9_000)
+    mine = await teams.red.claims(b"locks").claim("red-job", HolderInfo(), ttl_ms=9_000)
     locks = teams.blue.claims(b"locks")
     for request in (
         locks.standing("red-job"),
         locks.changed("red-job", 0, 1.0),
-        locks.claim("red-job", Who(), ttl_ms=1, wait_s=1.0),
+        locks.claim("red-job", HolderInfo(), ttl_ms=1, wait_s=1.0),
         locks.release("red-job", mine.lease),
     ):
         with pytest.raises(Forbidden, match="locks/red-job/"):
@@ -249,7 +249,7 @@ async def test_idempotency_keys_are_per_name(teams, key):
         *((1, False), (2, False), (3, False)),
         *((1, True), (2, True)),
     ]
-    assert len({Drawing(key, name)() for name in ("", "red", "shared")}) == 3
+    assert len({LeaseIdGenerator(key, name)() for name in ("", "red", "shared")}) == 3
 
 
 async def test_one_name_cannot_use_up_the_idempotency_keys(teams):

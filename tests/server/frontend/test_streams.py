@@ -16,7 +16,7 @@ from raftkv_core._util.schema import convert_table
 from raftkv_core.config import load_config
 from raftkv_core.errors import ConfigError, NoSpace, OutcomeUnknown, Refused, StorageError
 from raftkv_core.values import Outcome, Status
-from raftkv_server.frontend import carried_out, told
+from raftkv_server.frontend import raise_for_status, to_request_error
 from raftkv_server.frontend.tcp import ESTABLISHED
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.registry import registry_of
@@ -153,18 +153,18 @@ def test_every_error_is_told_in_one_line_as_one_of_few_kinds() -> None:
     class Full(NoSpace):
         code = "full"
 
-    error = told(Full("no\r\nroom"))
+    error = to_request_error(Full("no\r\nroom"))
     assert (type(error), error.code, str(error)) == (NoSpace, "full", "no room")
-    assert told(StorageError("x")).outcome == "not_applied"
-    assert type(told(ZeroDivisionError("x"))) is OutcomeUnknown
+    assert to_request_error(StorageError("x")).outcome == "not_applied"
+    assert type(to_request_error(ZeroDivisionError("x"))) is OutcomeUnknown
 
 
 def test_a_refusal_is_raised() -> None:
     """The status becomes the error's code. A possible late copy of an applied command has an unknown outcome."""
     done = Outcome(Status.OK, 7)
-    assert carried_out(done) is done
+    assert raise_for_status(done) is done
     with pytest.raises(Refused, match="the reason") as refused:
-        carried_out(Outcome(Status.LEASE_NOT_FOUND, 7, "the reason"))
+        raise_for_status(Outcome(Status.LEASE_NOT_FOUND, 7, "the reason"))
     assert refused.value.code == "lease_not_found"
     with pytest.raises(OutcomeUnknown):
-        carried_out(Outcome(Status.TURN_PASSED, 7, "late"))
+        raise_for_status(Outcome(Status.TURN_PASSED, 7, "late"))

@@ -12,7 +12,7 @@ from raftkv_server.frontend.tokens import TokenFile
 
 @pytest.fixture
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(TokenFile, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(TokenFile, "CHECK_INTERVAL_S", 0.0)
     path = tmp_path / "tokens"
     path.write_text("old")
     return path

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 
 from raftkv_server.frontend import unread
-from raftkv_server.frontend.unread import Account, Backlog, Unread
+from raftkv_server.frontend.unread import Account, Backlog, UnreadBudget
 
 
-def connect(limit: Unread, dropped: list[Backlog]) -> Backlog:
+def connect(limit: UnreadBudget, dropped: list[Backlog]) -> Backlog:
     def drop(_reason: str) -> None:
         dropped.append(backlog)
         backlog.clear()
@@ -21,7 +21,7 @@ def connect(limit: Unread, dropped: list[Backlog]) -> Backlog:
 
 def test_each_client_gets_its_own_bytes_whatever_is_shared() -> None:
     """Answers with the same ending are added and taken at random; in the end no memory is held."""
-    chance, limit, dropped = Random(1), Unread(4 << 20), []
+    chance, limit, dropped = Random(1), UnreadBudget(4 << 20), []
     ending = chance.randbytes(200_000)
     expected = {connect(limit, dropped): bytearray() for _ in range(8)}
     for _ in range(2_000):
@@ -42,7 +42,7 @@ def test_each_client_gets_its_own_bytes_whatever_is_shared() -> None:
 
 def test_stalled_clients_are_dropped_before_one_that_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds although the one that reads has more to read."""
-    chance, limit, dropped = Random(1), Unread(1 << 20), []
+    chance, limit, dropped = Random(1), UnreadBudget(1 << 20), []
     stalled, reading = connect(limit, dropped), connect(limit, dropped)
     monkeypatch.setattr(unread, "monotonic", lambda: 100.0)
     stalled.add(chance.randbytes(200_000))

@@ -89,7 +89,7 @@ def small_bounds(*, keys: int = 6, size: int = 700, tick_removes: int = 2, trim_
         mock.patch.object(apply_module, "PAUSE_ROWS", 3),
         mock.patch.object(leases_module, "_PAGE_KEYS", 2),
         mock.patch.object(wide_module, "STEP_ROWS", 2),
-        mock.patch.object(arguments, "MANY_LEAST", 1),
+        mock.patch.object(arguments, "BULK_OPERATIONS_MIN", 1),
         mock.patch.object(remembered_module, "FORGOTTEN_MOST", tick_removes),
         mock.patch.object(state_module, "TRIM_ROWS_LEAST", trim_rows),
         mock.patch.object(buffer_module, "GAP_ROWS_LEAST", 1),

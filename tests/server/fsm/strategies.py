@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raftkv_core import commands
 from raftkv_core.commands import Op, Operator, Target
-from raftkv_core.commands.sequence_numbers import TURN_HEAD
+from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from tests.server.fsm.harness import genesis
 from tests.server.fsm.model import Lease, Model
 
@@ -294,7 +294,7 @@ class Sender:
             known = model.dedupe.get(name)
             turn = max(1, (known.turn if known else 0) + step)
             said, *arguments = _operation(operation)
-            return Command(TURN_HEAD + msgpack.packb([said, b"%s;turn=%d" % (name, turn), *arguments]))
+            return Command(SEQUENCED_HEAD + msgpack.packb([said, b"%s;turn=%d" % (name, turn), *arguments]))
         if op == Op.TXN:
             compares, then, otherwise, idempotency_key = rest
             compares = [
@@ -305,7 +305,7 @@ class Sender:
             return Command(commands.txn(compares, *parts, idempotency_key=idempotency_key))
         if op == Op.TXN_WIDE:
             said, *arguments = _wide_operation(model, rest[0])
-            head = TURN_HEAD if b";turn=" in (rest[1] or b"") else b""
+            head = SEQUENCED_HEAD if b";turn=" in (rest[1] or b"") else b""
             return Command(head + msgpack.packb([said, rest[1], *arguments]))
         if op == Op.ADVERTISE:
             return Command(commands.advertise(*rest))

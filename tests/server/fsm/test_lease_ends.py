@@ -6,11 +6,11 @@ import pytest
 
 from raftkv_core import commands as c
 from raftkv_core.commands import Status
-from raftkv_core.commands.principal import author_of, head_of
+from raftkv_core.commands.principal import encode_principal, principal_head
 from tests.server.fsm.harness import Node, genesis, small_bounds
 from tests.server.fsm.model import Model
 
-RED = author_of("red", 1)
+RED = encode_principal("red", 1)
 
 
 def attach(count: int, value: bytes = b"", lease: int = 7) -> list[bytes]:
@@ -89,7 +89,7 @@ def test_a_retry_is_recognised_across_the_switch(begun: Node, key: bytes | None)
 
 def test_a_name_cannot_revoke_a_key_outside_its_rules(begun: Node) -> None:
     """It may still renew the lease, an admin may revoke it, and so may the name once the key is gone."""
-    red, machine = head_of(RED), begun.machine
+    red, machine = principal_head(RED), begun.machine
     begun.do(c.name_add("red", write=["red/*"]))
     for lease in (6, 7, 8):
         begun.do(red + c.lease_grant(lease, 9_000), red + c.put(b"red/%d" % lease, b"", lease=lease))

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv_core import commands
 from raftkv_core.commands import Outcome, Status
-from raftkv_core.commands.sequence_numbers import INNER
+from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from tests.server.fsm.harness import Node
 
 
@@ -83,9 +83,9 @@ def test_the_time_counts_from_the_last_turn(begun: Node) -> None:
 
 def test_a_command_that_came_alone_is_known_in_its_turn(begun: Node) -> None:
     """While older members exist, a command travels without its turn; its retry may have one."""
-    assert one(begun, add(1)[INNER:]).payload == 1
+    assert one(begun, add(1)[INNER_OFFSET:]).payload == 1
     assert one(begun, add(1)).replayed
-    begun.do(add(1, name=b"d"), put(2, b"x", b"d")[INNER:])
+    begun.do(add(1, name=b"d"), put(2, b"x", b"d")[INNER_OFFSET:])
     assert one(begun, put(2, b"x", b"d")).replayed
 
 

@@ -6,14 +6,14 @@ from hypothesis import strategies as st
 
 from raftkv_core import commands as c
 from raftkv_core.commands import Op, Status
-from raftkv_core.commands.principal import BY_HEAD, author_of, head_of
+from raftkv_core.commands.principal import PRINCIPAL_HEAD, encode_principal, principal_head
 from raftkv_core.errors import StreamInvalid
 from raftkv_server.fsm import users as names
 from raftkv_server.fsm.storage.meta import NAMES_KEY
 from raftkv_server.fsm.storage.recount import miscounts
 from tests.server.fsm.harness import Node
 
-RED, BLUE, GONE = (head_of(author_of(*each)) for each in (("red", 1), ("blue", 2), ("red", 9)))
+RED, BLUE, GONE = (principal_head(encode_principal(*each)) for each in (("red", 1), ("blue", 2), ("red", 9)))
 TEAMS = (c.name_add("red", write=["*"]), c.name_add("blue", write=["*"]))
 
 _KEYS = st.sampled_from([b"a", b"b"])
@@ -59,7 +59,7 @@ def test_a_store_keeps_its_format_until_a_name_is_made(begun):
 def test_names_travel_in_streams_and_count_in_the_digest(begun, storages):
     """A stream carries names, the owners of leases, and the longest idempotency key of the longest name."""
     before = begun.machine.digest_local
-    long = head_of(author_of("n" * 64, 3))
+    long = principal_head(encode_principal("n" * 64, 3))
     begun.do(*TEAMS, c.name_add("n" * 64, write=["*"]))
     assert begun.machine.digest_local != before
     begun.do(long + c.lease_grant(7, 9_000, idempotency_key=b"k" * 128))
@@ -87,9 +87,11 @@ def test_a_full_list_of_names_can_still_shrink(begun, monkeypatch):
     assert statuses == [Status.TOO_LARGE, Status.OK]
 
 
-@pytest.mark.parametrize("command", [BY_HEAD, BY_HEAD + b"\0" + c.put(b"a", b""), RED, RED + RED + c.put(b"a", b"")])
+@pytest.mark.parametrize(
+    "command", [PRINCIPAL_HEAD, PRINCIPAL_HEAD + b"\0" + c.put(b"a", b""), RED, RED + RED + c.put(b"a", b"")]
+)
 def test_a_malformed_author_is_refused(begun, command):
     """It never stops the node, and never passes for a command without a name."""
     begun.do(*TEAMS)
     assert begun.do(command)[0].status == Status.INVALID
-    assert BY_HEAD[1] == Op.BY
+    assert PRINCIPAL_HEAD[1] == Op.BY

@@ -8,37 +8,37 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv_server.ipc.acknowledged import Acknowledged, Seen
+from raftkv_server.ipc.acknowledged import IndexPublisher, IndexReader
 
 
 @pytest.fixture
-def acknowledged() -> Iterator[Acknowledged]:
-    node = Acknowledged()
+def acknowledged() -> Iterator[IndexPublisher]:
+    node = IndexPublisher()
     yield node
     node.close()
 
 
-def test_what_a_node_says_is_seen_at_once(acknowledged: Acknowledged) -> None:
+def test_what_a_node_says_is_seen_at_once(acknowledged: IndexPublisher) -> None:
     """Each number replaces the last. The initial 0 makes workers ask the node."""
     node, worker = socket.socketpair()
     with node, worker:
-        seen = Seen()
+        seen = IndexReader()
         seen.begin(acknowledged.place, acknowledged.token, worker.fileno())
         assert seen.index() == 0
         for index in (7, (1 << 63) - 1, 0, 8):
-            acknowledged.say(index)
+            acknowledged.publish(index)
             assert seen.index() == index
         seen.end()
         assert seen.index() == 0
 
 
-def test_a_node_that_is_gone_is_asked(acknowledged: Acknowledged) -> None:
+def test_a_node_that_is_gone_is_asked(acknowledged: IndexPublisher) -> None:
     """The shared memory outlives the node, and another node may have acknowledged more by now."""
     node, worker = socket.socketpair()
     with worker:
-        seen = Seen()
+        seen = IndexReader()
         seen.begin(acknowledged.place, acknowledged.token, worker.fileno())
-        acknowledged.say(7)
+        acknowledged.publish(7)
         node.send(b"the last words, which nobody has read yet")
         node.close()
         assert seen.index() == 0
@@ -46,23 +46,23 @@ def test_a_node_that_is_gone_is_asked(acknowledged: Acknowledged) -> None:
         assert seen.index() == 0
 
 
-def test_what_is_not_the_nodes_memory_is_refused(acknowledged: Acknowledged) -> None:
+def test_what_is_not_the_nodes_memory_is_refused(acknowledged: IndexPublisher) -> None:
     """In another container the same path leads elsewhere, or nowhere."""
     node, worker = socket.socketpair()
-    other = Acknowledged()
+    other = IndexPublisher()
     empty = os.memfd_create("empty")
     with node, worker:
         for place in (other.place, f"/proc/{os.getpid()}/fd/{empty}", "/proc/self/fd/1000000", ""):
             with pytest.raises(OSError, match=r"does not belong to this node|No such file"):
-                Seen().begin(place, acknowledged.token, worker.fileno())
+                IndexReader().begin(place, acknowledged.token, worker.fileno())
     os.close(empty)
     other.close()
 
 
-def test_without_a_descriptor_to_spare_the_node_is_asked(acknowledged: Acknowledged) -> None:
+def test_without_a_descriptor_to_spare_the_node_is_asked(acknowledged: IndexPublisher) -> None:
     """A worker with many clients may have no descriptor left; it then works without the shared memory."""
-    acknowledged.say(7)
-    seen = Seen()
+    acknowledged.publish(7)
+    seen = IndexReader()
     with pytest.raises(OSError, match="descriptor"):
         seen.begin(acknowledged.place, acknowledged.token, -1)
     assert seen.index() == 0

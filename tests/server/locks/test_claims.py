@@ -13,7 +13,7 @@ import pytest
 from raftkv_core import commands
 from raftkv_core.commands import Op, Status
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Refused, StorageError, Unavailable
-from raftkv_server.locks import Claim, Claims, Held, Who
+from raftkv_server.locks import Claim, Claims, Held, HolderInfo
 from raftkv_testing.machine_store import MachineStore
 from raftkv_testing.simulation.virtual import run_virtual
 
@@ -39,7 +39,7 @@ def keys(store: MachineStore) -> set[bytes]:
 
 
 async def claim(claims: Claims, name: str = "a", *, wait_s: float = 1_000.0, holders: int = 1) -> Claim:
-    return await claims.claim(name, Who(holder="me", holders=holders), ttl_ms=9_000, wait_s=wait_s)
+    return await claims.claim(name, HolderInfo(holder="me", holders=holders), ttl_ms=9_000, wait_s=wait_s)
 
 
 def test_a_lock_has_one_holder_and_goes_to_who_waited_longest() -> None:
@@ -109,7 +109,7 @@ def test_a_request_that_is_sent_again_finds_its_claim() -> None:
     async def work(store: MachineStore, claims: Claims) -> None:
         for wait_s in (0.0, 5.0):
             first, again = [
-                await claims.claim("a", Who(), ttl_ms=9_000, wait_s=wait_s, lease=0x5D1C) for _ in range(2)
+                await claims.claim("a", HolderInfo(), ttl_ms=9_000, wait_s=wait_s, lease=0x5D1C) for _ in range(2)
             ]
             assert first.token == again.token
             with pytest.raises(Held, match="held by another client"):
@@ -126,7 +126,7 @@ def test_a_claim_stays_with_who_asked_again_when_the_first_request_ends() -> Non
         async def ask(at: Claims) -> Claim:
             while True:
                 with suppress(Unavailable):  # the claim was removed just now
-                    return await at.claim("a", Who(), ttl_ms=9_000, wait_s=99, lease=0x5D1C)
+                    return await at.claim("a", HolderInfo(), ttl_ms=9_000, wait_s=99, lease=0x5D1C)
 
         other = Claims(store, b"locks")
         for at in (claims, other):

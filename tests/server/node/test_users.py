@@ -7,7 +7,7 @@ from math import inf
 import pytest
 
 from raftkv_core import commands
-from raftkv_core.commands.principal import author_of, head_of
+from raftkv_core.commands.principal import encode_principal, principal_head
 from raftkv_core.config import Config, SecuritySettings
 from raftkv_core.errors import ConfigError, InvalidRequest, Refused
 from raftkv_core.registry import Registry
@@ -124,7 +124,7 @@ def test_admission_looks_at_the_command_behind_the_name(run, start_node, eventua
             await eventually(lambda: parts.machine.members)
             reports = dict(parts.machine.members)
             parts.machine.members["node1"] = reports["node1"]._replace(formats=(1, 3))
-            head = head_of(author_of("boss", 1))
+            head = principal_head(encode_principal("boss", 1))
             for command in (commands.name_add("boss", admin=True), head + commands.put(b"a", b"")):
                 with pytest.raises(Refused, match="older release"):
                     await parts.store.propose(command)

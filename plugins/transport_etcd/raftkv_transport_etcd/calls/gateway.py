@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import WIDE_PARTS_MAX
-from raftkv_server.frontend.flow import TURN_S
+from raftkv_server.frontend.flow import TIME_SLICE_S
 from raftkv_transport_etcd.calls.documents import PART_BYTES, document_of, message_of, parts_of
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.heads import Fields
@@ -110,12 +110,12 @@ class Gateway:
 
 def _gather(parts: Iterable[bytes], send: Callable[[bytes], None]) -> Iterator[None]:
     """Send the parts as one, pausing for other clients while they are made."""
-    gathered, until = bytearray(), monotonic() + TURN_S
+    gathered, until = bytearray(), monotonic() + TIME_SLICE_S
     for part in parts:
         gathered += part
         if monotonic() > until:
             yield
-            until = monotonic() + TURN_S
+            until = monotonic() + TIME_SLICE_S
     send(bytes(gathered))
 
 

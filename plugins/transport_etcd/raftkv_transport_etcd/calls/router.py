@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final, NoReturn
 
 from raftkv_core.errors import InvalidRequest, RaftkvError
-from raftkv_server.auth import Door
+from raftkv_server.auth import Authenticator
 from raftkv_transport_etcd.calls.coding import Coding
 from raftkv_transport_etcd.calls.gateway import Gateway, answer_document
 from raftkv_transport_etcd.calls.grpc import Grpc
@@ -24,7 +24,7 @@ PREFIXES: Final = ("/v3/", "/v3beta/")
 
 
 class Router:
-    def __init__(self, methods: Iterable[Method], node: Node, door: Door) -> None:
+    def __init__(self, methods: Iterable[Method], node: Node, door: Authenticator) -> None:
         grpc, gateway = Grpc(), Gateway()
 
         def route(coding: Coding, method: Method) -> Route:
@@ -54,7 +54,7 @@ class _Version(CodedRoute):
 class _Health(CodedRoute):
     """A node is healthy if it can serve a linearizable read. As in etcd, this needs no token."""
 
-    def __init__(self, coding: Coding, door: Door, node: Node) -> None:
+    def __init__(self, coding: Coding, door: Authenticator, node: Node) -> None:
         super().__init__(coding, door)
         self._node = node
 

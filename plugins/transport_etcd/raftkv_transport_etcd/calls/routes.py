@@ -9,7 +9,7 @@ from typing import Any, Final, Generic
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.transport import LeaderMonitor
 from raftkv_core.values import LeaderState
-from raftkv_server.auth import Door, LimitedStore, Unauthorized
+from raftkv_server.auth import Authenticator, LimitedStore, Unauthorized
 from raftkv_transport_etcd.calls.coding import Coding
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.heads import Head
@@ -30,7 +30,7 @@ class CodedRoute:
 
     is_stream = is_write = waits = False
 
-    def __init__(self, coding: Coding, door: Door) -> None:
+    def __init__(self, coding: Coding, door: Authenticator) -> None:
         self.coding = coding
         self._door = door
 
@@ -57,7 +57,7 @@ class CodedRoute:
 
 
 class UnaryRoute(CodedRoute):
-    def __init__(self, coding: Coding, door: Door, method: Unary[Any], leader: LeaderMonitor) -> None:
+    def __init__(self, coding: Coding, door: Authenticator, method: Unary[Any], leader: LeaderMonitor) -> None:
         super().__init__(coding, door)
         self._leader = leader
         self._method = method
@@ -98,7 +98,7 @@ class UnaryRoute(CodedRoute):
 class StreamRoute(CodedRoute):
     is_stream = waits = True
 
-    def __init__(self, coding: Coding, door: Door, method: Streaming[Any], leader: LeaderMonitor) -> None:
+    def __init__(self, coding: Coding, door: Authenticator, method: Streaming[Any], leader: LeaderMonitor) -> None:
         super().__init__(coding, door)
         self._method = method
         self._leader = leader

@@ -7,12 +7,12 @@ import logging
 from collections.abc import Callable
 from typing import Final, Protocol, cast
 
-from raftkv_server._util.pause_detector import DISTRUST_S, Standstill
+from raftkv_server._util.pause_detector import DISTRUST_S, PauseDetector
 from raftkv_server.auth import subject_of
 from raftkv_server.frontend.flow import STEP_BYTES, Input, Output
-from raftkv_server.frontend.shared_metrics import Figures
-from raftkv_server.frontend.tcp import ESTABLISHED, RECENT_S, RESET, state_of
-from raftkv_server.frontend.unread import Unread
+from raftkv_server.frontend.shared_metrics import SharedMetrics
+from raftkv_server.frontend.tcp import ESTABLISHED, RESET, STATE_CACHE_S, state_of
+from raftkv_server.frontend.unread import UnreadBudget
 from raftkv_transport_etcd.connections.frames import PREFACE
 from raftkv_transport_etcd.plugin import EtcdSettings
 
@@ -26,7 +26,7 @@ _logger = logging.getLogger("raftkv.transport")
 class Worker:
     """The limits that the connections of one worker share, and their current use."""
 
-    def __init__(self, settings: EtcdSettings, figures: Figures) -> None:
+    def __init__(self, settings: EtcdSettings, figures: SharedMetrics) -> None:
         self.settings = settings
         self.figures = figures
         self.loop = asyncio.get_running_loop()
@@ -36,7 +36,7 @@ class Worker:
         self.open_count = 0
         """Exchanges that a client still sends or waits for."""
         self.bodies_bytes = 0
-        self.unread = Unread(settings.answers_bytes_max)
+        self.unread = UnreadBudget(settings.answers_bytes_max)
         self.is_stopping = False
 
 
@@ -159,9 +159,9 @@ class ClientSocket(asyncio.Protocol):
     def check_fresh(self) -> None:
         """Before a write: raise Unavailable if it may be old, and end the connection if the client has left it."""
         if self._is_stale:
-            raise Standstill.refusal()
+            raise PauseDetector.refusal()
         if (state := state_of(self.transport)) == ESTABLISHED:
-            self.checked_until = self.worker.loop.time() + RECENT_S
+            self.checked_until = self.worker.loop.time() + STATE_CACHE_S
         elif state == RESET or not self.eof_received():
             self.close()
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv_core.errors import InvalidRequest
-from raftkv_server.auth import Door, Unauthorized
+from raftkv_server.auth import Authenticator, Unauthorized
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node
 
@@ -11,7 +11,7 @@ __all__ = ["Auth"]
 
 
 class Auth:
-    def __init__(self, node: Node, door: Door) -> None:
+    def __init__(self, node: Node, door: Authenticator) -> None:
         self._node = node
         self._door = door
 

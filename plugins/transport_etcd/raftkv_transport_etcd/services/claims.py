@@ -16,9 +16,9 @@ from raftkv_core.commands import Operation, Operator, Target
 from raftkv_core.commands.records import decode_record
 from raftkv_core.errors import Compacted, InvalidRequest, Overloaded, Refused, RequestError
 from raftkv_core.interfaces.transport import Store
-from raftkv_core.values import Outcome, Record, carried_out
+from raftkv_core.values import Outcome, Record, raise_for_status
 from raftkv_server.auth import LimitedStore
-from raftkv_server.locks.claims import CLAIMS_MOST
+from raftkv_server.locks.claims import CLAIMS_MAX
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.kinds import Call
 from raftkv_transport_etcd.services.leases import Leases
@@ -43,7 +43,7 @@ class Claims:
         return pb.LockResponse(header=self._node.header(revision), key=claim.key)
 
     async def unlock(self, store: Store, request: pb.UnlockRequest) -> pb.UnlockResponse:
-        outcome = carried_out(await store.propose(commands.delete(request.key)))
+        outcome = raise_for_status(await store.propose(commands.delete(request.key)))
         return pb.UnlockResponse(header=self._node.header(outcome.revision))
 
     async def campaign(self, store: LimitedStore, request: pb.CampaignRequest) -> pb.CampaignResponse:
@@ -108,7 +108,7 @@ class Claims:
         put = asyncio.ensure_future(store.propose(commands.put(key, value, lease=lease, want_previous=True)))
         has_waited = False
         try:
-            outcome = carried_out(await asyncio.shield(put))
+            outcome = raise_for_status(await asyncio.shield(put))
             token = outcome.revision if outcome.payload is None else decode_record(outcome.payload).create_revision
             while True:
                 claims, revision = await _look(store, name)
@@ -124,7 +124,7 @@ class Claims:
                 await _until_deleted(store, max(older)[1], revision)
         except (RequestError, asyncio.CancelledError):
             with suppress(RequestError):  # then the claim ends with its lease
-                outcome = carried_out(await put)
+                outcome = raise_for_status(await put)
                 if has_waited or outcome.payload is None:
                     is_ours = commands.compare(key, Target.MOD, Operator.EQUAL, outcome.revision)
                     await self._node.store.propose(commands.txn([is_ours], [commands.op_delete(key)]))
@@ -135,9 +135,9 @@ async def _look(store: Store, name: bytes) -> tuple[dict[bytes, Record], int]:
     """Return the claims on a name, and the revision of that state."""
     found = await store.range(name + b"/", name + b"0", limit=FEW_CLAIMS)
     if found.more:
-        found = await store.range(name + b"/", name + b"0", limit=CLAIMS_MOST)
+        found = await store.range(name + b"/", name + b"0", limit=CLAIMS_MAX)
     if found.more:
-        raise Overloaded(f"this name has more than {CLAIMS_MOST} claims; retry later")
+        raise Overloaded(f"this name has more than {CLAIMS_MAX} claims; retry later")
     return dict(found.rows), found.info.revision
 
 
@@ -159,4 +159,4 @@ def _named(claim: pb.LeaderKey) -> pb.LeaderKey:
 
 async def _if_standing(store: Store, claim: pb.LeaderKey, operation: Operation) -> Outcome:
     stands = commands.compare(claim.key, Target.CREATE, Operator.EQUAL, claim.rev)
-    return carried_out(await store.propose(commands.txn([stands], [operation])))
+    return raise_for_status(await store.propose(commands.txn([stands], [operation])))

@@ -10,7 +10,7 @@ from raftkv_core.commands.records import decode_record
 from raftkv_core.errors import Compacted, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import Store
-from raftkv_core.values import carried_out
+from raftkv_core.values import raise_for_status
 from raftkv_server.auth import LimitedStore
 from raftkv_server.fsm.keys.query import only_reads
 from raftkv_server.reads.pacing import build_from
@@ -85,11 +85,11 @@ class Keys:
 
     async def put(self, store: Store, request: pb.PutRequest) -> pb.PutResponse:
         if request.ignore_value or request.ignore_lease or request.lease < 0:
-            outcome = carried_out(await store.propose(commands.txn([], [transactions.put(request)])))
+            outcome = raise_for_status(await store.propose(commands.txn([], [transactions.put(request)])))
             _succeeded, (previous,) = outcome.payload
         else:
             command = commands.put(request.key, request.value, lease=request.lease, want_previous=request.prev_kv)
-            outcome = carried_out(await store.propose(command))
+            outcome = raise_for_status(await store.propose(command))
             previous = outcome.payload
         header = self._node.header(outcome.revision)
         if previous is None:
@@ -98,10 +98,12 @@ class Keys:
 
     async def delete_range(self, store: Store, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
         if request.range_end:
-            outcome = carried_out(await store.propose(commands.txn([], [transactions.delete(request)])))
+            outcome = raise_for_status(await store.propose(commands.txn([], [transactions.delete(request)])))
             _succeeded, ((deleted, rows),) = outcome.payload
         else:
-            outcome = carried_out(await store.propose(commands.delete(request.key, want_previous=request.prev_kv)))
+            outcome = raise_for_status(
+                await store.propose(commands.delete(request.key, want_previous=request.prev_kv))
+            )
             deleted, rows = outcome.payload
         response = pb.DeleteRangeResponse(header=self._node.header(outcome.revision), deleted=deleted)
         if rows:
@@ -121,7 +123,7 @@ class Keys:
         compacted = (await store.status())["compacted_revision"]
         if request.revision < 0 or 0 < compacted >= request.revision:  # the store would accept it
             raise Compacted(f"history is already compacted up to revision {compacted}")
-        outcome = carried_out(await store.propose(commands.compact(request.revision)))
+        outcome = raise_for_status(await store.propose(commands.compact(request.revision)))
         with suppress(RequestError):  # it is done, whether or not this read succeeds
             await self._node.revision()  # now this node's storage shows it, to watches and serializable reads
         return pb.CompactionResponse(header=self._node.header(outcome.revision))

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv_core import commands
-from raftkv_core.commands.lease_ids import Drawing
+from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import LEASE_TTL_MS_MAX
-from raftkv_core.values import carried_out
+from raftkv_core.values import raise_for_status
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.kinds import Call
 from raftkv_transport_etcd.services.node import Node
@@ -31,14 +31,14 @@ class Leases:
     async def grant(self, store: Store, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
         if request.TTL > TTL_S_REFUSED:
             raise InvalidRequest(f"a lease lives at most {LEASE_TTL_MS_MAX // 1_000} s", code="ttl_too_large")
-        lease, ttl_s = request.ID or Drawing()(), min(max(TTL_S_MIN, request.TTL), LEASE_TTL_MS_MAX // 1_000)
-        outcome = carried_out(await store.propose(commands.lease_grant(lease, ttl_s * 1_000)))
+        lease, ttl_s = request.ID or LeaseIdGenerator()(), min(max(TTL_S_MIN, request.TTL), LEASE_TTL_MS_MAX // 1_000)
+        outcome = raise_for_status(await store.propose(commands.lease_grant(lease, ttl_s * 1_000)))
         return pb.LeaseGrantResponse(header=self._node.header(outcome.revision), ID=lease, TTL=ttl_s)
 
     async def revoke(self, store: Store, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
         if request.ID <= 0:
             raise Refused(f"no lease has the id {request.ID}", code="lease_not_found")
-        outcome = carried_out(await store.propose(commands.lease_revoke(request.ID)))
+        outcome = raise_for_status(await store.propose(commands.lease_revoke(request.ID)))
         return pb.LeaseRevokeResponse(header=self._node.header(outcome.revision))
 
     async def keep_alive(self, store: Store, call: Call[pb.LeaseKeepAliveRequest]) -> None:
@@ -46,7 +46,7 @@ class Leases:
         while requests := await call.receive():
             ttls_ms: dict[int, int] = {}
             if leases := [*{request.ID for request in requests if request.ID > 0}]:
-                outcome = carried_out(await store.propose(commands.lease_keepalive(leases)))
+                outcome = raise_for_status(await store.propose(commands.lease_keepalive(leases)))
                 revision, ttls_ms = outcome.revision, dict(zip(leases, outcome.payload, strict=True))
             else:
                 revision = await self._node.local_revision()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv_server.auth import Door
-from raftkv_server.frontend.shared_metrics import Figures
+from raftkv_server.auth import Authenticator
+from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.auth import Auth
@@ -30,7 +30,7 @@ _REMEDIES: Final = {
 }
 
 
-def methods_of(node: Node, door: Door, settings: EtcdSettings, figures: Figures) -> list[Method]:
+def methods_of(node: Node, door: Authenticator, settings: EtcdSettings, figures: SharedMetrics) -> list[Method]:
     keys, leases = Keys(node, settings.answers_bytes_max // 2), Leases(node)
     watches, claims = Watches(node, settings, figures), Claims(node, leases)
     cluster, auth = Cluster(node, settings.client_url), Auth(node, door)

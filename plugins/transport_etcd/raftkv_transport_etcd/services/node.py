@@ -8,8 +8,8 @@ import xxhash
 
 from raftkv_core import commands
 from raftkv_core.interfaces.transport import Store
-from raftkv_core.values import carried_out
-from raftkv_server.frontend.shared_metrics import Figures
+from raftkv_core.values import raise_for_status
+from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.generated.etcd_pb2 import ResponseHeader
 
 __all__ = ["FIRST_KEY", "Node", "id_of"]
@@ -26,7 +26,7 @@ def id_of(node_id: str) -> int:
 class Node:
     """Reads these facts from the store, without checking a client's rights."""
 
-    def __init__(self, store: Store, node_id: str, figures: Figures) -> None:
+    def __init__(self, store: Store, node_id: str, figures: SharedMetrics) -> None:
         self.store = store
         self.member_id = id_of(node_id)
         self._figures = figures
@@ -63,7 +63,7 @@ class Node:
             return info.revision
         both = [commands.op_put(FIRST_KEY, b""), commands.op_delete(FIRST_KEY)]
         once = commands.txn([], both, idempotency_key=b"etcd: first revision")  # all workers may try
-        return carried_out(await self.store.propose(once)).revision
+        return raise_for_status(await self.store.propose(once)).revision
 
     async def local_revision(self) -> int:
         """Return a recent revision, which needs no quorum."""

@@ -10,7 +10,7 @@ from raftkv_core.commands import Compare, Op, Operation, Operator, Target
 from raftkv_core.commands.records import decode_record
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.limits import WIDE_PARTS_MAX
-from raftkv_core.values import Outcome, Status, carried_out
+from raftkv_core.values import Outcome, Status, raise_for_status
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.rows import (
     add_rows,
@@ -62,7 +62,7 @@ async def execute(send: Callable[[bytes], Awaitable[Outcome]], command: bytes) -
     outcome = await send(command)
     if outcome.status == Status.TOO_LARGE and command[1] != Op.TXN_WIDE:
         outcome = await send(command[:1] + bytes((Op.TXN_WIDE,)) + command[2:])
-    return carried_out(outcome)
+    return raise_for_status(outcome)
 
 
 def _count(request: pb.TxnRequest, most: int) -> int:

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftkv_core.errors import Compacted
 from raftkv_server.auth import Forbidden, LimitedStore
-from raftkv_server.frontend.shared_metrics import Figures
+from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_server.reads.pacing import Pacer
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
@@ -30,7 +30,7 @@ _DENIED: Final = "rpc error: code = PermissionDenied desc = etcdserver: permissi
 class Watches:
     """The state that the streams of one process share."""
 
-    def __init__(self, node: Node, settings: EtcdSettings, figures: Figures) -> None:
+    def __init__(self, node: Node, settings: EtcdSettings, figures: SharedMetrics) -> None:
         self.node = node
         self.followers = Followers(node, settings.progress_s)
         self.figures = figures

@@ -11,8 +11,8 @@ from typing import Any, Final
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.transport import InProcessTransport, Store
 from raftkv_server.auth import Access
-from raftkv_server.frontend.accepting import NOTICE_S, Acceptor
-from raftkv_server.frontend.shared_metrics import Figures
+from raftkv_server.frontend.accepting import DISCONNECT_DELAY_S, Acceptor
+from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_server.frontend.sockets import listen
 from raftkv_server.frontend.worker import resolved_config
 from raftkv_transport_etcd.calls.router import Router
@@ -41,7 +41,7 @@ class EtcdTransport(InProcessTransport):
     def __init__(self, store: Store, settings: Any) -> None:
         self._store = store
         self._settings: EtcdSettings = settings
-        self.figures = Figures(settings.figures())
+        self.figures = SharedMetrics(settings.figures())
         self._access = Access(store)
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -79,7 +79,7 @@ class EtcdTransport(InProcessTransport):
             await asyncio.wait(worker.running.values(), timeout=deadline_s)
         until = min(until, clock() + FAREWELL_S)
         while worker.connections and clock() < until:  # noqa: ASYNC110 - once in a process's life
-            await asyncio.sleep(NOTICE_S)
+            await asyncio.sleep(DISCONNECT_DELAY_S)
         for connection in [*worker.connections]:
             connection.abort()
         await _cancel([*worker.running.values()])

@@ -17,7 +17,7 @@ from typing import Any, Final
 from falcon.asgi import Response
 
 from raftkv_core.errors import RequestError
-from raftkv_server.locks import Claim, Held, Who, holding
+from raftkv_server.locks import Claim, Held, HolderInfo, holding
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import respond
 from raftkv_transport_http_falcon.api.description import NOTHING, document, like, reads, writes
@@ -72,7 +72,7 @@ class LockResource(Resource):
         ttl_ms = read_ttl_ms(query) or _TTL_MS
         claim = await req.store.claims(self.KIND).claim(
             text,
-            Who(
+            HolderInfo(
                 holder=_holder(query),
                 address=req.scope[ADDRESS],
                 holders=holders,

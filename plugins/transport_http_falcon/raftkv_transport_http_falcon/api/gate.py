@@ -18,7 +18,7 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from raftkv_core.addresses import Address
-from raftkv_server.auth import Door, LimitedStore, Unauthorized
+from raftkv_server.auth import Authenticator, LimitedStore, Unauthorized
 from raftkv_transport_http_falcon.api.description import Right
 from raftkv_transport_http_falcon.connections.exchange import ADDRESS, SUBJECT, Scope
 from raftkv_transport_http_falcon.problems import Problem
@@ -31,7 +31,7 @@ _HOSTS_REMEMBERED: Final = 1_000
 class Gate:
     """The access rules of one listener."""
 
-    def __init__(self, bind: str, door: Door, *, hosts: Collection[str] = ()) -> None:
+    def __init__(self, bind: str, door: Authenticator, *, hosts: Collection[str] = ()) -> None:
         """`hosts`: names allowed in Host, in addition to addresses, `localhost` and this machine's name."""
         self._door = door
         self._everybody = door.enter() if door.is_open else None

@@ -16,7 +16,7 @@ from falcon.asgi import Response
 from raftkv_core import commands
 from raftkv_core.interfaces.transport import Lease, Store
 from raftkv_core.limits import COMMAND_KEYS_MAX
-from raftkv_core.values import carried_out
+from raftkv_core.values import raise_for_status
 from raftkv_server.reads.pacing import build_from
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, key_row, read_headers, respond, wants_msgpack
@@ -142,7 +142,7 @@ class KeepaliveResource(Resource):
 
 async def _keep_alive(store: Store, leases: list[int], timeout_s: float | None) -> list[int]:
     outcome = await store.propose(commands.lease_keepalive(leases), timeout_s=timeout_s)
-    found: list[int] = carried_out(outcome).payload
+    found: list[int] = raise_for_status(outcome).payload
     return found
 
 

@@ -22,7 +22,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Operation
 from raftkv_core.errors import RequestError
 from raftkv_core.limits import TXN_OPERATIONS_MAX
-from raftkv_core.values import carried_out
+from raftkv_core.values import raise_for_status
 from raftkv_server.auth import LimitedStore
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import NDJSON, respond, wants_msgpack
@@ -135,7 +135,7 @@ class _Import:
             part = waiting[:most]
             try:
                 command = commands.txn([], [put for _line, put in part])
-                outcome = carried_out(await self._store.propose(command, timeout_s=self._timeout_s))
+                outcome = raise_for_status(await self._store.propose(command, timeout_s=self._timeout_s))
             except RequestError as error:
                 if error.code == "too_large" and len(part) > 1:
                     most = len(part) // 2

@@ -16,9 +16,9 @@ from urllib.parse import unquote_to_bytes
 import falcon.asgi
 from falcon.asgi import BoundedStream
 
-from raftkv_core.commands.lease_ids import Drawing
+from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.errors import OutcomeUnknown, RequestError
-from raftkv_core.values import Outcome, carried_out
+from raftkv_core.values import Outcome, raise_for_status
 from raftkv_server.auth import LimitedStore
 from raftkv_transport_http_falcon.api.parameters import READ, Limits, limits_of
 from raftkv_transport_http_falcon.connections.exchange import BODY
@@ -71,9 +71,9 @@ class Request(falcon.asgi.Request):
         """The parameter `timeout_s`, for routes without other parameters. Raises Problem 400."""
         return self.query().seconds("timeout_s") if self.scope["query_string"] else None
 
-    def drawing(self) -> Drawing:
+    def drawing(self) -> LeaseIdGenerator:
         """Return the generator of ids for this request's new leases."""
-        return Drawing(self.fields.get(b"idempotency-key"), self.store.name)
+        return LeaseIdGenerator(self.fields.get(b"idempotency-key"), self.store.name)
 
     async def propose(self, command: bytes, *, timeout_s: float | None) -> Outcome:
         """Apply a command for the caller, and return its outcome. Raises RequestError, Problem."""
@@ -81,7 +81,7 @@ class Request(falcon.asgi.Request):
         if not outcome.status:
             return outcome
         try:
-            return carried_out(outcome)
+            return raise_for_status(outcome)
         except OutcomeUnknown as error:
             raise await self._turn_passed(error) from None
 

@@ -20,10 +20,10 @@ from falcon.asgi import Response
 
 from raftkv_core import commands
 from raftkv_core.commands import Compare, Operation, Operator, Target
-from raftkv_core.commands.lease_ids import Drawing
+from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.commands.records import decode_record
 from raftkv_core.limits import TXN_OPERATIONS_MAX
-from raftkv_core.values import carried_out
+from raftkv_core.values import raise_for_status
 from raftkv_server.fsm.keys.query import only_reads
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import CONTENT_TYPE, JSON, MSGPACK, row_of, wants_msgpack
@@ -81,7 +81,7 @@ class TransactionResource(Resource):
         table.close()
         command = commands.txn(compares, then, otherwise, idempotency_key=req.fields.get(b"idempotency-key"))
         if only_reads(command):
-            outcome = carried_out(await req.store.query(command, timeout_s=timeout_s))
+            outcome = raise_for_status(await req.store.query(command, timeout_s=timeout_s))
         else:
             outcome = await req.propose(command, timeout_s=timeout_s)
         answer: dict[str, Any] = {"revision": outcome.revision}
@@ -194,7 +194,7 @@ def _compare(table: _Table) -> Compare:
     return compare
 
 
-def _put(table: _Table, draw: Drawing) -> Operation:
+def _put(table: _Table, draw: LeaseIdGenerator) -> Operation:
     content_type = table.text("content_type")
     lease, ttl_ms = _lease(table, draw)
     return commands.op_put(
@@ -206,7 +206,7 @@ def _put(table: _Table, draw: Drawing) -> Operation:
     )
 
 
-def _lease(table: _Table, draw: Drawing) -> tuple[int, int]:
+def _lease(table: _Table, draw: LeaseIdGenerator) -> tuple[int, int]:
     """Read the lease of a put: an existing one, or with `ttl_s` a new one. Returns its id, and the time of a new
     one."""
     lease, ttl_ms = table.text("lease"), table.milliseconds("ttl_s")
@@ -217,7 +217,7 @@ def _lease(table: _Table, draw: Drawing) -> tuple[int, int]:
     return (0 if lease is None else read_lease(lease)), 0
 
 
-def _add(table: _Table, _draw: Drawing) -> Operation:
+def _add(table: _Table, _draw: LeaseIdGenerator) -> Operation:
     return commands.op_add(table.octets("key"), table.number("delta", 1, least=-(1 << 63)))
 
 
@@ -227,20 +227,20 @@ def put_of_row(row: Any, what: str) -> Operation:
     for name in _ROW_NUMBERS & row.keys():
         table.number(name, 0)
     table.text("writer")
-    operation = _put(table, Drawing())
+    operation = _put(table, LeaseIdGenerator())
     table.close()
     return operation
 
 
-def _delete(table: _Table, _draw: Drawing) -> Operation:
+def _delete(table: _Table, _draw: LeaseIdGenerator) -> Operation:
     return commands.op_delete(table.octets("key"), table.optional_octets("end"))
 
 
-def _get(table: _Table, _draw: Drawing) -> Operation:
+def _get(table: _Table, _draw: LeaseIdGenerator) -> Operation:
     return commands.op_get(table.octets("key"), table.optional_octets("end"), limit=table.number("limit", 0))
 
 
-_OPERATIONS: Final[Mapping[str, Callable[[_Table, Drawing], Operation]]] = {
+_OPERATIONS: Final[Mapping[str, Callable[[_Table, LeaseIdGenerator], Operation]]] = {
     "put": _put,
     "add": _add,
     "delete": _delete,
@@ -248,7 +248,7 @@ _OPERATIONS: Final[Mapping[str, Callable[[_Table, Drawing], Operation]]] = {
 }
 
 
-def _operations(table: _Table, name: str, draw: Drawing) -> list[Operation]:
+def _operations(table: _Table, name: str, draw: LeaseIdGenerator) -> list[Operation]:
     entries = table.entries(name)
     return _plain_puts(entries) or [
         _operation(_Table(entry, f"{name}[{number}]"), draw) for number, entry in enumerate(entries)
@@ -270,7 +270,7 @@ def _plain_puts(entries: Sequence[Any]) -> list[Operation] | None:
     return commands.op_puts(keys, values)
 
 
-def _operation(table: _Table, draw: Drawing) -> Operation:
+def _operation(table: _Table, draw: LeaseIdGenerator) -> Operation:
     operation = table.word("op", _OPERATIONS)(table, draw)
     table.close()
     return operation  # type: ignore[no-any-return]  # `word` returns Any

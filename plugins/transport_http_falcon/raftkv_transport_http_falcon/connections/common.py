@@ -7,7 +7,7 @@ from typing import Any, Final, Protocol
 
 from uvicorn.server import ServerState
 
-from raftkv_server.frontend.unread import Unread
+from raftkv_server.frontend.unread import UnreadBudget
 from raftkv_transport_http_falcon.metrics import WorkerMetrics
 from raftkv_transport_http_falcon.plugin import HttpSettings
 
@@ -44,7 +44,7 @@ class Common:
         self.limits = limits
         self.metrics = metrics
         self.bodies_bytes = 0
-        self.unread = Unread(limits.answers_bytes_max, spares_last=True)
+        self.unread = UnreadBudget(limits.answers_bytes_max, spares_last=True)
         self.server_state = ServerState()
         self._data = data
         self._management = management

@@ -15,10 +15,10 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 from raftkv_core.errors import RequestOutcome, node_stopping
-from raftkv_server._util.pause_detector import STILL_S, Standstill
+from raftkv_server._util.pause_detector import PAUSE_MIN_S, PauseDetector
 from raftkv_server.auth import subject_of
 from raftkv_server.frontend.flow import STEP_BYTES, Input, Output
-from raftkv_server.frontend.tcp import ESTABLISHED, RECENT_S, RESET, state_of
+from raftkv_server.frontend.tcp import ESTABLISHED, RESET, STATE_CACHE_S, state_of
 from raftkv_transport_http_falcon.connections.common import Application, Common
 from raftkv_transport_http_falcon.connections.exchange import (
     ADDRESS,
@@ -219,9 +219,9 @@ class ServerConnection(asyncio.Protocol):
         if scope["method"] not in SAFE and (self._is_stale or state_of(self.transport) == RESET):
             self.common.bodies_bytes -= reserved
             if self._is_stale:
-                raise from_error(Standstill.refusal())
+                raise from_error(PauseDetector.refusal())
             raise Problem(400, "connection_closing", "the client has reset the connection")
-        self._checked_until = self.loop.time() + RECENT_S
+        self._checked_until = self.loop.time() + STATE_CACHE_S
 
     # called by a body that is read while it arrives
 
@@ -294,7 +294,7 @@ class ServerConnection(asyncio.Protocol):
         if isinstance(following, bytes):
             self._say_last(following)
             return
-        if following.age_s > STILL_S and state_of(self.transport) != ESTABLISHED:
+        if following.age_s > PAUSE_MIN_S and state_of(self.transport) != ESTABLISHED:
             self._is_stale = True  # the client may have given up, also on the requests that are still unread
         if self._is_stale and following.scope["method"] not in SAFE:
             self._refuse_queued(following)
@@ -308,7 +308,7 @@ class ServerConnection(asyncio.Protocol):
         """Refuse a write that may be out of date, and forget the requests behind it."""
         self.common.bodies_bytes -= sum(each.reserved for each in (write, *self._queue) if isinstance(each, Exchange))
         self._queue.clear()
-        problem = from_error(Standstill.refusal())
+        problem = from_error(PauseDetector.refusal())
         self.common.metrics.observe(0, problem.status, 0.0)
         self._say_last(closing_response(problem, self.common.standing_headers(), write.scope["method"]))
 

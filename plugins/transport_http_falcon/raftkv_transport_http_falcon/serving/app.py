@@ -17,7 +17,7 @@ import falcon.asgi
 
 from raftkv_core.errors import RequestError, RequestOutcome, StorageError
 from raftkv_core.interfaces.transport import Store
-from raftkv_server._util.gc_tuning import limit_pauses
+from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server.auth import Access
 from raftkv_transport_http_falcon.api.answers import Response
 from raftkv_transport_http_falcon.api.gate import Gate
@@ -150,7 +150,7 @@ class Site:
         await receive()
         await self.open()
         add_routes(self.data.router, self.service)
-        limit_pauses()
+        tune_gc()
         await send({"type": "lifespan.startup.complete"})
         await receive()
         await self.close()

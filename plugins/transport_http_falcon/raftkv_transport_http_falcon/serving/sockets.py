@@ -39,7 +39,7 @@ def adjust(clients: list[Any], count: int, taken: Sequence[Any]) -> None:
         clients.remove(free)
         free.close()
     while len(clients) < count:
-        clients.append(sockets.another(clients[0]))
+        clients.append(sockets.listen_again(clients[0]))
 
 
 def choose(clients: Sequence[Any], taken: Sequence[Any]) -> Any:

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv_core import commands
 from raftkv_core.addresses import Address
-from raftkv_server.frontend.shared_metrics import Figures
+from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_testing.ports import free_ports
 
 pytestmark = pytest.mark.etcd
@@ -79,7 +79,7 @@ def test_a_serializable_read_sees_what_another_worker_answered(run, connected):
     async def work():
         async with connected() as (node, store):
             node.parts.committer._delay_s = 3_600.0
-            figures = Figures(["_revision"], 2)
+            figures = SharedMetrics(["_revision"], 2)
             other = copy(figures)
             other.enter(1)
             writer, reader = (Keys(Node(store, "node1", each), 1 << 20) for each in (figures, other))

@@ -12,7 +12,7 @@ import pytest
 from raftkv_core import commands
 from raftkv_core.commands import Outcome
 from raftkv_core.commands.cluster_settings import DEFAULTS
-from raftkv_core.commands.sequence_numbers import INNER
+from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError, Unavailable
 from raftkv_server.fsm.storage.meta import State
 from raftkv_server.node.writes.admission import Admission
@@ -252,7 +252,7 @@ def test_members_that_do_not_know_turns_get_the_command_alone() -> None:
         commands.put(b"a", b"1", idempotency_key=b"c;turn=1"),
         commands.delete(b"a", idempotency_key=b"d;turn=1"),
     )
-    for form, sent in ((2, [command[INNER:] for command in wrapped]), (3, wrapped)):
+    for form, sent in ((2, [command[INNER_OFFSET:] for command in wrapped]), (3, wrapped)):
         for commands_sent in ((0,), (0, 1)):
             bench = Bench(form=form)
             bench.propose(*(wrapped[place] for place in commands_sent))

@@ -9,8 +9,8 @@ import pytest
 from raftkv_storage_memory.memory_storage import MemoryStorage
 
 from raftkv_core import commands
-from raftkv_core.commands.principal import author_of, head_of
-from raftkv_core.commands.sequence_numbers import TURN_HEAD
+from raftkv_core.commands.principal import encode_principal, principal_head
+from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from raftkv_core.errors import Refused, Unavailable
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.writes.formats import can_raise_format, check_format
@@ -56,7 +56,12 @@ def test_format_5_waits_for_every_member(machine: StateMachine, tape: Any) -> No
 
 @pytest.mark.parametrize(
     ("head", "form"),
-    [(b"", 2), (TURN_HEAD, 3), (head_of(author_of("red", 1)), 4), (head_of(author_of("red", 1)) + TURN_HEAD, 4)],
+    [
+        (b"", 2),
+        (SEQUENCED_HEAD, 3),
+        (principal_head(encode_principal("red", 1)), 4),
+        (principal_head(encode_principal("red", 1)) + SEQUENCED_HEAD, 4),
+    ],
 )
 def test_a_wrapped_command_has_the_format_of_its_contents(tape: Any, head: bytes, form: int) -> None:
     """Otherwise an older member would accept the entry and skip the command."""

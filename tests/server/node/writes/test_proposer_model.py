@@ -220,7 +220,7 @@ class World:
         }
         for number, end in self.ends.items():
             if isinstance(end, Outcome):
-                assert number in self.carried_out
+                assert number in self.raise_for_status
             elif end.outcome == "not_applied":
                 assert number not in self.carried_out | possible, f"{end!r}, and yet it may be"
         assert self.proposer.waiting_commands == 0

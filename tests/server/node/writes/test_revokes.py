@@ -10,7 +10,7 @@ import pytest
 
 from raftkv_core import commands as c
 from raftkv_core.commands import Status
-from raftkv_core.commands.principal import author_of, head_of
+from raftkv_core.commands.principal import encode_principal, principal_head
 from raftkv_core.errors import Unavailable
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.reads.barrier import ReadBarrier
@@ -45,7 +45,7 @@ def test_a_large_lease(
 
 def test_a_key_outside_the_rules(run: Run, start_node: Any, eventually: Any) -> None:
     """The name's revoke is refused, and the key stays."""
-    red = head_of(author_of("red", 1))
+    red = principal_head(encode_principal("red", 1))
 
     async def work() -> None:
         async with start_node() as node:
