@@ -6,7 +6,6 @@ PYTHON ?=
 ARGS ?=
 
 PINS := $(wildcard constraints/*.txt)
-PROJECTS := pyproject.toml $(wildcard plugins/*/pyproject.toml)
 INSTALLED := $(VENV)/.installed
 TOX := $(VENV)/.tox-installed
 DEV := $(VENV)/.dev-installed
@@ -65,7 +64,7 @@ clean: ## remove everything that make created, except data directories
 	find . -name __pycache__ -prune -exec rm -rf {} +
 	find . -name '*.egg-info' -prune -exec rm -rf {} +
 
-$(INSTALLED): requirements.txt $(PROJECTS) $(PINS) tools/venv.sh
+$(INSTALLED): requirements.txt pyproject.toml $(PINS) tools/venv.sh
 	@PYTHON="$(PYTHON)" tools/venv.sh $(VENV) -r requirements.txt
 	@touch $@
 
@@ -73,6 +72,6 @@ $(TOX): pyproject.toml $(PINS) tools/venv.sh
 	@PYTHON="$(PYTHON)" tools/venv.sh $(VENV) --no-compile --group tox
 	@touch $@
 
-$(DEV): $(PROJECTS) $(PINS) tools/venv.sh
+$(DEV): pyproject.toml $(PINS) tools/venv.sh
 	@PYTHON="$(PYTHON)" tools/venv.sh $(VENV) --group dev -e docs/examples/raftkv-storage-sqlite
 	@touch $@

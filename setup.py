@@ -21,11 +21,12 @@ PLUGIN = ROOT / "plugins" / "consensus_sidecar_grpc"
 PACKAGE = "raftkv_consensus_sidecar_grpc"
 CLIENT = "raftkv_client"
 SOURCES = (
+    "pyproject.toml",  # for the version
     "tools/__init__.py",
     "tools/go/*.py",
     "tools/sidecar.py",
     "tools/progress.py",
-    "plugins/consensus_sidecar_grpc/p*.*",
+    "plugins/consensus_sidecar_grpc/packing.py",
     "plugins/consensus_sidecar_grpc/sidecar/**/*.go",
     "plugins/consensus_sidecar_grpc/sidecar/go.*",
 )

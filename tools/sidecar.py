@@ -44,7 +44,7 @@ PROTOS = (PLUGIN / "proto" / "consensus.proto", MODULE / "internal" / "peerpb" /
 LICENSES = "THIRD-PARTY-LICENSES.txt"
 """In the module's folder; packed into each wheel, like the program."""
 
-_FOUND = re.search(r'^version = "(.+)"', (PLUGIN / "pyproject.toml").read_text(), re.MULTILINE)
+_FOUND = re.search(r'^version = "(.+)"', (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
 assert _FOUND is not None
 VERSION = _FOUND[1]
 PROGRAM = GoProgram("raftkv-sidecar", MODULE, "./cmd/raftkv-sidecar", {"main.version": VERSION})

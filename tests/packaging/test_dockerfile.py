@@ -19,7 +19,7 @@ import pytest
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_ports
 from tests.support.containers import ROOT, Image, instructions, stages
-from tools.packaging.distributions import distributions
+from tools.packaging.distributions import product
 from tools.testing.interpreters import SUPPORTED, dotted
 
 pytestmark = [pytest.mark.install, pytest.mark.timeout(600)]
@@ -115,11 +115,10 @@ def test_no_instruction_is_forgotten_here() -> None:
 
 
 def test_the_context_holds_the_packages_and_nothing_else() -> None:
-    """No tests, no data, no repository, no local environment, but every module of every distribution."""
+    """No tests, no data, no repository, no local environment, but every module."""
     files = set(context())
-    for distribution in distributions(ROOT):
-        for package in distribution.packages.values():
-            assert {path.relative_to(ROOT) for path in package.glob("*.py")} <= files
+    for package in product(ROOT).packages.values():
+        assert {path.relative_to(ROOT) for path in package.glob("*.py")} <= files
     around = {
         "LICENSE",
         "README.md",
@@ -148,9 +147,9 @@ def test_the_image_stands_alone(image: Path) -> None:
         [python, "-m", "pip", "list", "--format", "json"], capture_output=True, text=True, check=True, cwd=image
     )
     packages = {each["name"]: each for each in json.loads(listed.stdout)}
-    product = distributions(ROOT)[0]
-    assert packages[product.name]["version"] == product.version
-    assert "editable_project_location" not in packages[product.name]
+    ours = product(ROOT)
+    assert packages[ours.name]["version"] == ours.version
+    assert "editable_project_location" not in packages[ours.name]
     assert not (image / "opt/raftkv/pip.log").exists()
 
 

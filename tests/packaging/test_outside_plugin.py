@@ -17,7 +17,7 @@ from raftkv_testing.deployment import Deployment
 from tools.docs import terminals as doc_terminals
 from tools.docs.examples import Reader, blocks
 from tools.packaging.constraints import NO_WHEELS
-from tools.packaging.distributions import distributions
+from tools.packaging.distributions import product
 
 ROOT = Path(__file__).resolve().parents[2]
 GUIDE = ROOT / "docs/plugins.md"
@@ -34,7 +34,7 @@ CLONED = (
 def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Wheels of the guide's dependencies, so that `pip install` needs no index."""
     folder = tmp_path_factory.mktemp("wheels")
-    project = distributions(ROOT)[0].project
+    project = product(ROOT).project
     wanted = [*project["dependencies"], *project["optional-dependencies"]["testing"], "setuptools>=77"]
     pins = ROOT / f"constraints/py{sys.version_info[0]}.{sys.version_info[1]}.txt"
     command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--only-binary", ":all:", *NO_WHEELS]

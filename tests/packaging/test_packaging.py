@@ -12,7 +12,7 @@ from packaging.markers import Environment, default_environment
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tools.packaging.distributions import client, distributions
+from tools.packaging.distributions import client, product
 from tools.testing.interpreters import SUPPORTED, dotted
 from tools.testing.needs import PLUGINS
 
@@ -22,10 +22,10 @@ else:
     import tomli as tomllib
 
 ROOT = Path(__file__).resolve().parents[2]
-CORE, *PLUGIN_DISTRIBUTIONS = distributions(ROOT)
+CORE = product(ROOT)
+FOLDERS = sorted(path.parents[1] for path in ROOT.glob("plugins/*/raftkv_*/__init__.py"))
 CLIENT = client(ROOT)
-EACH = pytest.mark.parametrize("distribution", [CORE, CLIENT, *PLUGIN_DISTRIBUTIONS], ids=lambda each: each.name)
-EACH_PLUGIN = pytest.mark.parametrize("plugin", PLUGIN_DISTRIBUTIONS, ids=lambda each: each.name)
+EACH = pytest.mark.parametrize("distribution", [CORE, CLIENT], ids=lambda each: each.name)
 EACH_PYTHON = pytest.mark.parametrize("version", [dotted(version) for version in SUPPORTED])
 
 
@@ -42,14 +42,6 @@ def environment(version: str) -> Environment:
     return values
 
 
-@EACH_PLUGIN
-def test_one_version(plugin: Any) -> None:
-    """All distributions carry one version, and a plugin's asks for the product of its own minor version."""
-    assert plugin.version == CORE.version
-    minor = ".".join(CORE.version.split(".")[:2])
-    assert plugin.project["dependencies"] == [f"raftkv~={minor}.0"]
-
-
 def test_the_client_needs_nothing() -> None:
     """Its own distribution is of the product's version and sources, and brings no other with it."""
     assert CLIENT.version == CORE.version
@@ -59,23 +51,13 @@ def test_the_client_needs_nothing() -> None:
     assert {path.parent for path in CLIENT.directory.rglob("*.py")} == set(CLIENT.packages.values())
 
 
-@EACH_PLUGIN
-def test_names_follow_from_the_folder(plugin: Any) -> None:
-    """plugins/X is distribution raftkv-X with import package raftkv_X, which comes with the product, and a README."""
-    folder = plugin.directory.name
-    assert plugin.name == f"raftkv-{folder.replace('_', '-')}"
-    assert CORE.packages[f"raftkv_{folder}"] == plugin.directory / f"raftkv_{folder}"
-    assert f"raftkv_{folder}.plugin" in CORE.project["entry-points"]["raftkv.v1"].values()
-    assert (plugin.directory / "README.md").is_file()
-    assert list((plugin.directory / "tests").glob("test_*.py"))
-
-
-@EACH_PLUGIN
-def test_a_file_has_one_owner(plugin: Any) -> None:
-    """What two distributions install, the first that is uninstalled takes from the other; an entry point of both is
-    a conflict."""
-    assert plugin.packages == {}
-    assert "entry-points" not in plugin.project
+@pytest.mark.parametrize("folder", FOLDERS, ids=lambda each: each.name)
+def test_names_follow_from_the_folder(folder: Path) -> None:
+    """plugins/X has the package raftkv_X, which comes with the product, a README and tests."""
+    assert CORE.packages[f"raftkv_{folder.name}"] == folder / f"raftkv_{folder.name}"
+    assert f"raftkv_{folder.name}.plugin" in CORE.project["entry-points"]["raftkv.v1"].values()
+    assert (folder / "README.md").is_file()
+    assert list((folder / "tests").glob("test_*.py"))
 
 
 @pytest.mark.parametrize("package", CORE.roots)
@@ -111,15 +93,14 @@ def test_requirements_install_everything() -> None:
 
 def test_every_plugin_is_tested_and_type_checked() -> None:
     """A new plugin cannot be forgotten in the environments, in the markers, or by mypy."""
-    folders = [each.directory.relative_to(ROOT).as_posix() for each in PLUGIN_DISTRIBUTIONS]
+    folders = [each.relative_to(ROOT).as_posix() for each in FOLDERS]
     assert folders == sorted(plugin.directory for plugin in PLUGINS.values())
     tox = (ROOT / "tox.ini").read_text()
     assert f"    TEST_REQUIRE = {','.join(PLUGINS)}\n" in tox
     mypy = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["mypy"]
-    for each in PLUGIN_DISTRIBUTIONS:
-        folder = each.directory.relative_to(ROOT).as_posix()
+    for folder in folders:
         assert f"$MYPY_CONFIG_FILE_DIR/{folder}" in mypy["mypy_path"]
-        assert f"{folder}/raftkv_{each.directory.name}" in mypy["files"]
+        assert f"{folder}/raftkv_{Path(folder).name}" in mypy["files"]
 
 
 @EACH_PYTHON
@@ -135,14 +116,11 @@ def test_constraints_pin_what_is_asked_for(version: str) -> None:
     """Every dependency, of users and of developers, is pinned to a release that satisfies it."""
     groups = tomllib.loads((ROOT / "pyproject.toml").read_text())["dependency-groups"]
     asked = [each for group in groups.values() for each in group if isinstance(each, str)]
-    for distribution in (CORE, *PLUGIN_DISTRIBUTIONS):
-        asked += distribution.project["dependencies"]
-        asked += [each for extra in distribution.project.get("optional-dependencies", {}).values() for each in extra]
+    asked += [*CORE.project["dependencies"], *CORE.project["optional-dependencies"]["testing"]]
     pinned = pins(version)
-    own = {each.name for each in (CORE, *PLUGIN_DISTRIBUTIONS)}
     for requirement in map(Requirement, asked):
         name = canonicalize_name(requirement.name)
-        if name in own or (requirement.marker and not requirement.marker.evaluate(environment(version))):
+        if requirement.marker and not requirement.marker.evaluate(environment(version)):
             continue
         assert name in pinned, f"{name} is not pinned: run `make constraints`"
         assert requirement.specifier.contains(pinned[name]), f"{name}: run `make constraints`"

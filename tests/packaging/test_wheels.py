@@ -17,12 +17,12 @@ import typer
 
 from raftkv_client.cli import COMMANDS
 from tools.packaging.constraints import NO_WHEELS
-from tools.packaging.distributions import client, distributions
+from tools.packaging.distributions import client, product
 from tools.testing.interpreters import dotted, find_interpreters
 from tools.testing.start_write_restart import start_write_restart
 
 ROOT = Path(__file__).resolve().parents[2]
-PRODUCT, *PLUGINS = distributions(ROOT)
+PRODUCT = product(ROOT)
 CLIENT = client(ROOT)
 BINARY = Path("raftkv_consensus_sidecar_grpc", "bin", "raftkv-sidecar")
 pytestmark = [pytest.mark.install, pytest.mark.timeout(600)]
@@ -64,9 +64,7 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def wheels(tree: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """A wheel of each distribution by name."""
     folder = tmp_path_factory.mktemp("wheels")
-    return {
-        each.name: build(tree / each.directory.relative_to(ROOT), folder)[0] for each in (PRODUCT, CLIENT, *PLUGINS)
-    }
+    return {each.name: build(tree / each.directory.relative_to(ROOT), folder)[0] for each in (PRODUCT, CLIENT)}
 
 
 def test_the_wheel_holds_every_file_of_the_packages(wheels: dict[str, Path]) -> None:
@@ -83,7 +81,7 @@ def test_the_wheel_holds_every_file_of_the_packages(wheels: dict[str, Path]) -> 
     assert BINARY.as_posix() in expected
 
 
-@pytest.mark.parametrize("name", [each.name for each in (PRODUCT, CLIENT, *PLUGINS)])
+@pytest.mark.parametrize("name", [each.name for each in (PRODUCT, CLIENT)])
 def test_wheels_carry_the_licence(name: str, wheels: dict[str, Path]) -> None:
     """A wheel that contains third-party code also has its licences."""
     files = files_of(wheels[name])
@@ -190,20 +188,20 @@ def installed(wheels: dict[str, Path], tmp_path_factory: pytest.TempPathFactory)
     run(
         *(*pip, "wheel", "--quiet", "--only-binary", ":all:", *NO_WHEELS, "--no-build-isolation"),
         *("--constraint", pins, "--wheel-dir", folder, "--find-links", folder),
-        *(f"{wheels[PRODUCT.name]}[testing]", *(wheels[plugin.name] for plugin in PLUGINS)),
+        f"{wheels[PRODUCT.name]}[testing]",
         cwd=environment,
     )
     run(sys.executable, "-m", "venv", "--without-pip", environment / "venv", cwd=environment)
     run(
         *(*pip, "--isolated", "--python", environment / "venv/bin/python", "install", "--quiet"),
-        *("--no-index", "--find-links", folder, f"{PRODUCT.name}[testing]", *(plugin.name for plugin in PLUGINS)),
+        *("--no-index", "--find-links", folder, f"{PRODUCT.name}[testing]"),
         cwd=environment,
     )
     return environment / "venv/bin"
 
 
 def test_each_plugin_is_found_once(installed: Path, tmp_path: Path) -> None:
-    """With the plugins' own distributions installed too, every plugin is there and none is in the other's way."""
+    """The one wheel brings every plugin."""
     rows = json.loads(run(installed / "raftkv", "plugins", "--json", cwd=tmp_path))
     assert {(row["distribution"], row["status"]) for row in rows} == {(PRODUCT.name, "ok")}
     names = [row["name"] for row in rows if row["kind"] != "command"]

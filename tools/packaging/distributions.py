@@ -1,7 +1,7 @@
 """Describe the distributions of this repository, from their pyproject.toml files.
 
-`raftkv` contains the packages of all plugins. Each plugin's own distribution is empty and depends on `raftkv`. The
-client's distribution has the same modules that `raftkv` contains under other names (setup.py).
+`raftkv` contains everything. `raftkv-client` has the client's modules alone, which `raftkv` has in another folder
+(setup.py).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ if sys.version_info >= (3, 11):
 else:
     import tomli as tomllib
 
-__all__ = ["Distribution", "client", "distributions"]
+__all__ = ["Distribution", "client", "product"]
 
 
 @dataclass(frozen=True)
@@ -42,9 +42,9 @@ class Distribution:
         return {name: folder for name, folder in self.packages.items() if "." not in name}
 
 
-def distributions(root: Path) -> list[Distribution]:
-    """Return the product's distribution, then those of the plugins by name."""
-    return [_read(path) for path in (root / "pyproject.toml", *sorted(root.glob("plugins/*/pyproject.toml")))]
+def product(root: Path) -> Distribution:
+    """Return the distribution `raftkv`."""
+    return _read(root / "pyproject.toml")
 
 
 def client(root: Path) -> Distribution:
@@ -62,10 +62,5 @@ def _read(path: Path) -> Distribution:
             for init in (path.parent / where).glob("raftkv_*/**/__init__.py")
         }
     else:
-        packages = {name: _folder(path.parent, name, setup.get("package-dir", {})) for name in setup["packages"]}
+        packages = {name: path.parent.joinpath(*name.split(".")[1:]) for name in setup["packages"]}
     return Distribution(path.parent, values["project"], packages)
-
-
-def _folder(directory: Path, package: str, mapped: dict[str, str]) -> Path:
-    root, *within = package.split(".")
-    return directory.joinpath(mapped.get(root, root), *within)
