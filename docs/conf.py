@@ -28,10 +28,11 @@ include_patterns = [
     "plugins/consensus_sidecar_grpc/docs-boundary.md",
     "plugins/transport_etcd/README.md",
     "plugins/transport_http_falcon/README.md",
+    "**/DESIGN.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
 ]
-exclude_patterns = [".*", "build", "dist", "site", "data", "raftkv_*", "tests", "tools"]
+exclude_patterns = [".*", "build", "dist", "site", "data", "tests", "tools"]
 templates_path = ["_templates"]
 
 nitpicky = True
@@ -69,7 +70,7 @@ def _complete(_app: Any, name: str, source: list[str]) -> None:
     source[0] = built(source[0])
     if name == root_doc:
         source[0] += "\n" + contents(source[0])
-    elif name.startswith(("benchmarks/", "docs/examples/", "plugins/")):  # reached from the page that explains it
+    elif name.startswith(("benchmarks/", "docs/examples/", "plugins/", "raftkv_")):  # another page links it
         source[0] = "---\norphan: true\n---\n" + source[0]
 
 

@@ -32,9 +32,9 @@ CODE_SPAN = re.compile(r"`[^`\n]*`")
 
 
 def documents() -> list[Path]:
-    """Return every Markdown file, including those of the plugins and the client."""
+    """Return every Markdown file, including those beside the code."""
     found = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("plugins/*/*.md")]
-    return sorted([*found, *ROOT.glob("benchmarks/*.md"), *ROOT.glob("raftkv_client/*.md")])
+    return sorted([*found, *ROOT.glob("benchmarks/*.md"), *ROOT.glob("raftkv_*/**/*.md")])
 
 
 def anchors(text: str) -> set[str]:
