@@ -20,7 +20,6 @@ import msgspec
 from raftkv_consensus_pysyncobj.changes import Changes
 from raftkv_consensus_pysyncobj.membership import encode_members
 from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
-from raftkv_consensus_pysyncobj.raft import Raft
 from raftkv_consensus_pysyncobj.replication import Guard
 from raftkv_consensus_pysyncobj.rounds import Rounds
 from raftkv_consensus_pysyncobj.snapshot_transfer import Streams
@@ -176,15 +175,16 @@ def _() -> Patches:
     """A leader's first entry is sent and acknowledged together with the entries before it. Only if they exceed one
     message can a majority have an entry of an earlier term and none of the leader's own.
     """
-    tick = Raft.tick
+    tick = Guard.tick
 
-    def counting(raft: Any) -> None:
+    def counting(guard: Any) -> None:
+        raft = guard.raft
         if raft.leads:
-            have = sorted((raft.journal.log.last_index, *(raft.match(str(node.id)) for node in raft.otherNodes)))
+            have = sorted((guard._log.last_index, *(raft.match(voter.node_id) for voter in raft.voters)))
             raft.commit = max(raft.commit, have[(len(have) - 1) // 2])
-        tick(raft)
+        tick(guard)
 
-    return [(Raft, "tick", counting)]
+    return [(Guard, "tick", counting)]
 
 
 @bug(
@@ -218,7 +218,7 @@ def _() -> Patches:
         if append.entries and known and append.term >= guard.raft.term and not guard.installing:
             first = append.entries[0][0]
             if first <= log.last_index and guard._follow(peer, append.term):
-                guard.raft.journal.cut(first)
+                guard.raft.cut(first)
         on_append(guard, peer, append)
 
     return [(Guard, "_on_append", taking)]
@@ -237,7 +237,7 @@ def _() -> Patches:
     def counting(guard: Any, peer: str, vote: Any) -> None:
         raft = guard.raft
         if vote.term == raft.term and raft.role == "candidate":
-            raft.deliver(peer, {"type": "response_vote", "term": vote.term})
+            raft.election.on_vote(peer, vote)
 
     return [(Votes, "_on_vote", counting)]
 

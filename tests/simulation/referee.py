@@ -225,9 +225,9 @@ class Referee:
 
     def _check_matches(self, host: Host) -> None:
         raft, log = self._engine(host).raft, self._logs[host]
-        for node in raft.otherNodes:
-            match = raft.match(node.id)
-            other = self._world.hosts.get(node.id)
+        for voter in raft.voters:
+            match = raft.match(voter.node_id)
+            other = self._world.hosts.get(voter.node_id)
             term = log.term_at(match)
             if other not in self._logs or term is None or self._logs[other].term > raft.term:
                 continue  # a later leader may have truncated its uncommitted entries

@@ -16,12 +16,12 @@ waits until a majority has answered a round that began later:
 Read the modules in this order:
 
     pysyncobj_consensus, node        start and stop, turns, applying entries; shared: waits, requests to peers
-    guard, follower                  replication of entries; the leader's view of a peer
+    replication, raft, follower      replication of entries; its state; the leader's view of a peer
     reads, rounds, forwards          reads, answered rounds; entries for the leader
 
 and then as needed:
 
-    raft, votes                      PySyncObj and the parts replaced in it; elections
+    election, votes                  all contact with PySyncObj; pre-votes and the other rules that it lacks
     wire, greeting, messages         links to peers, their handshake and their messages
     snapshot_transfer, pace          snapshots for members that are far behind, and their rate limit
     beginning, changes, membership   checks before bootstrap; membership changes and leadership transfer

@@ -144,7 +144,7 @@ class Changes:
         engine.adding[node_id] = address
         raft.add_learner(node_id)
         engine.tell_alone()
-        raft.connected(node_id, link.connected)
+        raft.set_connected(node_id, link.connected)
         try:
             if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(REACH_S))):
                 raise Unavailable(f"{node_id} at {address} is unreachable: {link.refusal or 'no answer'}; retry")

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from raftkv_consensus_pysyncobj.bootstrap import Beginning
 from raftkv_consensus_pysyncobj.changes import ADD, REMOVE, TRANSFER, Changes
+from raftkv_consensus_pysyncobj.election import PySyncObjElection
 from raftkv_consensus_pysyncobj.forwards import forward, forwarded
 from raftkv_consensus_pysyncobj.membership import decode_members, encode_members
 from raftkv_consensus_pysyncobj.messages import Answer, Change, Forward, MembersAsked, Message, ReadIndex
@@ -114,9 +115,15 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.machine = machine
         self.membership.begin(max(self.log.base, min(machine.applied, self.log.last)), machine.engine_state)
         self._scan_log()
+        monotonic = self.context.clock.monotonic
+        election = PySyncObjElection(
+            self.me, self.log, self.settings, choice=self.context.random, monotonic=monotonic
+        )
+        self.raft = Raft(election, self.log, monotonic, machine.applied.index)
         self.guard = Guard(
             self.context,
             self.log,
+            self.raft,
             self.settings,
             send=self.send,
             queued_bytes=self.wire.queued_bytes,
@@ -124,21 +131,11 @@ class PySyncObjConsensus(RaftNode, Consensus):
             changed=self.wake,
             fatal=machine.fatal,
         )
-        self.raft = Raft(
-            self.me,
-            self.log,
-            self.guard,
-            self.settings,
-            choice=self.context.random,
-            monotonic=self.context.clock.monotonic,
-            applied=machine.applied.index,
-        )
-        self.guard.raft = self.raft
         self.append = self.guard.append
         self.rounds = Rounds(self.raft, self.context.clock, self.settings)
-        self.raft.on_election_due = self._on_election_due
-        self.raft.journal.on_config = self._on_config
-        self.raft.journal.on_cut = self._on_cut
+        election.on_timeout = self._on_election_due
+        self.raft.on_config = self._on_config
+        self.raft.on_cut = self._on_cut
         self._handlers = {
             **self.guard.handlers,
             Answer: self._answered,
@@ -156,7 +153,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         await self.wire.listen()  # peers connect back when they are called, perhaps only once
         self.use_members()
         self.wire.greeting.closed = ""
-        self.raft.rest()
+        election.reset_timer()
         self.context.spawn(self._ticks(), "ticks")
         self._tell()
 
@@ -192,7 +189,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         deadline."""
         heartbeat = self.settings.heartbeat_ms / 1_000
         while True:
-            left = self.raft.next_deadline - self.context.clock.monotonic()
+            left = self.guard.next_deadline - self.context.clock.monotonic()
             await self.context.clock.sleep(min(heartbeat, max(0.001, left)))
             self._time_passed = True
             self.wake()
@@ -230,14 +227,14 @@ class PySyncObjConsensus(RaftNode, Consensus):
         raft = self.raft
         if raft.leads and self.log.waiting_s > DISK_PATIENCE * self.settings.election_max_ms / 1_000:
             self.context.logger.warning("the log's disk does not answer, so this node leads no more")
-            raft.step_down(raft.term)
-        raft.tick()
+            raft.election.step_down(raft.term)
+        self.guard.tick()
 
     def _look(self) -> None:
         """Apply committed entries and wake tasks whose condition holds, without waiting for the next turn. Whatever
         is left is done in a turn."""
         raft = self.raft
-        if raft.standing != self._stood:
+        if raft.election.state != self._stood:
             self._tell()
         if raft.commit > self._applied and not self._applies and self._apply_run():
             self._applies = True
@@ -298,7 +295,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
     def _tell(self) -> None:
         """Report role, term and leader to the core."""
         raft = self.raft
-        self._stood = raft.standing
+        self._stood = raft.election.state
         role = self._role if self._role == "stopped" else raft.role
         leader = None if role == "stopped" else raft.leader
         self.streams.led_by(leader)
@@ -345,7 +342,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self._handlers[type(message)](peer, message)
             if self.raft.leads:
                 self._look()
-            elif self.raft.commit > self._applied or self._waits or self.raft.standing != self._stood:
+            elif self.raft.commit > self._applied or self._waits or self.raft.election.state != self._stood:
                 self.wake()  # other messages of this batch first: on a follower nobody waits for a majority
         except Exception as error:  # noqa: BLE001 - `failed` logs it
             self.guard.failed(f"a message of {peer}", error)
@@ -358,7 +355,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
     def _connected(self, peer: str, connected: bool) -> None:
         if self._role == "stopped":
             return
-        self.raft.connected(peer, connected)
+        self.raft.set_connected(peer, connected)
         if not connected:
             for asked, future in self._asked.values():
                 if asked == peer and not future.done():
@@ -448,7 +445,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         with suppress(RequestError):  # without a successor, the others elect
             await self.changes.hand_over(None, HAND_OVER_S)
         if self.leads_in(term):
-            self.raft.step_down(term)
+            self.raft.election.step_down(term)
         self._leaving = False
 
     def trim(self, index: int) -> None:

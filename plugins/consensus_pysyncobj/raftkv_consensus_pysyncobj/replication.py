@@ -18,6 +18,7 @@ from raftkv_consensus_pysyncobj.follower import Follower
 from raftkv_consensus_pysyncobj.messages import Ack, Append, Beat, Commit, Message, Newer
 from raftkv_consensus_pysyncobj.pace import Pace
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
+from raftkv_consensus_pysyncobj.raft import Raft
 from raftkv_consensus_pysyncobj.votes import Votes
 from raftkv_core.interfaces.consensus import ConsensusContext, Entry, EntryKind, Position
 from raftkv_core.interfaces.log import Log
@@ -45,12 +46,13 @@ def of_majority(others: Sequence[N], mine: N) -> N:
 
 
 class Guard(Votes):
-    """Handles messages about entries, both as a follower and as the leader. The leader's part begins at `append`."""
+    """Handles messages about entries, as a follower and as the leader. The leader's part begins at `_on_elected`."""
 
     def __init__(
         self,
         context: ConsensusContext,
         log: Log,
+        raft: Raft,
         settings: PySyncObjSettings,
         *,
         send: Callable[[str, Message], bool],
@@ -59,14 +61,16 @@ class Guard(Votes):
         changed: Callable[[], None],
         fatal: Callable[[str], None],
     ) -> None:
-        super().__init__(context, log, settings, send)
+        super().__init__(context, log, raft, settings, send)
+        self._election.on_elected = self._on_elected
+        self._heartbeat_s = settings.heartbeat_ms / 1_000
         self._queued_bytes = queued_bytes
         self._queue_bytes_max = settings.send_buffer_bytes
         self._needs_stream = needs_stream
         self._changed = changed
         self._fatal = fatal
         self._election_max_s = settings.election_max_ms / 1_000
-        self.pace = Pace(context.clock, settings.catch_up_rate_bytes, burst_s=2 * settings.heartbeat_ms / 1_000)
+        self.pace = Pace(context.clock, settings.catch_up_rate_bytes, burst_s=2 * self._heartbeat_s)
         self._stopped = False
         self.terms_led = 0
         self.rounds_begun = 0
@@ -75,7 +79,7 @@ class Guard(Votes):
         """Whether a round is due because there are unsent entries."""
         self.told_commit = 0
         self._led_by: tuple[Any, ...] = ()
-        """The leader, its term, and PySyncObj's `standing` after it learned of them."""
+        """The leader, its term, and the election's `state` after it learned of them."""
         self._agreed_term = self._agreed_index = 0
         """In that term, this log matches the leader's up to that index."""
         self._promised = Ack(0, 0, True, 0)
@@ -109,6 +113,21 @@ class Guard(Votes):
         """Stop sending messages after syncs."""
         self._stopped = True
 
+    @property
+    def next_deadline(self) -> float:
+        """Monotonic time of the next `tick` that is needed if nothing else happens."""
+        return self.raft.sent_at + self._heartbeat_s if self.raft.leads else self._election.deadline
+
+    def tick(self) -> None:
+        """Act on deadlines that have passed. A leader begins a round, or resigns if no majority answers."""
+        if not self.raft.leads:
+            self._election.tick()
+        elif (now := self._context.clock.monotonic()) > self.next_deadline:
+            if self._hears_majority(now):
+                self.begin_round()
+            else:
+                self._election.resign()
+
     # ---------------------------------------------------------------- entries
 
     def _on_append(self, peer: str, append: Append) -> None:
@@ -128,7 +147,7 @@ class Guard(Votes):
             log.append(entries)
             for entry in entries:
                 if entry.kind == EntryKind.CONFIG:
-                    raft.journal.on_config(entry)
+                    raft.on_config(entry)
         if self._agreed_term != append.term:  # within its term a leader only appends, so matched entries stay
             self._agreed_term, self._agreed_index = append.term, 0
         self._agreed_index = max(end, self._agreed_index)
@@ -157,7 +176,7 @@ class Guard(Votes):
             self._fatal(f"the leader would replace entry {new[0].index}, committed here: logs have diverged")
             return None
         if new and new[0].index <= log.last_index:
-            raft.journal.cut(new[0].index)
+            raft.cut(new[0].index)
         return new
 
     def _acknowledge(self, peer: str, ack: Ack) -> None:
@@ -182,13 +201,13 @@ class Guard(Votes):
 
     def _on_commit(self, peer: str, commit: Commit) -> None:
         raft = self.raft
-        if self._led_by == (peer, commit.term, raft.standing) and self._agreed_term == commit.term:
+        if self._led_by == (peer, commit.term, self._election.state) and self._agreed_term == commit.term:
             raft.commit = max(raft.commit, min(commit.index, self._agreed_index))
 
     def _follow(self, peer: str, term: int) -> bool:
         """Follow a peer that claims to lead in `term`; return whether the claim is valid."""
         raft, clock = self.raft, self._context.clock
-        if self._led_by != (peer, term, raft.standing):  # otherwise PySyncObj would learn nothing new
+        if self._led_by != (peer, term, self._election.state):  # otherwise the election would learn nothing new
             if term < raft.term:
                 self._send(peer, Newer(raft.term))
                 return False
@@ -196,10 +215,10 @@ class Guard(Votes):
                 self._fatal(f"{peer} also leads in term {term}")
                 return False
             self._takeover = False
-            raft.follow(peer, term)
-            self._led_by = peer, term, raft.standing
+            self._election.follow(peer, term)
+            self._led_by = peer, term, self._election.state
         self._heard_at = clock.boottime()
-        raft.heard_at = clock.monotonic()
+        self._election.heard_at = clock.monotonic()
         return True
 
     def installed(self, peer: str, index: int) -> None:
@@ -209,10 +228,14 @@ class Guard(Votes):
 
     # ---------------------------------------------------------------- entries, as the leader
 
-    def leading(self) -> None:
-        """Reset the state of the previous leadership."""
+    def _on_elected(self) -> None:
+        """Reset the state of the previous leadership, then append and send the first entry of the term."""
+        raft = self.raft
+        raft.begin_term()
         self.terms_led += 1
         self.lagging = set()
+        self._log.append((Entry(raft.term_start, raft.term, EntryKind.NOOP, b""),))
+        self.begin_round()
 
     def append(self, kind: EntryKind, data: bytes) -> Position:
         """Append an entry. The next turn of the event loop sends it, along with all others appended until then."""
@@ -222,7 +245,7 @@ class Guard(Votes):
         entry = Entry(*position, kind, data)
         log.append((entry,))
         if kind == EntryKind.CONFIG:
-            raft.journal.on_config(entry)
+            raft.on_config(entry)
         if raft.followers:
             if self.pace.accounts:
                 self.pace.written(len(data))
@@ -330,7 +353,7 @@ class Guard(Votes):
     def _on_ack(self, peer: str, ack: Ack) -> None:
         raft = self.raft
         if ack.term > raft.term:
-            raft.step_down(ack.term)
+            self._election.step_down(ack.term)
         follower = raft.followers.get(peer)
         if ack.term != raft.term or not raft.leads or follower is None:
             return
@@ -359,7 +382,7 @@ class Guard(Votes):
         if agreed > raft.commit and agreed >= raft.term_start:
             raft.commit = agreed
 
-    def hears_majority(self, now: float) -> bool:
+    def _hears_majority(self, now: float) -> bool:
         """Whether a majority has answered within an election timeout."""
         return of_majority([each.heard_at for each in self.raft.voters], now) > now - self._election_max_s
 

@@ -1,4 +1,4 @@
-"""PySyncObj's transport: it sends and receives votes, and fixes the library's faults in voting.
+"""Send and receive votes, and add the rules that PySyncObj's election lacks.
 
 - No vote leaves before this node's log is synced.
 - Each vote counts once, and only from a member.
@@ -13,8 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from pysyncobj.node import Node
-from pysyncobj.transport import Transport
+from msgspec.structs import replace
 
 from raftkv_consensus_pysyncobj.messages import Message, Newer, PreVote, PreVoted, Takeover, Vote, VoteRequest
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
@@ -25,15 +24,20 @@ from raftkv_core.interfaces.log import Log
 __all__ = ["Votes"]
 
 
-class Votes(Transport, ABC):  # type: ignore[misc]  # PySyncObj is untyped
-    """Elections and votes. Set `raft` right after construction."""
-
-    raft: Raft
+class Votes(ABC):
+    """Handles the messages about elections."""
 
     def __init__(
-        self, context: ConsensusContext, log: Log, settings: PySyncObjSettings, send: Callable[[str, Message], bool]
+        self,
+        context: ConsensusContext,
+        log: Log,
+        raft: Raft,
+        settings: PySyncObjSettings,
+        send: Callable[[str, Message], bool],
     ) -> None:
-        super().__init__(None, None, [])
+        self.raft = raft
+        self._election = raft.election
+        self._election.send = self._send_synced
         self._context = context
         self._log = log
         self._me = context.identity.node_id
@@ -64,15 +68,10 @@ class Votes(Transport, ABC):  # type: ignore[misc]  # PySyncObj is untyped
     def _once_synced(self, work: Callable[[], object]) -> None:
         """Call `work` once everything given to the log so far is durable."""
 
-    def send(self, node: Node, message: dict[str, Any]) -> bool:
-        """Send PySyncObj's request for a vote, or its vote."""
-        if message["type"] == "request_vote":
-            last = message["last_log_index"], message["last_log_term"]
-            said: Message = VoteRequest(message["term"], *last, self._takeover)
-        else:
-            said = Vote(message["term"])
-        self._once_synced(partial(self._send, node.id, said))
-        return True
+    def _send_synced(self, peer: str, message: VoteRequest | Vote) -> None:
+        if isinstance(message, VoteRequest):
+            message = replace(message, takeover=self._takeover)
+        self._once_synced(partial(self._send, peer, message))
 
     @property
     def hears_leader(self) -> bool:
@@ -110,11 +109,11 @@ class Votes(Transport, ABC):  # type: ignore[misc]  # PySyncObj is untyped
         self.elections += 1
         self._votes = {self._me}
         if self._voters():
-            self.raft.campaign(term)
+            self._election.campaign(term)
             return
         # Without peers, PySyncObj leads at once. Save the term first, or a crash could let it lead twice in one term.
         self._log.set_state(term, self._me)
-        self._once_synced(lambda: self.raft.campaign(term))
+        self._once_synced(lambda: self._election.campaign(term))
 
     def _on_vote_request(self, peer: str, request: VoteRequest) -> None:
         raft = self.raft
@@ -126,25 +125,24 @@ class Votes(Transport, ABC):  # type: ignore[misc]  # PySyncObj is untyped
         is_current = self._is_current(request.last_term, request.last_index)
         if request.term == raft.term and self._log.vote == peer and is_current:
             # PySyncObj answers only once, and that answer may have been lost.
-            self._once_synced(partial(self._send, peer, Vote(request.term)))
+            self._send_synced(peer, Vote(request.term))
             return
-        last = {"last_log_index": request.last_index, "last_log_term": request.last_term}
-        raft.deliver(peer, {"type": "request_vote", "term": request.term, **last})
+        self._election.on_vote_request(peer, request)
 
     def _on_vote(self, peer: str, vote: Vote) -> None:
         raft = self.raft
         if vote.term == raft.term and raft.role == "candidate" and peer in self._voters() and peer not in self._votes:
             self._votes.add(peer)
-            raft.deliver(peer, {"type": "response_vote", "term": vote.term})
+            self._election.on_vote(peer, vote)
 
     def _on_newer(self, _peer: str, newer: Newer) -> None:
         if newer.term > self.raft.term:
-            self.raft.step_down(newer.term)
+            self._election.step_down(newer.term)
 
     def _on_takeover(self, peer: str, takeover: Takeover) -> None:
         raft = self.raft
         is_asked = takeover.term == raft.term and raft.leader == peer
-        if is_asked and raft.voter and self.may_lead and not self.installing:
+        if is_asked and self._election.voter and self.may_lead and not self.installing:
             self._stand(raft.term + 1, takeover=True)
 
     def _voters(self) -> list[str]:

@@ -51,7 +51,7 @@ class Rig:
         await self.engine.bootstrap(self.members, Position(0, 0))
         await self.engine.start(self.machine)
         for peer in ("node2", "node3"):
-            self.engine.raft.connected(peer, True)
+            self.engine.raft.set_connected(peer, True)
         await asyncio.sleep(0)
 
     async def hear(self, peer: str, *messages: Message, wait_s: float = 0.02) -> list[Message]:

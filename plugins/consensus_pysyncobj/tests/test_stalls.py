@@ -4,28 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
+from raftkv_consensus_pysyncobj.election import PySyncObjElection
 from raftkv_consensus_pysyncobj.messages import Ack, Append
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
-from raftkv_consensus_pysyncobj.raft import Raft
 
 from plugins.consensus_pysyncobj.tests.rig import Rig, entry, on_rig
 from raftkv_core.interfaces.consensus import Entry
 from raftkv_testing.simulation.context import Simulation
 from raftkv_testing.simulation.virtual import run_virtual
-
-CALLBACKS = (
-    "MessageReceived",
-    "NodeConnected",
-    "NodeDisconnected",
-    "ReadonlyNodeConnected",
-    "ReadonlyNodeDisconnected",
-)
-TRANSPORT = ["addNode", "dropNode", "destroy", "send", "setOnUtilityMessageCallback"]
-TRANSPORT += [f"setOn{name}Callback" for name in CALLBACKS]
 
 
 @pytest.mark.parametrize("members", [[], ["node1"], ["node1", "node2", "node3"]])
@@ -38,23 +26,20 @@ def test_a_stall_in_a_tick_makes_nobody_stand(members: list[str]) -> None:
         life = node.begin(members=[], on_fatal=lambda _reason: None)
         clock = iter(range(0, 1 << 30, 10))
         due: list[int] = []
-        transport: Any = SimpleNamespace(ready=True, **{name: lambda *_a: None for name in TRANSPORT})
-        raft = Raft(
+        election = PySyncObjElection(
             "node1",
             life.context.open_log(),
-            transport,
             PySyncObjSettings(),
             choice=life.context.random,
             monotonic=lambda: float(next(clock)),
-            applied=0,
         )
-        raft.set_members("node1", members)
+        election.set_members(members)
         for peer in ("node2", "node3"):
-            raft.connected(peer, True)
-        raft.on_election_due = lambda: due.append(1)
+            election.set_connected(peer, True)
+        election.on_timeout = lambda: due.append(1)
         for _ in range(20):
-            raft.tick()
-        assert (raft.role, raft.term) == ("follower", 0)
+            election.tick()
+        assert (election.role, election.term) == ("follower", 0)
         assert bool(due) == bool(members)
         node.end()
 

@@ -1,12 +1,13 @@
 """How one real member handles each message that stock PySyncObj gets wrong; the test plays the two others.
 
-The letters are those of README.md and of `test_stock_hazards.py`, which shows the library's own behaviour.
+The letters are those of README.md.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+from typing import Any
 
 import pytest
 from raftkv_consensus_pysyncobj.messages import (
@@ -21,7 +22,6 @@ from raftkv_consensus_pysyncobj.messages import (
     Vote,
     VoteRequest,
 )
-from raftkv_consensus_pysyncobj.raft import Raft
 
 from plugins.consensus_pysyncobj.tests.rig import (
     ELECTION_S,
@@ -219,20 +219,20 @@ async def test_takeover_is_taken_from_the_leader_only(rig: Rig) -> None:
     assert VoteRequest(6, 2, 5, True) in await rig.hear("node2", Takeover(5))
 
 
-def looked_at_often(raft: Raft) -> None:
+def tick_often(election: Any) -> None:
     """Tick with a clock that advances on each read, like a real one on a busy machine."""
-    looks = itertools.count()
-    raft._monotonic = lambda: 1e6 + next(looks) / 1_000
-    raft.rest()
+    reads = itertools.count()
+    election._monotonic = lambda: 1e6 + next(reads) / 1_000
+    election.reset_timer()
     for _tick in range(5_000):
-        raft.tick()
+        election.tick()
 
 
 @on_rig
 async def test_time_that_passes_within_a_tick_lets_nobody_stand(rig: Rig) -> None:
     """A deadline that passes between our read of the clock and PySyncObj's must not start an election without
     pre-votes."""
-    looked_at_often(rig.engine.raft)
+    tick_often(rig.engine.raft.election)
     assert rig.to("node2", PreVote)
     assert not rig.to("node2", VoteRequest)
     assert rig.engine.raft.term == 1
@@ -242,7 +242,7 @@ async def test_time_that_passes_within_a_tick_lets_nobody_stand(rig: Rig) -> Non
 async def test_time_that_passes_within_a_tick_makes_no_cluster_of_one(rig: Rig) -> None:
     """A node that knows no members yet must not elect itself either, and begin its own history."""
     await rig.engine.start(rig.machine)
-    looked_at_often(rig.engine.raft)
+    tick_often(rig.engine.raft.election)
     assert (rig.engine.raft.role, rig.engine.raft.term) == ("follower", 0)
 
 
@@ -319,7 +319,7 @@ async def test_a_bug_in_the_middle_of_a_message_stops_the_node(rig: Rig) -> None
     def broken(_node_id: str, _message: object) -> None:
         raise KeyError("a bug")
 
-    rig.engine.raft.deliver = broken  # type: ignore[method-assign]
+    rig.engine.raft.election._deliver = broken  # type: ignore[attr-defined]
     await rig.hear("node2", Beat(5, 1))
     assert rig.machine.faults == ["the engine failed on a message of node2: KeyError('a bug')"]
 
