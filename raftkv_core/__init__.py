@@ -16,7 +16,8 @@ from raftkv_core._moved import Finder
 
 TYPE_CHECKING = False  # importing `typing` would slow down the start of every command
 if TYPE_CHECKING:
-    from raftkv_core.errors import ConfigError, RequestError, StorageError
+    from raftkv_core.errors import ConfigError, InvalidRequest, RequestError, StorageError, StorageFull
+    from raftkv_core.generations import Generations, HeldGeneration
     from raftkv_core.hookspecs import (
         CommandPlugin,
         ConsensusPlugin,
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     )
     from raftkv_core.interfaces.consensus import Consensus, ConsensusContext
     from raftkv_core.interfaces.storage import (
+        TABLES,
         ReadTransaction,
         Restore,
         Space,
@@ -36,16 +38,23 @@ if TYPE_CHECKING:
         WriteTransaction,
     )
     from raftkv_core.interfaces.transport import InProcessTransport, Store
+    from raftkv_core.limits import ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
 
 __version__ = "0.1.3"
 
 __all__ = [
+    "ROW_BYTES_MAX",
+    "TABLES",
+    "TABLE_KEY_BYTES_MAX",
     "CommandPlugin",
     "ConfigError",
     "Consensus",
     "ConsensusContext",
     "ConsensusPlugin",
+    "Generations",
+    "HeldGeneration",
     "InProcessTransport",
+    "InvalidRequest",
     "Listener",
     "ReadTransaction",
     "Register",
@@ -54,6 +63,7 @@ __all__ = [
     "Space",
     "Storage",
     "StorageError",
+    "StorageFull",
     "StoragePlugin",
     "StorageReader",
     "Store",
@@ -63,7 +73,15 @@ __all__ = [
     "hookimpl",
 ]
 
-_HOMES = ("hookspecs", "errors", "interfaces.storage", "interfaces.consensus", "interfaces.transport")
+_HOMES = (
+    "hookspecs",
+    "errors",
+    "limits",
+    "interfaces.storage",
+    "interfaces.consensus",
+    "interfaces.transport",
+    "generations",
+)
 
 sys.meta_path.insert(0, Finder())
 

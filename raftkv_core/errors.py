@@ -57,6 +57,7 @@ __all__ = [
     "StreamInvalid",
     "StreamNeeded",
     "Unavailable",
+    "node_stopping",
 ]
 
 RequestOutcome = Literal["not_applied", "unknown"]

@@ -45,10 +45,10 @@ from typing import Final, Literal
 
 import msgspec
 
-from raftkv_core._util.files import sync, write_file
+from raftkv_core._util.files import free_bytes, sync, write_file
 from raftkv_core.errors import StorageDamaged, StorageError, StorageFull
 
-__all__ = ["Current", "Generations", "HeldGeneration", "os_errors"]
+__all__ = ["Current", "Generations", "HeldGeneration", "free_bytes", "os_errors"]
 
 _CURRENT: Final = "CURRENT"
 _UNFINISHED: Final = "unfinished"

@@ -33,11 +33,17 @@ __all__ = [
     "ENTRY_POINT_GROUP",
     "CommandPlugin",
     "ConsensusPlugin",
+    "Listener",
+    "NoSettings",
     "Register",
     "StoragePlugin",
     "TransportPlugin",
     "hookimpl",
     "hookspec",
+    "raftkv_register_commands",
+    "raftkv_register_consensus",
+    "raftkv_register_storage",
+    "raftkv_register_transport",
 ]
 
 API_VERSION = 1

@@ -8,6 +8,33 @@ from __future__ import annotations
 
 from typing import Final
 
+__all__ = [
+    "ATTRIBUTES_BYTES_MAX",
+    "COMMAND_BYTES_MAX",
+    "COMMAND_KEYS_MAX",
+    "COMMAND_REPLACED_BYTES_MAX",
+    "ENTRY_BYTES_MAX",
+    "ENTRY_COMMANDS_MAX",
+    "FORMAT",
+    "FORMATS_READABLE",
+    "FORMATS_REPORTED",
+    "IDEMPOTENCY_KEY_BYTES_MAX",
+    "KEY_BYTES_MAX",
+    "LEASE_TTL_MS_MAX",
+    "NODE_ID_BYTES_MAX",
+    "NODE_ID_PATTERN",
+    "ROW_BYTES_MAX",
+    "TABLE_KEY_BYTES_MAX",
+    "TXN_DEPTH_MAX",
+    "TXN_OPERATIONS_MAX",
+    "VALUE_BYTES_MAX",
+    "WIDE_BYTES_MAX",
+    "WIDE_EXAMINED_BYTES_MAX",
+    "WIDE_EXAMINED_ROWS_MAX",
+    "WIDE_KEYS_MAX",
+    "WIDE_PARTS_MAX",
+]
+
 FORMAT: Final = 1
 """Version of everything that this release writes: entries, rows, streams."""
 

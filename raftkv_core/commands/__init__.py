@@ -64,8 +64,11 @@ from raftkv_core.commands.arguments import (
     check_wide,
     is_plain_put,
 )
+from raftkv_core.commands.cluster_settings import SETTINGS
+from raftkv_core.commands.entries import check_entry
 from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.commands.operations import NO_BASE, Base, Op, Operator, Target
+from raftkv_core.commands.records import decode_record
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.sequence_numbers import SEQUENCE_MARK, SEQUENCED_HEAD
 from raftkv_core.errors import InvalidRequest
@@ -73,8 +76,10 @@ from raftkv_core.values import Outcome, Status
 
 __all__ = [
     "NO_BASE",
+    "SETTINGS",
     "Base",
     "Compare",
+    "LeaseIdGenerator",
     "Op",
     "Operation",
     "Operator",
@@ -83,10 +88,12 @@ __all__ = [
     "Target",
     "add",
     "advertise",
+    "check_entry",
     "check_key",
     "check_range",
     "compact",
     "compare",
+    "decode_record",
     "delete",
     "genesis",
     "lease_grant",

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from raftkv_core._util.text_files import read_tokens
 from raftkv_core.limits import NODE_ID_PATTERN, VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ __all__ = [
     "StorageSection",
     "TransportSection",
     "load_config",
+    "read_tokens",
 ]
 
 

@@ -36,9 +36,10 @@ from raftkv_core.registry.loading import (
     installed_entry_points,
     load_entry_point,
     load_object,
+    reason_of,
 )
 
-__all__ = ["PluginEntryPoint", "PluginRow", "Registry", "RowStatus"]
+__all__ = ["PluginEntryPoint", "PluginRow", "Registry", "RowStatus", "installed_entry_points", "reason_of"]
 
 RowStatus = Literal["ok", "broken", "conflict", "outdated", "disabled", "incomplete"]
 Plugin = TypeVar("Plugin", StoragePlugin, ConsensusPlugin, TransportPlugin, CommandPlugin)

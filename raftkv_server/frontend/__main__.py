@@ -14,10 +14,10 @@ from typing import Any
 import uvloop
 
 from raftkv_core._util.schema import convert_table
-from raftkv_core.config.listening import EXIT_TIMEOUT_S
 from raftkv_core.errors import RaftkvError
 from raftkv_core.registry import Registry
 from raftkv_server._util.gc_tuning import tune_gc
+from raftkv_server.frontend.listener_settings import EXIT_TIMEOUT_S
 from raftkv_server.frontend.processes import run
 from raftkv_server.frontend.settings import ServingSettings
 from raftkv_server.frontend.shared_metrics import SharedMetrics

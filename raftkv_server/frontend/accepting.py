@@ -16,8 +16,8 @@ from functools import partial
 from ssl import SSLError
 from typing import Any, Final
 
-from raftkv_core.config.listening import ListenerSettings
 from raftkv_server._util.pause_detector import PAUSE_MIN_S
+from raftkv_server.frontend.listener_settings import ListenerSettings
 from raftkv_server.frontend.sockets import allow_files
 from raftkv_server.frontend.tcp import silent_s
 from raftkv_server.frontend.tls_failures import FailureLog, ReportingContext

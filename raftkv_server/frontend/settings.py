@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from msgspec import Meta
 
-from raftkv_core.config.listening import EXIT_TIMEOUT_S, ListenerSettings, Seconds
 from raftkv_core.errors import ConfigError
 from raftkv_core.hookspecs import Listener, TransportPlugin
+from raftkv_server.frontend.listener_settings import EXIT_TIMEOUT_S, ListenerSettings, Seconds
 
 if TYPE_CHECKING:
-    from raftkv_server.frontend.tokens import TokenFile
+    from raftkv_server.auth.token_files import TokenFile
 
 __all__ = ["ServingSettings", "in_workers"]
 
@@ -39,7 +39,7 @@ class ServingSettings(ListenerSettings, kw_only=True):
         This is for transports that check tokens themselves. They do not support names, so `access = "names"` requires
         a token file.
         """
-        from raftkv_server.frontend.tokens import TokenFile  # noqa: PLC0415 - slow to import
+        from raftkv_server.auth.token_files import TokenFile  # noqa: PLC0415 - slow to import
 
         if self.access == "names" and not self.token_file:
             raise ConfigError(

@@ -1,4 +1,4 @@
-"""The store for processes that a transport starts: `store = await connect()`.
+"""What a transport's own process needs: the store, the configuration, logging, and the tie to its supervisor.
 
     store = await connect()                     # RAFTKV_RESOLVED is the path of the node's resolved configuration
     outcome = await store.propose(put(b"a", b"1"))
@@ -29,6 +29,7 @@ from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
 from raftkv_core.interfaces.transport import ChangesPage, Lease, NamesNews, Range, ReadInfo, Record, Standing, Store
 from raftkv_core.registry import Registry
 from raftkv_core.values import Outcome
+from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server.auth import Administration
 from raftkv_server.ipc.calls import (
     AdvertiseCall,
@@ -50,14 +51,28 @@ from raftkv_server.ipc.calls import (
 )
 from raftkv_server.ipc.client import NodeClient
 from raftkv_server.ipc.messages import PROTOCOL
-from raftkv_server.process.children import PARENT_PID, follow_supervisor
+from raftkv_server.process.children import PARENT_PID, die_with_parent, follow_supervisor, notify_ready, wait_for_node
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.launch import RESOLVED
+from raftkv_server.process.observability import configure_logging, keep_logging
+from raftkv_server.process.temporary import temporary_places
 from raftkv_server.reads.leader import Monitor
 from raftkv_server.reads.reading import Reading, copy_error
 from raftkv_server.reads.store import ReadingStore
 
-__all__ = ["administration", "connect", "resolved_config"]
+__all__ = [
+    "administration",
+    "configure_logging",
+    "connect",
+    "die_with_parent",
+    "follow_supervisor",
+    "keep_logging",
+    "notify_ready",
+    "resolved_config",
+    "temporary_places",
+    "tune_gc",
+    "wait_for_node",
+]
 
 CONNECT_WAIT_S: Final = 1.0
 USERS_TIMEOUT_S: Final = 5.0

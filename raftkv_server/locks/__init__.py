@@ -8,12 +8,12 @@ A claim is a key below the prefix of its name. It has its own lease, and the key
 claims hold the name: one for a lock, every shared claim before the first exclusive one, or as many as a semaphore has
 places. Clients of etcd use the same layout, so they and RaftKV's clients exclude each other.
 
-    claims.py   claim, hold, release, look
+    claims.py   claim, hold, release, read
     layout.py   names, keys and values
     waiting.py  waiting until older claims are gone
 """
 
-from raftkv_server.locks.claims import Claims, Held
+from raftkv_server.locks.claims import CLAIMS_MAX, Claims, Held
 from raftkv_server.locks.layout import Claim, HolderInfo, holding
 
-__all__ = ["Claim", "Claims", "Held", "HolderInfo", "holding"]
+__all__ = ["CLAIMS_MAX", "Claim", "Claims", "Held", "HolderInfo", "holding"]

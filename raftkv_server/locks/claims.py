@@ -22,7 +22,7 @@ from raftkv_core.values import raise_for_status
 from raftkv_server.locks.layout import Claim, HolderInfo, claim_of, holding, prefix_of
 from raftkv_server.locks.waiting import ClaimWatcher
 
-__all__ = ["Claims", "Held"]
+__all__ = ["CLAIMS_MAX", "Claims", "Held"]
 
 KEEPALIVES_PER_TTL: Final = 3
 """How often a waiting claim is kept alive within its time to live."""

@@ -9,9 +9,7 @@ If the listener requires a token, `token SECRET` comes first. An empty line hang
 
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-from raftkv_core import commands
-from raftkv_core.errors import InvalidRequest, RequestError
-from raftkv_core.hookspecs import Register, hookimpl
+from raftkv_core import InvalidRequest, Register, RequestError, commands, hookimpl
 from raftkv_server.frontend import Client, ServingSettings, StreamTransport, in_workers, raise_for_status
 
 

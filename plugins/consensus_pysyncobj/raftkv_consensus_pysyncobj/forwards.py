@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from raftkv_consensus_pysyncobj.messages import Answer, Forward
 from raftkv_consensus_pysyncobj.node import RaftNode
-from raftkv_core.commands.entries import check_entry
+from raftkv_core.commands import check_entry
 from raftkv_core.errors import MachineFault, Unavailable
 from raftkv_core.interfaces.consensus import EntryKind, Position
 

@@ -21,7 +21,7 @@ from raftkv_consensus_pysyncobj.replication import Guard
 from raftkv_consensus_pysyncobj.rounds import Rounds
 from raftkv_consensus_pysyncobj.snapshot_transfer import Streams
 from raftkv_consensus_pysyncobj.statuses import Statuses
-from raftkv_core.commands.entries import check_entry
+from raftkv_core.commands import check_entry
 from raftkv_core.errors import MachineFault, NotApplied, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import (
     Consensus,

@@ -28,7 +28,7 @@ class Tokens:
 
     def __init__(self, path: str) -> None:
         """Raises ConfigError for a file without a token."""
-        from raftkv_server.frontend.tokens import TokenFile  # noqa: PLC0415  (slow, and seldom needed)
+        from raftkv_server.auth import TokenFile  # noqa: PLC0415  (slow, and seldom needed)
 
         self._file = TokenFile(Path(path))
 

@@ -17,8 +17,8 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from raftkv_consensus_sidecar_grpc.program import find_program, provide_program
-from raftkv_core._util.text_files import read_tokens
 from raftkv_core.addresses import Address
+from raftkv_core.config import read_tokens
 from raftkv_core.errors import ConfigError
 from raftkv_core.hookspecs import ConsensusPlugin, Listener, Register, hookimpl
 from raftkv_core.interfaces.consensus import ConsensusCapability

@@ -20,7 +20,6 @@ from raftkv_consensus_sidecar_grpc.program import REMEDY, find_program
 from raftkv_consensus_sidecar_grpc.session import CallFailed, Life, NotStarted, SidecarEnded
 from raftkv_consensus_sidecar_grpc.sockets import Sockets
 from raftkv_consensus_sidecar_grpc.translate import node_state, timeout_ms
-from raftkv_core._util.files import free_bytes
 from raftkv_core.errors import (
     ConfigError,
     DataDirectoryError,
@@ -29,6 +28,7 @@ from raftkv_core.errors import (
     RaftkvError,
     Unavailable,
 )
+from raftkv_core.generations import free_bytes
 from raftkv_core.interfaces.consensus import ConsensusContext
 
 __all__ = ["Keeper", "refusal"]

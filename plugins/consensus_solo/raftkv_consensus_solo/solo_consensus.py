@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final
 
-from raftkv_core.commands.entries import check_entry
+from raftkv_core.commands import check_entry
 from raftkv_core.errors import ConfigError, InvalidRequest, MachineFault, NotApplied, Unavailable
 from raftkv_core.interfaces.consensus import (
     Consensus,

@@ -20,9 +20,8 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from raftkv_core._util.files import free_bytes
 from raftkv_core.errors import StorageError, StorageFull
-from raftkv_core.generations import Generations
+from raftkv_core.generations import Generations, free_bytes
 from raftkv_core.interfaces.storage import (
     ReadTransaction,
     Restore,

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import lmdb
 
-from raftkv_core._util.files import free_bytes
+from raftkv_core.generations import free_bytes
 
 if TYPE_CHECKING:
     from lmdb import _Database

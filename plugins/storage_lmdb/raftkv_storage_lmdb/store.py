@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final
 
 import lmdb
 
-from raftkv_core._util.files import free_bytes
 from raftkv_core.errors import StorageError, StorageFull
+from raftkv_core.generations import free_bytes
 from raftkv_core.interfaces.storage import TABLES
 from raftkv_storage_lmdb.environment import guarded, map_can_be, open_environment, translated
 from raftkv_storage_lmdb.plugin import LmdbSettings

@@ -15,9 +15,8 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from raftkv_core.addresses import Address
-from raftkv_core.config.listening import Seconds
 from raftkv_core.hookspecs import Listener, Register, hookimpl
-from raftkv_server.frontend import ServingSettings, in_workers
+from raftkv_server.frontend import Seconds, ServingSettings, in_workers
 
 __all__ = ["ETCD", "EtcdSettings", "raftkv_register_transport"]
 

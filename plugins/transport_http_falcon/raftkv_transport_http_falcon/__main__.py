@@ -9,8 +9,7 @@ from collections.abc import Awaitable, Callable
 from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.frontend.worker import connect as connect_to_node
-from raftkv_server.frontend.worker import resolved_config
-from raftkv_server.process.children import follow_supervisor
+from raftkv_server.frontend.worker import follow_supervisor, resolved_config
 
 __all__ = ["main"]
 

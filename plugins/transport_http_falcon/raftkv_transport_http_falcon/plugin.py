@@ -15,8 +15,8 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from raftkv_core.config.listening import EXIT_TIMEOUT_S, ListenerSettings, Seconds
 from raftkv_core.hookspecs import CommandPlugin, Listener, Register, TransportPlugin, hookimpl
+from raftkv_server.frontend import EXIT_TIMEOUT_S, ListenerSettings, Seconds
 from raftkv_transport_http_falcon.commands import COMMANDS
 
 __all__ = ["HttpSettings", "raftkv_register_commands", "raftkv_register_transport"]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from raftkv_transport_http_falcon.serving.routes import ROUTES
 
-from raftkv_server.frontend.tokens import TokenFile
+from raftkv_server.auth.token_files import TokenFile
 
 OPEN = {"/livez", "/readyz", "/health"}
 

@@ -19,7 +19,7 @@ from plugins.transport_http_falcon.tests.bad_requests import BAD_EVENT_IDS
 from raftkv_core import commands
 from raftkv_core.errors import Compacted, Unavailable
 from raftkv_core.interfaces.transport import Change, ChangesPage
-from raftkv_server.frontend.tokens import TokenFile
+from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.fsm.storage import reads
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftkv_core.errors import ConfigError
-from raftkv_server.frontend.tokens import TokenFile
+from raftkv_server.auth.token_files import TokenFile
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-from raftkv_core.hookspecs import ConsensusPlugin, Register, hookimpl
+from raftkv_core import ConsensusPlugin, Register, hookimpl
 
 MINE = ConsensusPlugin(
     name="mine",

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from raftkv_core.hookspecs import Register, StoragePlugin, hookimpl
+from raftkv_core import Register, StoragePlugin, hookimpl
 
 
 class SqliteSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):

@@ -9,10 +9,21 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakSet
 
-from raftkv_core.errors import StorageError, StorageFull
-from raftkv_core.generations import Generations, HeldGeneration
-from raftkv_core.interfaces import storage as interface
-from raftkv_core.limits import ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
+from raftkv_core import (
+    ROW_BYTES_MAX,
+    TABLE_KEY_BYTES_MAX,
+    TABLES,
+    Generations,
+    HeldGeneration,
+    ReadTransaction,
+    Restore,
+    Space,
+    Storage,
+    StorageError,
+    StorageFull,
+    StorageReader,
+    WriteTransaction,
+)
 from raftkv_storage_sqlite.plugin import SqliteSettings
 
 
@@ -64,7 +75,7 @@ class Database:
         self.kept.close()
 
 
-class Read(interface.ReadTransaction):
+class Read(ReadTransaction):
     """A snapshot belongs to a connection in SQLite, so each transaction has its own."""
 
     def __init__(self, database: Database, begin: str = "BEGIN") -> None:
@@ -117,7 +128,7 @@ class Read(interface.ReadTransaction):
         self.connection.close()  # which rolls back uncommitted writes
 
 
-class Write(Read, interface.WriteTransaction):
+class Write(Read, WriteTransaction):
     def __init__(self, database: Database) -> None:
         if database.writing:
             raise StorageError("sqlite: a write transaction is open already: commit or close it first")
@@ -143,12 +154,12 @@ class Write(Read, interface.WriteTransaction):
 
 
 def known(table: str) -> str:
-    if table not in interface.TABLES:
+    if table not in TABLES:
         raise KeyError(table)
     return table
 
 
-class SqliteStorage(interface.Storage):
+class SqliteStorage(Storage):
     """The engine that the node opens. `Generations` manages its folders; one is valid at any time."""
 
     commits_at_risk = 0
@@ -161,7 +172,7 @@ class SqliteStorage(interface.Storage):
         self.restore: SqliteRestore | None = None
 
     @classmethod
-    def open_reader(cls, directory: Path, settings: Any) -> interface.StorageReader:
+    def open_reader(cls, directory: Path, settings: Any) -> StorageReader:
         return SqliteReader(directory, settings)
 
     @property
@@ -177,19 +188,19 @@ class SqliteStorage(interface.Storage):
     def sync(self) -> None:
         """Each commit is on the disk already."""
 
-    def begin_restore(self) -> interface.Restore:
+    def begin_restore(self) -> Restore:
         if self.restore:
             self.restore.discard()
         self.restore = SqliteRestore(self)
         return self.restore
 
-    def space(self) -> interface.Space:
+    def space(self) -> Space:
         with self.read() as txn:
             pages, unused, size = (
                 txn.run(f"PRAGMA {name}").fetchone()[0] for name in ("page_count", "freelist_count", "page_size")
             )
         disk = os.statvfs(self.directory)
-        return interface.Space((pages - unused) * size, unused * size + disk.f_bavail * disk.f_frsize)
+        return Space((pages - unused) * size, unused * size + disk.f_bavail * disk.f_frsize)
 
     def maintain(self) -> None:
         self.generations.tidy()
@@ -200,7 +211,7 @@ class SqliteStorage(interface.Storage):
         self.database.close()
 
 
-class SqliteRestore(interface.Restore):
+class SqliteRestore(Restore):
     """A second store, which is filled beside the live one and then takes its place."""
 
     def __init__(self, storage: SqliteStorage) -> None:
@@ -232,7 +243,7 @@ class SqliteRestore(interface.Restore):
             self.storage.generations.discard()
 
 
-class SqliteReader(interface.StorageReader):
+class SqliteReader(StorageReader):
     """The store in another process, read-only. It stays with the generation that it found."""
 
     def __init__(self, directory: Path, settings: SqliteSettings) -> None:

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import WIDE_PARTS_MAX
-from raftkv_server.frontend.flow import TIME_SLICE_S
+from raftkv_server.frontend.connections import TIME_SLICE_S
 from raftkv_transport_etcd.calls.documents import PART_BYTES, document_of, message_of, parts_of
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.heads import Fields

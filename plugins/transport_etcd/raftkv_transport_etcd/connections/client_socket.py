@@ -7,12 +7,20 @@ import logging
 from collections.abc import Callable
 from typing import Final, Protocol, cast
 
-from raftkv_server._util.pause_detector import DISTRUST_S, PauseDetector
 from raftkv_server.auth import subject_of
-from raftkv_server.frontend.flow import STEP_BYTES, Input, Output
+from raftkv_server.frontend.connections import (
+    DISTRUST_S,
+    ESTABLISHED,
+    RESET,
+    STATE_CACHE_S,
+    STEP_BYTES,
+    Input,
+    Output,
+    PauseDetector,
+    UnreadBudget,
+    state_of,
+)
 from raftkv_server.frontend.shared_metrics import SharedMetrics
-from raftkv_server.frontend.tcp import ESTABLISHED, RESET, STATE_CACHE_S, state_of
-from raftkv_server.frontend.unread import UnreadBudget
 from raftkv_transport_etcd.connections.frames import PREFACE
 from raftkv_transport_etcd.plugin import EtcdSettings
 

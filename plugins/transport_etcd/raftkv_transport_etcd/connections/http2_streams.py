@@ -6,7 +6,7 @@ from typing import Final
 
 from raftkv_core.errors import Unavailable
 from raftkv_core.limits import COMMAND_BYTES_MAX
-from raftkv_server.frontend.unread import Backlog
+from raftkv_server.frontend.connections import Backlog
 from raftkv_transport_etcd.connections.client_socket import ClientSocket
 from raftkv_transport_etcd.connections.exchange import AHEAD_BYTES, BODY_BYTES_MAX, Exchange, Route
 from raftkv_transport_etcd.connections.frames import (

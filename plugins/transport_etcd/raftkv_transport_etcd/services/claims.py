@@ -12,13 +12,12 @@ from itertools import groupby
 from typing import Final
 
 from raftkv_core import commands
-from raftkv_core.commands import Operation, Operator, Target
-from raftkv_core.commands.records import decode_record
+from raftkv_core.commands import Operation, Operator, Target, decode_record
 from raftkv_core.errors import Compacted, InvalidRequest, Overloaded, Refused, RequestError
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Outcome, Record, raise_for_status
 from raftkv_server.auth import LimitedStore
-from raftkv_server.locks.claims import CLAIMS_MAX
+from raftkv_server.locks import CLAIMS_MAX
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.kinds import Call
 from raftkv_transport_etcd.services.leases import Leases

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from raftkv_core.values import Change, Record
-from raftkv_server.reads.pacing import Pacer
+from raftkv_server.frontend.requests import Pacer
 from raftkv_transport_etcd.connections.heads import varint
 from raftkv_transport_etcd.generated.etcd_pb2 import Event, KeyValue, WatchCreateRequest, WatchResponse
 from raftkv_transport_etcd.services.node import FIRST_KEY

@@ -6,14 +6,13 @@ from contextlib import suppress
 from functools import partial
 
 from raftkv_core import commands
-from raftkv_core.commands.records import decode_record
+from raftkv_core.commands import decode_record
 from raftkv_core.errors import Compacted, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import raise_for_status
 from raftkv_server.auth import LimitedStore
-from raftkv_server.fsm.keys.query import only_reads
-from raftkv_server.reads.pacing import build_from
+from raftkv_server.frontend.requests import build_from, only_reads
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services import transactions
 from raftkv_transport_etcd.services.node import Node

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv_core import commands
-from raftkv_core.commands.lease_ids import LeaseIdGenerator
+from raftkv_core.commands import LeaseIdGenerator
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import LEASE_TTL_MS_MAX

@@ -8,7 +8,7 @@ from typing import Final
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import Range, Store
-from raftkv_server.reads.ranges import Range as Span
+from raftkv_server.frontend.requests import Range as Span
 from raftkv_transport_etcd.services.rows import Row, span_of
 
 __all__ = ["Pages"]

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 
 from raftkv_server.auth import LimitedStore
-from raftkv_server.reads.pacing import Pacer
+from raftkv_server.frontend.requests import Pacer
 from raftkv_transport_etcd.generated.etcd_pb2 import WatchRequest
 from raftkv_transport_etcd.services.kinds import Call
 from raftkv_transport_etcd.services.watch_groups import Followers, Watch

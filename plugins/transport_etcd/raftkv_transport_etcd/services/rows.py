@@ -7,11 +7,11 @@ from typing import Any, Final
 
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
-from raftkv_core.commands.records import decode_record
+from raftkv_core.commands import decode_record
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import KEY_BYTES_MAX
 from raftkv_core.values import Record
-from raftkv_server.reads.ranges import Range, above_prefix
+from raftkv_server.frontend.requests import Range, above_prefix
 from raftkv_transport_etcd.generated.etcd_pb2 import KeyValue, RangeRequest, RangeResponse
 
 __all__ = ["Row", "add_rows", "check_range", "decoded", "fill", "is_in_key_order", "key_value", "span_of"]

@@ -6,8 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 from raftkv_core import commands
-from raftkv_core.commands import Compare, Op, Operation, Operator, Target
-from raftkv_core.commands.records import decode_record
+from raftkv_core.commands import Compare, Op, Operation, Operator, Target, decode_record
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.limits import WIDE_PARTS_MAX
 from raftkv_core.values import Outcome, Status, raise_for_status

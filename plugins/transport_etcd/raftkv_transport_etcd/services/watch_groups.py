@@ -17,8 +17,7 @@ from typing import Final
 from raftkv_core.errors import Compacted
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import ChangesPage
-from raftkv_server.reads.pacing import Pacer
-from raftkv_server.reads.ranges import Range
+from raftkv_server.frontend.requests import Pacer, Range
 from raftkv_transport_etcd.generated.etcd_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from raftkv_transport_etcd.services.events import Events, Taste
 from raftkv_transport_etcd.services.kinds import Call

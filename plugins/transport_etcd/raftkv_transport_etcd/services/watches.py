@@ -7,8 +7,8 @@ from typing import Final
 
 from raftkv_core.errors import Compacted
 from raftkv_server.auth import Forbidden, LimitedStore
+from raftkv_server.frontend.requests import Pacer
 from raftkv_server.frontend.shared_metrics import SharedMetrics
-from raftkv_server.reads.pacing import Pacer
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.kinds import Call

@@ -11,9 +11,8 @@ from typing import Any, Final
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.transport import InProcessTransport, Store
 from raftkv_server.auth import Access
-from raftkv_server.frontend.accepting import DISCONNECT_DELAY_S, Acceptor
+from raftkv_server.frontend.connections import DISCONNECT_DELAY_S, Acceptor, listen
 from raftkv_server.frontend.shared_metrics import SharedMetrics
-from raftkv_server.frontend.sockets import listen
 from raftkv_server.frontend.worker import resolved_config
 from raftkv_transport_etcd.calls.router import Router
 from raftkv_transport_etcd.connections.client_socket import ClientSocket, Worker

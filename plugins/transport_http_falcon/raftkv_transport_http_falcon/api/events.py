@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from raftkv_core.interfaces.transport import Change, ChangesPage
-from raftkv_server.reads.pacing import is_small
+from raftkv_server.frontend.requests import is_small
 from raftkv_transport_http_falcon.api.answers import change_row
 from raftkv_transport_http_falcon.api.large import in_parts
 

@@ -15,7 +15,7 @@ import msgpack
 import msgspec
 from falcon.asgi import Response
 
-from raftkv_server.reads.pacing import is_small
+from raftkv_server.frontend.requests import is_small
 from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, respond, wants_msgpack
 from raftkv_transport_http_falcon.api.requests import Request
 from raftkv_transport_http_falcon.connections.exchange import FINITE

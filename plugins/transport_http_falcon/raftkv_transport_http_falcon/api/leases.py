@@ -17,7 +17,7 @@ from raftkv_core import commands
 from raftkv_core.interfaces.transport import Lease, Store
 from raftkv_core.limits import COMMAND_KEYS_MAX
 from raftkv_core.values import raise_for_status
-from raftkv_server.reads.pacing import build_from
+from raftkv_server.frontend.requests import build_from
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, key_row, read_headers, respond, wants_msgpack
 from raftkv_transport_http_falcon.api.description import SEEN, Answer, document, reads, writes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftkv_core import commands
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import KEY_BYTES_MAX
-from raftkv_server.reads.ranges import above_prefix
+from raftkv_server.frontend.requests import above_prefix
 from raftkv_transport_http_falcon.api.requests import Query
 from raftkv_transport_http_falcon.problems import Problem
 

@@ -16,7 +16,7 @@ from urllib.parse import unquote_to_bytes
 import falcon.asgi
 from falcon.asgi import BoundedStream
 
-from raftkv_core.commands.lease_ids import LeaseIdGenerator
+from raftkv_core.commands import LeaseIdGenerator
 from raftkv_core.errors import OutcomeUnknown, RequestError
 from raftkv_core.values import Outcome, raise_for_status
 from raftkv_server.auth import LimitedStore

@@ -19,12 +19,10 @@ from typing import Any, Final
 from falcon.asgi import Response
 
 from raftkv_core import commands
-from raftkv_core.commands import Compare, Operation, Operator, Target
-from raftkv_core.commands.lease_ids import LeaseIdGenerator
-from raftkv_core.commands.records import decode_record
+from raftkv_core.commands import Compare, LeaseIdGenerator, Operation, Operator, Target, decode_record
 from raftkv_core.limits import TXN_OPERATIONS_MAX
 from raftkv_core.values import raise_for_status
-from raftkv_server.fsm.keys.query import only_reads
+from raftkv_server.frontend.requests import only_reads
 from raftkv_transport_http_falcon.api import shapes
 from raftkv_transport_http_falcon.api.answers import CONTENT_TYPE, JSON, MSGPACK, row_of, wants_msgpack
 from raftkv_transport_http_falcon.api.description import document, writes

@@ -7,7 +7,7 @@ from typing import Any, Final, Protocol
 
 from uvicorn.server import ServerState
 
-from raftkv_server.frontend.unread import UnreadBudget
+from raftkv_server.frontend.connections import UnreadBudget
 from raftkv_transport_http_falcon.metrics import WorkerMetrics
 from raftkv_transport_http_falcon.plugin import HttpSettings
 

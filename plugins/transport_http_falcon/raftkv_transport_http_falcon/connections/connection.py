@@ -15,10 +15,18 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 from raftkv_core.errors import RequestOutcome, node_stopping
-from raftkv_server._util.pause_detector import PAUSE_MIN_S, PauseDetector
 from raftkv_server.auth import subject_of
-from raftkv_server.frontend.flow import STEP_BYTES, Input, Output
-from raftkv_server.frontend.tcp import ESTABLISHED, RESET, STATE_CACHE_S, state_of
+from raftkv_server.frontend.connections import (
+    ESTABLISHED,
+    PAUSE_MIN_S,
+    RESET,
+    STATE_CACHE_S,
+    STEP_BYTES,
+    Input,
+    Output,
+    PauseDetector,
+    state_of,
+)
 from raftkv_transport_http_falcon.connections.common import Application, Common
 from raftkv_transport_http_falcon.connections.exchange import (
     ADDRESS,

@@ -15,7 +15,7 @@ from functools import partial
 from time import perf_counter
 from typing import Any, Final, Protocol
 
-from raftkv_server.frontend.flow import Output
+from raftkv_server.frontend.connections import Output
 from raftkv_transport_http_falcon.connections.common import Common
 from raftkv_transport_http_falcon.connections.inflow import INFLOW
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, title_of

@@ -13,7 +13,7 @@ from functools import partial
 
 from uvicorn.server import ServerState
 
-from raftkv_server.frontend.accepting import Acceptor
+from raftkv_server.frontend.connections import Acceptor
 from raftkv_transport_http_falcon.connections.common import Common
 from raftkv_transport_http_falcon.connections.connection import ServerConnection
 

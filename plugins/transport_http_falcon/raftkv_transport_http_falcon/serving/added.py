@@ -11,8 +11,7 @@ from typing import Any
 import pluggy
 from falcon.routing import map_http_methods
 
-from raftkv_core.registry import Registry
-from raftkv_core.registry.loading import PluginEntryPoint, installed_entry_points, reason_of
+from raftkv_core.registry import PluginEntryPoint, Registry, installed_entry_points, reason_of
 from raftkv_transport_http_falcon import hookspecs
 from raftkv_transport_http_falcon.api.description import Answer, Operation
 from raftkv_transport_http_falcon.api.service import Service

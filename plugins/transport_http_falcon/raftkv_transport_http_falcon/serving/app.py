@@ -17,8 +17,8 @@ import falcon.asgi
 
 from raftkv_core.errors import RequestError, RequestOutcome, StorageError
 from raftkv_core.interfaces.transport import Store
-from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server.auth import Access
+from raftkv_server.frontend.worker import tune_gc
 from raftkv_transport_http_falcon.api.answers import Response
 from raftkv_transport_http_falcon.api.gate import Gate
 from raftkv_transport_http_falcon.api.requests import Request

@@ -20,10 +20,14 @@ from gunicorn.arbiter import Arbiter  # type: ignore[import-untyped]
 from gunicorn.glogging import Logger  # type: ignore[import-untyped]
 
 from raftkv_core.config import Config
-from raftkv_server.frontend.sockets import allow_files
-from raftkv_server.process.children import die_with_parent, wait_for_node
-from raftkv_server.process.observability import configure_logging, keep_logging
-from raftkv_server.process.temporary import temporary_places
+from raftkv_server.frontend.connections import allow_files
+from raftkv_server.frontend.worker import (
+    configure_logging,
+    die_with_parent,
+    keep_logging,
+    temporary_places,
+    wait_for_node,
+)
 from raftkv_transport_http_falcon.api.service import Service
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any
 
-from raftkv_server.frontend import sockets
+from raftkv_server.frontend import connections
 from raftkv_transport_http_falcon.plugin import HttpSettings
 
 __all__ = ["adjust", "choose", "listen"]
@@ -23,11 +23,11 @@ def listen(settings: HttpSettings) -> list[socket.socket]:
     Raises ConfigError if an address is in use, or does not belong to this machine.
     """
     with ExitStack() as undo:
-        clients = sockets.listen("transport.http.bind", settings.bind, settings.worker_count)
+        clients = connections.listen("transport.http.bind", settings.bind, settings.worker_count)
         for each in clients:
             undo.enter_context(each)
         management = settings.management_bind
-        others = sockets.listen("transport.http.management_bind", management) if management else []
+        others = connections.listen("transport.http.management_bind", management) if management else []
         undo.pop_all()
     return clients + others
 
@@ -39,7 +39,7 @@ def adjust(clients: list[Any], count: int, taken: Sequence[Any]) -> None:
         clients.remove(free)
         free.close()
     while len(clients) < count:
-        clients.append(sockets.listen_again(clients[0]))
+        clients.append(connections.listen_again(clients[0]))
 
 
 def choose(clients: Sequence[Any], taken: Sequence[Any]) -> Any:

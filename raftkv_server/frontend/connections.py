@@ -1,0 +1,36 @@
+"""Parts for a transport that speaks its protocol on the event loop itself, as HTTP and etcd's gRPC do here.
+
+`listen` binds the sockets and an `Acceptor` admits clients. Each connection has an `Input` and an `Output` for flow
+control; one `UnreadBudget` limits the memory of them all. `state_of` and a `PauseDetector` find requests whose client
+may have given up. `StreamTransport` is easier if the protocol answers one request after the other.
+"""
+
+from raftkv_server._util.pause_detector import DISTRUST_S, PAUSE_MIN_S, PauseDetector
+from raftkv_server.frontend.accepting import DISCONNECT_DELAY_S, Acceptor
+from raftkv_server.frontend.flow import STEP_BYTES, TIME_SLICE_S, Input, Output
+from raftkv_server.frontend.sockets import allow_files, listen, listen_again
+from raftkv_server.frontend.tcp import ESTABLISHED, RESET, STATE_CACHE_S, state_of
+from raftkv_server.frontend.unread import Backlog, UnreadBudget
+from raftkv_server.frontend.upgrades import head_without_upgrade
+
+__all__ = [
+    "DISCONNECT_DELAY_S",
+    "DISTRUST_S",
+    "ESTABLISHED",
+    "PAUSE_MIN_S",
+    "RESET",
+    "STATE_CACHE_S",
+    "STEP_BYTES",
+    "TIME_SLICE_S",
+    "Acceptor",
+    "Backlog",
+    "Input",
+    "Output",
+    "PauseDetector",
+    "UnreadBudget",
+    "allow_files",
+    "head_without_upgrade",
+    "listen",
+    "listen_again",
+    "state_of",
+]
