@@ -27,12 +27,12 @@ from benchmarks.processes import members, own_memory_mib
 from raftkv_server.process.python_build import this_python
 
 KEYS = 10_000
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 OPERATIONS = {"put": ("put",), "get": ("get", "linearizable")}
 
 
 @dataclass
-class Most:
+class Peaks:
     """The highest values seen on any node."""
 
     waiting: int = 0
@@ -41,7 +41,7 @@ class Most:
     engine_mib: float = 0.0
     worker_mib: float = 0.0
 
-    def look(self, urls: list[str], pids: dict[str, int]) -> None:
+    def sample(self, urls: list[str], pids: dict[str, int]) -> None:
         for name, pid in pids.items():
             own_mib = own_memory_mib(pid)
             if "worker" in name:
@@ -57,19 +57,19 @@ class Most:
 
 
 @contextmanager
-def watched(most: Most, urls: list[str], pids: dict[str, int]) -> Iterator[None]:
+def sampling(peaks: Peaks, urls: list[str], pids: dict[str, int]) -> Iterator[None]:
     """Take samples until the block ends. Raises the error of a failed sample there."""
     over = threading.Event()
     failed: list[Exception] = []
 
-    def look() -> None:
+    def sample() -> None:
         try:
-            while not over.wait(LOOK_S):
-                most.look(urls, pids)
+            while not over.wait(POLL_INTERVAL_S):
+                peaks.sample(urls, pids)
         except Exception as error:  # noqa: BLE001 - raised below, on the waiting thread
             failed.append(error)
 
-    thread = threading.Thread(target=look)
+    thread = threading.Thread(target=sample)
     thread.start()
     try:
         yield
@@ -92,7 +92,7 @@ def main() -> int:
     need("wrk")
     counts = (arguments.few, arguments.many)
     measured: dict[tuple[str, int], list[Measured]] = defaultdict(list)
-    most: dict[tuple[str, int], Most] = defaultdict(Most)
+    peaks: dict[tuple[str, int], Peaks] = defaultdict(Peaks)
     with (
         tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name,
         raftkv(Path(name), "lmdb", 3, arguments.engine) as (urls, process),
@@ -103,13 +103,13 @@ def main() -> int:
             for operation, words in OPERATIONS.items():
                 for count in counts:
                     print(f"round {number + 1}: {operation}, {count} connections", flush=True)
-                    with watched(most[operation, count], urls, pids):
+                    with sampling(peaks[operation, count], urls, pids):
                         found = wrk(urls[0], "raftkv.lua", *words, seconds=arguments.seconds, connections=count)
                     measured[operation, count].append(found)
-    return 1 if show(measured, most, arguments.few) else 0
+    return 1 if show(measured, peaks, arguments.few) else 0
 
 
-def show(measured: dict[tuple[str, int], list[Measured]], most: dict[tuple[str, int], Most], few: int) -> int:
+def show(measured: dict[tuple[str, int], list[Measured]], peaks: dict[tuple[str, int], Peaks], few: int) -> int:
     """Print the table; return the number of failed requests."""
     table = Table(title="median of the rounds; highest values of waiting data and private memory")
     for name in (
@@ -119,7 +119,7 @@ def show(measured: dict[tuple[str, int], list[Measured]], most: dict[tuple[str, 
         table.add_column(name, justify="left" if name == "operation" else "right")
     medians = {key: median(rounds) for key, rounds in measured.items()}
     for (operation, count), result in medians.items():
-        seen = most[operation, count]
+        seen = peaks[operation, count]
         table.add_row(
             operation,
             f"{count:,}",

@@ -2,7 +2,7 @@
 
 This uses real connections and the real Falcon application in this process, with a store that answers in the next turn
 of the event loop. So the result is the processor time of the worker's own code, which hardly depends on the machine's
-load; use it while you change that code. The output has the least and the median of the rounds, in microseconds a
+load; use it while you change that code. The output has the minimum and the median of the rounds, in microseconds a
 request.
 """
 
@@ -42,7 +42,7 @@ REQUESTS = {
 }
 
 
-class QuickStore:
+class StubStore:
     """Answers in the next turn of the event loop, like a node that takes no time."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -95,9 +95,9 @@ async def run(operation: str, rounds: int, requests: int, profiler: cProfile.Pro
     counters = Counters(names(), 1)
     config = Config(storage=Selected(name="memory"), consensus=Selected(name="solo"), transports=[])
     service = Service(config, settings, counters)
-    quick = QuickStore(loop)
-    store = cast(Store, quick)
-    token = (await Administration(quick.machine).add("bench", write=["bench/*"]))["token"]
+    stub = StubStore(loop)
+    store = cast(Store, stub)
+    token = (await Administration(stub.machine).add("bench", write=["bench/*"]))["token"]
 
     async def connect() -> Store:
         return store
@@ -141,8 +141,8 @@ def main() -> None:
     profiler = cProfile.Profile() if arguments.profile else None
     for operation in [arguments.only] if arguments.only else REQUESTS:
         seconds = uvloop.run(run(operation, arguments.rounds, arguments.requests, profiler))
-        least, median = min(seconds) * 1e6, statistics.median(seconds) * 1e6
-        print(f"{operation}: {least:.1f} µs of processor time a request (median {median:.1f})")
+        best, median = min(seconds) * 1e6, statistics.median(seconds) * 1e6
+        print(f"{operation}: {best:.1f} µs of processor time a request (median {median:.1f})")
     if profiler is not None:
         profiler.dump_stats(arguments.profile)
 

@@ -38,9 +38,9 @@ from raftkv_server.process.python_build import this_python
 
 TTL_S: Final = 3_600
 OPENED_AT_ONCE: Final = 200
-NEWS: Final = 30
+BROADCASTS: Final = 30
 """Changes that all clients watch."""
-NEWS_TIMEOUT_S: Final = 60.0
+BROADCAST_TIMEOUT_S: Final = 60.0
 WRITTEN_AT: Final = re.compile(rb"at=([0-9.]+);")
 
 
@@ -88,7 +88,7 @@ class Peer(ABC):
     def watch_request(self, prefix: str) -> bytes: ...
 
     @abstractmethod
-    def enlist(self, clients: int) -> None:
+    def register(self, clients: int) -> None:
         """Give each client its lease, and a key that ends with it."""
 
     @abstractmethod
@@ -148,7 +148,7 @@ class RaftKV(Peer):
     def watch_request(self, prefix: str) -> bytes:
         return f"GET /v1/watch?prefix={prefix} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode()
 
-    def enlist(self, clients: int) -> None:
+    def register(self, clients: int) -> None:
         self._leases: list[str] = []
         for first in range(0, clients, PUTS):
             keys = [f"clients/{number}/up" for number in range(first, min(first + PUTS, clients))]
@@ -172,13 +172,13 @@ class Etcd(Peer):
     def watch_request(self, prefix: str) -> bytes:
         return watch_request(prefix)
 
-    def enlist(self, clients: int) -> None:
-        def enlist(number: int) -> None:
+    def register(self, clients: int) -> None:
+        def register(number: int) -> None:
             self._client.grant(number + 1, TTL_S)
             self._client.put(f"clients/{number}/up", "up", number + 1)
 
         with ThreadPoolExecutor(64) as pool:
-            list(pool.map(enlist, range(clients)))
+            list(pool.map(register, range(clients)))
 
     def keep_alive(self, number: int) -> None:
         self._client.keep_alive(number + 1)
@@ -198,20 +198,20 @@ async def act(peer: Peer, clients: int, seconds: float, every_s: float) -> int:
     return turns
 
 
-async def heard(took_s: asyncio.Queue[float], events: int) -> list[float]:
+async def event_delays(took_s: asyncio.Queue[float], events: int) -> list[float]:
     return [await took_s.get() for _ in range(events)]
 
 
-async def tell_all(peer: Peer, clients: int) -> None:
+async def measure_broadcast(peer: Peer, clients: int) -> None:
     """Measure changes that every client watches."""
     took_s: asyncio.Queue[float] = asyncio.Queue()
     transports = await peer.watch(["news/"] * clients, took_s)
     await peer.idle_cores(1.0)  # the work of opening the watches is over
     last_s, before = [], peer.cpu_s()
-    for _ in range(NEWS):
+    for _ in range(BROADCASTS):
         await asyncio.to_thread(peer.put_time, "news/of")
-        last_s.append(max(await asyncio.wait_for(heard(took_s, clients), NEWS_TIMEOUT_S)))
-    spent_us, worst_s = 1e6 * (peer.cpu_s() - before) / NEWS / clients, statistics.median(last_s)
+        last_s.append(max(await asyncio.wait_for(event_delays(took_s, clients), BROADCAST_TIMEOUT_S)))
+    spent_us, worst_s = 1e6 * (peer.cpu_s() - before) / BROADCASTS / clients, statistics.median(last_s)
     print(f"  a change that all watch: {spent_us:.0f} µs a client, the last hears after {worst_s:.2f} s")
     for transport in transports:
         transport.close()
@@ -227,7 +227,7 @@ async def measure(peer: Peer, clients: int, rounds: int, seconds: float, every_s
     beside = [await peer.put_us(seconds) for _ in range(rounds)]
     before_us, beside_us = statistics.median(alone), statistics.median(beside)
     print(f"  a put of other keys: {before_us:.0f} µs, {beside_us:.0f} beside the watches")
-    await asyncio.to_thread(peer.enlist, clients)
+    await asyncio.to_thread(peer.register, clients)
     idle = await peer.idle_cores(rounds * seconds)
     spent, began = peer.cpu_s(), time.monotonic()
     turns = await act(peer, clients, rounds * seconds, every_s)
@@ -235,7 +235,7 @@ async def measure(peer: Peer, clients: int, rounds: int, seconds: float, every_s
     turn_us = 1e6 * (spent - idle * took) / turns
     print(f"  each writes every {every_s:g} s: {spent / took:.2f} cores ({idle:.2f} idle), {turn_us:.0f} µs a time")
     print(f"  memory: {memory_kib:.0f} KiB a client")
-    delays = statistics.quantiles(await heard(took_s, took_s.qsize()), n=100)
+    delays = statistics.quantiles(await event_delays(took_s, took_s.qsize()), n=100)
     print(f"  from a write to its event: median {1_000 * delays[49]:.1f} ms, 99 % within {1_000 * delays[98]:.1f} ms")
     for transport in transports:
         transport.close()
@@ -274,7 +274,7 @@ def main() -> None:
                 try:
                     if not arguments.only_news:
                         asyncio.run(measure(peer, clients, arguments.rounds, arguments.seconds, arguments.every_s))
-                    asyncio.run(tell_all(peer, clients))
+                    asyncio.run(measure_broadcast(peer, clients))
                 except (OSError, asyncio.TimeoutError) as error:
                     print(f"  broke: {error!r}")
 

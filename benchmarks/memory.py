@@ -32,7 +32,7 @@ CONNECTIONS = 64
 GROWTH_MIB = 16.0
 """Less than this does not count as growth: caches fill up at different times, and the allocator keeps freed
 memory."""
-TELLING = 1_000_000
+WRITES_MIN = 1_000_000
 """Number of writes below which caches may still be filling up."""
 LONG_S = 7 * 86_400
 KINDS = ("node", "engine", "gunicorn", "worker")
@@ -142,7 +142,7 @@ def show(taken: list[Sample]) -> bool:
         grown = end - begin >= GROWTH_MIB
         grew |= grown
         rate = f"{(end - begin) / millions:+.1f}" if millions > 0 else "-"
-        verdict = f"grew by {end - begin:.0f} MiB" if grown else "bounded" if writes >= TELLING else "too few to tell"
+        verdict = f"grew by {end - begin:.0f} MiB" if grown else "bounded" if writes >= WRITES_MIN else "too short"
         table.add_row(name, f"{begin:.1f}", f"{end:.1f}", f"{max(sizes[2]):.1f}", rate, verdict)
     Console(width=110).print(table)
     return grew
@@ -159,16 +159,16 @@ def main() -> int:
     print(this_python(), flush=True)
     need("wrk")
     taken: list[Sample] = []
-    told: Sample | None = None
+    reported: Sample | None = None
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name:
         try:
             with raftkv(Path(name), "lmdb", 3, arguments.engine) as (urls, process):
                 for sample in samples(Path(name), urls, process.pid, arguments):
                     taken.append(sample)
                     tenths = 10 * sample.writes // arguments.writes
-                    if tenths > (0 if told is None else 10 * told.writes // arguments.writes):
-                        print(line(sample, told), flush=True)
-                        told = sample
+                    if tenths > (0 if reported is None else 10 * reported.writes // arguments.writes):
+                        print(line(sample, reported), flush=True)
+                        reported = sample
         except KeyboardInterrupt:
             print("ended early", flush=True)
         finally:

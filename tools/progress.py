@@ -1,7 +1,7 @@
 """Show the progress of something that takes minutes: the time so far, and the current step.
 
     step = ""
-    with waiting("Building it", lambda: step):
+    with show_progress("Building it", lambda: step):
         step = "compiling fmt"
 
 On a terminal this is one line, which is updated and removed at the end; elsewhere it prints a line now and then. Uses
@@ -18,15 +18,15 @@ from contextlib import contextmanager, suppress
 from threading import Event, Thread
 from typing import Final
 
-__all__ = ["in_its_place", "waiting"]
+__all__ = ["over_progress", "show_progress"]
 
-RENEWED_S: Final = 0.5
-SAID_S = 20.0
+REDRAW_INTERVAL_S: Final = 0.5
+LOG_INTERVAL_S = 20.0
 _CLEAR: Final = "\r\033[K"
 
 
 @contextmanager
-def waiting(title: str, doing: Callable[[], str] = str) -> Iterator[None]:
+def show_progress(title: str, doing: Callable[[], str] = str) -> Iterator[None]:
     """Show progress on standard error during the block. `doing` returns the current step, "" if unknown."""
     began, ended = time.monotonic(), Event()
     is_terminal = sys.stderr.isatty()
@@ -35,11 +35,11 @@ def waiting(title: str, doing: Callable[[], str] = str) -> Iterator[None]:
         line = f"==> {title}, {time.monotonic() - began:.0f} s" + (f": {what}" if (what := doing()) else "")
         _print(f"{_CLEAR}{line[: shutil.get_terminal_size().columns - 1]}" if is_terminal else f"{line}\n")
 
-    def go_on() -> None:
-        while not ended.wait(RENEWED_S if is_terminal else SAID_S):
+    def repeat() -> None:
+        while not ended.wait(REDRAW_INTERVAL_S if is_terminal else LOG_INTERVAL_S):
             show()
 
-    thread = Thread(target=go_on)
+    thread = Thread(target=repeat)
     thread.start()
     try:
         yield
@@ -50,7 +50,7 @@ def waiting(title: str, doing: Callable[[], str] = str) -> Iterator[None]:
             _print(_CLEAR)
 
 
-def in_its_place(line: str) -> str:
+def over_progress(line: str) -> str:
     """Return a line in a form that can be printed while progress is shown."""
     return f"{_CLEAR}{line}" if sys.stderr.isatty() and sys.stdout.isatty() else line
 

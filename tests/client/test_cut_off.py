@@ -17,7 +17,7 @@ from plugins.transport_http_falcon.tests.conftest import run_at
 from raftkv_client import AsyncClient, Client
 from raftkv_core.values import LeaderState
 from raftkv_testing.deployment import DEADLINE_S, wait_for
-from tests.integration.real_nodes import PATIENCE_S, Node, Nodes
+from tests.support.nodes import PATIENCE_S, Node, Nodes
 
 pytestmark = pytest.mark.http
 

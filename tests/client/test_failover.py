@@ -11,7 +11,7 @@ import pytest
 
 from raftkv_client import Client
 from raftkv_testing.deployment import wait_for
-from tests.integration.real_nodes import PATIENCE_S, Node, Nodes
+from tests.support.nodes import PATIENCE_S, Node, Nodes
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.pysyncobj]
 

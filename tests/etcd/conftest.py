@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.etcd.outside import python_clients
 from tests.etcd.servers import Node, three_nodes
+from tests.etcd.third_party import python_clients
 
 
 @pytest.fixture(scope="session")

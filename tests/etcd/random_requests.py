@@ -110,8 +110,8 @@ class Requests:
         if depth < 2:
             kinds.append(("request_txn", lambda: self._txn(depth + 1)))
 
-        def branch(most: int) -> list[Any]:
-            return [{name: make()} for name, make in self._random.choices(kinds, k=self._random.randint(0, most))]
+        def branch(size_max: int) -> list[Any]:
+            return [{name: make()} for name, make in self._random.choices(kinds, k=self._random.randint(0, size_max))]
 
         compares = [self._compare() for _ in range(self._random.randrange(3))]
         return {"compare": compares, "success": branch(3), "failure": branch(2)}

@@ -14,8 +14,8 @@ import pytest
 
 from benchmarks.peers import etcd
 from raftkv_testing.deployment import wait_for
-from tests.etcd.outside import ETCDCTL
 from tests.etcd.servers import Gateway, Node, leader_of, text, three_nodes
+from tests.etcd.third_party import ETCDCTL
 from tools.go.programs import build
 
 pytestmark = [

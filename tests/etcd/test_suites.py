@@ -17,8 +17,8 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from raftkv_testing.namespaces import Network
-from tests.etcd.outside import HERE, concurrency_tests
 from tests.etcd.servers import Node
+from tests.etcd.third_party import HERE, concurrency_tests
 
 pytestmark = [pytest.mark.install, pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.timeout(1_200)]
 

@@ -8,9 +8,9 @@ import pytest
 
 from raftkv_testing.deployment import Deployment
 
-pytest.register_assert_rewrite("tests.integration.rude")
+pytest.register_assert_rewrite("tests.integration.bad_clients")
 
-from tests.integration.rude import unharmed  # noqa: E402 - imported late, so that pytest rewrites its assertions
+from tests.integration.bad_clients import unharmed  # noqa: E402 - imported late, so that pytest rewrites its assertions
 
 
 @pytest.fixture(scope="module")

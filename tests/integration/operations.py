@@ -20,11 +20,11 @@ import pytest
 from raftkv_core.registry import Registry
 from raftkv_server.cli.errors import ExitCode
 from raftkv_testing.deployment import wait_for
-from tests.integration.real_nodes import Node, Nodes, raftkv
+from tests.support.nodes import Node, Nodes, raftkv
 
 __all__ = ["Operations"]
 
-AGAIN = (ExitCode.NOT_APPLIED, ExitCode.OUTCOME_UNKNOWN)
+RETRYABLE = (ExitCode.NOT_APPLIED, ExitCode.OUTCOME_UNKNOWN)
 
 
 @pytest.mark.timeout(300)
@@ -49,8 +49,8 @@ class Operations:
             node.configure(nodes.addresses())
         one.start(wait=False)
         two.start(wait=False)
-        one.says("a peer belongs to no cluster")
-        one.says("no cluster is begun before every one of cluster.members answers")
+        one.wait_for_output("a peer belongs to no cluster")
+        one.wait_for_output("no cluster is begun before every one of cluster.members answers")
         three.start(wait=False)
         for node in (one, two, three):
             node.wait_ready()
@@ -73,7 +73,7 @@ class Operations:
         one.log.unlink()
         one.configure(nodes.addresses())
         one.start(wait=False)
-        one.says("node1 is a member with another data directory")
+        one.wait_for_output("node1 is a member with another data directory")
         wait_for(lambda: one.ready_status() == 503, "it serves nothing")
         wait_for(lambda: "members replace node1" in " ".join(one.status()["reasons"]), "the remedy in the status")
         assert one.stop() == 0, one.output()
@@ -118,18 +118,18 @@ class Operations:
         two.configure(join=one.management, more=more)
         three.configure(join=one.management)
         two.start(wait=False)
-        two.says("not let in yet")
+        two.wait_for_output("not let in yet")
         one.start()
         one.put("before", b"1")
-        two.says("this node is a member now")
+        two.wait_for_output("this node is a member now")
         three.start(wait=False)
-        three.says("requires a token")
+        three.wait_for_output("requires a token")
         wait_for(lambda: three.ready_status() == 503, "it serves nothing")
         assert "requires a token" in " ".join(three.status()["reasons"])
         assert three.stop() == 0, three.output()
         three.configure(join=one.management, more=more)
         three.start(wait=False)
-        three.says("this node is a member now")
+        three.wait_for_output("this node is a member now")
         for node in (two, three):
             node.wait_ready()
             assert node.get("before") == b"1"
@@ -168,7 +168,7 @@ class Operations:
         one.put("key", b"value")
         two.configure(join=one.management)
         two.start(wait=False)
-        two.says("the store's history")
+        two.wait_for_output("the store's history")
         for pid in one.pids():
             os.kill(pid, signal.SIGSTOP)
         wait_for(lambda: two.ready_status() and two.status()["applied_index"], "the copy of the store")
@@ -261,14 +261,14 @@ class Operations:
 
         old = left[0]
         old.start(wait=False)
-        old.says("this cluster's history is not")
+        old.wait_for_output("this cluster's history is not")
         gone.put("new", b"3")
         assert set(gone.members()) == {gone.node_id}
         assert old.stop() == 0, old.output()
         (four,) = nodes.make("node4")
         four.configure(join=gone.management)
         four.start(wait=False)
-        four.says("this node is a member now")
+        four.wait_for_output("this node is a member now")
         four.wait_ready()
         assert (four.get("acknowledged"), four.get("new")) == (b"1", b"3")
         assert set(four.members()) == {gone.node_id, "node4"}
@@ -327,7 +327,7 @@ class Operations:
         assert refused_recovery.returncode == 3
         assert "differs from that of a majority" in refused_recovery.stderr
         bad.start(wait=False)
-        bad.says("this node is faulty")
+        bad.wait_for_output("this node is faulty")
         wait_for(lambda: bad.ready_status() == 503, "it is not ready")
         sound.put("later", b"2")
         assert other.get("later") == b"2"
@@ -344,9 +344,9 @@ def change(what: str, node_id: str, url: str) -> None:
         if "members would be reached" in done.stderr:  # a paused member counts as down
             return False
         is_made = ExitCode.OUTCOME_UNKNOWN in codes and "is not a member" in done.stderr
-        assert done.returncode in (0, *AGAIN) or is_made, done
+        assert done.returncode in (0, *RETRYABLE) or is_made, done
         codes.append(done.returncode)
-        return done.returncode not in AGAIN
+        return done.returncode not in RETRYABLE
 
     wait_for(changed, f"{what} {node_id}", 120.0)
 

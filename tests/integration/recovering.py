@@ -21,7 +21,7 @@ from raftkv_testing.consensus.cluster import until
 from raftkv_testing.ports import free_ports
 from raftkv_testing.simulation.context import recorded_logger
 
-__all__ = ["add", "do_recover", "fill", "join", "look", "make_config", "restore_from_solo", "running"]
+__all__ = ["add", "check_node", "do_recover", "fill", "join", "make_config", "restore_from_solo", "running"]
 
 
 def make_config(folder: Path, consensus: str, storage: str = "memory", node_id: str = "node1") -> Config:
@@ -65,7 +65,7 @@ async def fill(config: Config, *, in_order: bool = True) -> dict[str, Any]:
         return dict(await node.store.status())
 
 
-async def look(config: Config) -> dict[str, Any]:
+async def check_node(config: Config) -> dict[str, Any]:
     """Check that the node has all keys and accepts writes, and return the status."""
     async with running(config) as node:
         for number in range(20):

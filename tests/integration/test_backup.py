@@ -12,8 +12,8 @@ import pytest
 
 from raftkv_server.node.storage.backup import read_backup
 from raftkv_testing.deployment import Deployment
-from tests.integration.real_nodes import raftkv
 from tests.support.commands import run_here, said_here
+from tests.support.nodes import raftkv
 
 pytestmark = [pytest.mark.lmdb, pytest.mark.http]
 

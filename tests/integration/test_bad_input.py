@@ -16,7 +16,7 @@ import pytest
 
 from plugins.transport_http_falcon.tests import bad_requests as bad
 from raftkv_testing.deployment import Deployment
-from tests.integration.rude import (
+from tests.integration.bad_clients import (
     HOST,
     JSON,
     KEY_BYTES_MAX,

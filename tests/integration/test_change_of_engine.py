@@ -17,14 +17,14 @@ from raftkv_server.fsm.storage.meta import read_meta, read_state
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.verify import contradictions
 from tests.integration.killing import killed_at
-from tests.integration.real_nodes import PATIENT, Node, Nodes, raftkv
+from tests.support.nodes import PATIENT, Node, Nodes, raftkv
 
 pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.pysyncobj, pytest.mark.sidecar]
 
 KEYS = 60
 SETTINGS = f"[log]\nsegment_bytes = 16777216{PATIENT}"
 """A new log prepares its segments, and each killed `migrate` begins one."""
-STEPS_MOST = 120
+STEPS_MAX = 120
 """Upper bound on the steps of one `migrate`. The test ends earlier, once a run completes without a kill."""
 SKIPPED = 1 if os.environ.get("KILL_AT_EVERY_STEP") else 4
 """Steps from one kill to the next. tests/server/node/test_migration.py interrupts every step, in one process."""
@@ -111,7 +111,7 @@ def migrate(node: Node, to: str, digest: str, steps: range) -> int:
             break
         kills += 1
     else:
-        raise AssertionError(f"more than {STEPS_MOST} steps")
+        raise AssertionError(f"more than {STEPS_MAX} steps")
     again = raftkv(*words)
     assert (again.returncode, "nothing to do" in again.stdout) == (0, True), again
     return kills
@@ -130,7 +130,7 @@ def change_engine(made: list[Node], to: str) -> dict[str, Any]:
     wrong = raftkv("migrate", "--config", made[0].config, "--to", to, "--yes", "--digest", "0" * 16)
     assert (wrong.returncode, before["digest"] in wrong.stderr) == (2, True), wrong.stderr
     kills = [
-        migrate(node, to, before["digest"], range(1 + SKIPPED * at, STEPS_MOST, SKIPPED * len(made)))
+        migrate(node, to, before["digest"], range(1 + SKIPPED * at, STEPS_MAX, SKIPPED * len(made)))
         for at, node in enumerate(made)
     ]
     assert min(kills) >= 1, kills
@@ -171,7 +171,7 @@ def joins(newcomer: Node, made: list[Node], before: dict[str, Any], round_: str)
     newcomer.engine = made[0].engine
     newcomer.configure(join=made[1].management, more=SETTINGS)
     newcomer.start(wait=False)
-    newcomer.says("this node is a member now")
+    newcomer.wait_for_output("this node is a member now")
     newcomer.wait_ready()
     assert newcomer.get(f"{round_}1") == b"41"
     figures = newcomer.status()["figures"]["consensus"]
@@ -258,7 +258,7 @@ def test_a_node_that_was_left_behind(tmp_path: Path, engine: str) -> None:
             node.start(wait=False)
         for node in (one, two):
             node.wait_ready()
-        late.says("this cluster's history is not")
+        late.wait_for_output("this cluster's history is not")
         wait_for(lambda: late.ready_status() == 503, "it serves what it can alone")
         one.put("key", b"after")
         assert late.request("GET", "/v1/kv/key?level=stale").body == b"before"

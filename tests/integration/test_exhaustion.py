@@ -12,7 +12,7 @@ from functools import cache
 import pytest
 
 from raftkv_testing.deployment import Deployment, wait_for
-from tests.integration.rude import (
+from tests.integration.bad_clients import (
     HOST,
     VALUE_BYTES_MAX,
     assert_refused,

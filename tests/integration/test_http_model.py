@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 
 from raftkv_testing.deployment import wait_for
 from tests.integration.http_model import ROUTES, Answer, Api, Request
-from tests.integration.real_nodes import PATIENT, Node, Nodes
 from tests.server.fsm.strategies import examples, weighted
+from tests.support.nodes import PATIENT, Node, Nodes
 
 pytestmark = [pytest.mark.lmdb, pytest.mark.http, pytest.mark.pysyncobj]
 

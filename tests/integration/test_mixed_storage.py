@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from raftkv_testing.deployment import wait_for
-from tests.integration.real_nodes import PATIENCE_S, PATIENT, Node, Nodes
-from tests.robustness.examine import rows
+from tests.robustness.invariants import rows
 from tests.robustness.load import Ledger, Load
+from tests.support.nodes import PATIENCE_S, PATIENT, Node, Nodes
 
 pytestmark = [
     *(pytest.mark.lmdb, pytest.mark.http, pytest.mark.pysyncobj, pytest.mark.sidecar, pytest.mark.sqlite),

@@ -13,7 +13,7 @@ from raftkv_core.testing.deployment import DEADLINE_S
 
 from tests.released.archives import unpack
 from tests.released.release import ADMIN, EVERYTHING, Node, answers, for_gateway, within
-from tests.robustness.examine import unsound
+from tests.robustness.invariants import unsound
 from tests.support.commands import said_here
 
 pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb]

@@ -28,9 +28,9 @@ from raftkv_testing.mounts import Image, Mounts
 from raftkv_testing.namespaces import Network
 from raftkv_testing.ports import free_ports
 from tests.robustness.client import ADMIN_TOKEN, AS_ADMIN
-from tests.robustness.examine import rivals, rows, unsound
+from tests.robustness.invariants import duplicate_leaders, rows, unsound
 
-__all__ = ["AUDITED", "NAMES", "Cluster", "Node", "last_words"]
+__all__ = ["AUDITED", "NAMES", "Cluster", "Node", "output_tail"]
 
 NAMES = ("node1", "node2", "node3")
 CLUSTER_ID = "c1" * 16
@@ -78,7 +78,7 @@ class Node(Deployment):
         return answer.status, answer.json()
 
 
-def last_words(node: Deployment) -> str:
+def output_tail(node: Deployment) -> str:
     """Return the last lines of the node's output."""
     return "\n".join([f"the last lines of {node.node_id}:", *node.output().splitlines()[-LAST_LINES:]])
 
@@ -270,9 +270,9 @@ class Cluster:
 
     # ---------------------------------------------------------------- agreement
 
-    def rivals(self) -> list[str]:
+    def duplicate_leaders(self) -> list[str]:
         """Describe each term that had two leaders since the first start, counting nodes that are gone."""
-        return rivals(log.read_text(errors="replace") for log in self._folder.glob("*/output.log"))
+        return duplicate_leaders(log.read_text(errors="replace") for log in self._folder.glob("*/output.log"))
 
     def differences(self, patience_s: float = PATIENCE_S) -> list[str]:
         """Describe each difference between the nodes, and each inconsistency within one. Writes must have stopped."""

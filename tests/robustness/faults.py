@@ -23,7 +23,7 @@ from typing import Final
 from raftkv_core._util.files import sync
 from raftkv_testing.deployment import Deployment, Who, wait_for
 from raftkv_testing.namespaces import Host, Network
-from tests.robustness.cluster import PATIENCE_S, Cluster, last_words
+from tests.robustness.cluster import PATIENCE_S, Cluster, output_tail
 from tests.robustness.heavy import HEAVY
 from tests.robustness.workload import Workload
 
@@ -174,7 +174,7 @@ def _restart_one_by_one(run: Run) -> None:
         led = node is run.cluster.leader()
         if node.stop():  # a stalled disk, which must not lose data
             run.faults["a stop that had to be cut short"] += 1
-            run.notes.append(last_words(node))
+            run.notes.append(output_tail(node))
         node.start(wait=False)
         run.recover()
         pause = run.workload.history.longest_pause_s(began, time.monotonic_ns())

@@ -44,7 +44,7 @@ WORK_S = 0.2
 PACE_S = 0.3
 """Time between two rounds of pausing and killing clients."""
 LOCK, COUNTER, BOTH = "/v1/locks/job", "lock-count", "lock"
-ADDITIONS_MOST = 1_000_000
+ADDITIONS_MAX = 1_000_000
 """Additions per process, so that each process adds its own range of numbers."""
 
 
@@ -78,11 +78,11 @@ def broken(lines: Iterable[Mapping[str, Any]], changes: Iterable[Mapping[str, An
         if begin_s < end_s:
             found.append(f"the lock had two holders for {end_s - begin_s:.3f} s, by the tokens {token} and {later}")
     total, counted, created, revisions = 0, Counter[int](), set(), []
-    untold: list[int] = []
+    unreported: list[int] = []
     """The amount added in each gap."""
     for change in changes:
         if "skipped" in change:
-            untold.append(int(change["value"]) - total)
+            unreported.append(int(change["value"]) - total)
             total = int(change["value"])
             continue
         revisions.append(change["revision"])
@@ -93,19 +93,19 @@ def broken(lines: Iterable[Mapping[str, Any]], changes: Iterable[Mapping[str, An
             created.add(change["revision"])
     if revisions != sorted(set(revisions)):
         found.append("a change was told twice, or too late")
-    if not untold and (missing := held.keys() - created):
+    if not unreported and (missing := held.keys() - created):
         found.append(f"nobody was told of the claims at {sorted(missing)[:5]}")
     for number in additions.keys() | counted.keys():
         known, times = additions.get(number, False), counted[number]
-        if times not in ((0, 1) if known is None or (untold and known) else (known,)):
+        if times not in ((0, 1) if known is None or (unreported and known) else (known,)):
             said = {True: "acknowledged", False: "not applied", None: "of unknown outcome"}[known]
             found.append(f"the addition of {number}, {said}, was counted {times} times")
-    if untold:
+    if unreported:
         unseen = [(known, number) for number, known in additions.items() if not counted[number]]
-        least = sum(number for known, number in unseen if known)
-        most = least + sum(number for known, number in unseen if known is None)
-        if not least <= sum(untold) <= most:
-            found.append(f"additions that nobody was told of came to {sum(untold)}, not to {least} up to {most}")
+        total_min = sum(number for known, number in unseen if known)
+        total_max = total_min + sum(number for known, number in unseen if known is None)
+        if not total_min <= sum(unreported) <= total_max:
+            found.append(f"unreported additions came to {sum(unreported)}, not {total_min} to {total_max}")
     return found
 
 
@@ -134,14 +134,14 @@ class Shared:
         with self._lines.open("ab", buffering=0) as file:
             file.write(json.dumps(line).encode() + b"\n")
 
-    def write(self, token: int, looked_s: float, until_s: float) -> None:
+    def write(self, token: int, checked_s: float, until_s: float) -> None:
         """Write to the protected resource, which refuses a lower token than it has seen."""
         with self._fence.open("r+b", buffering=0) as fence:
             fcntl.flock(fence, fcntl.LOCK_EX)
             taken = token >= int(fence.read())
             if taken:
                 os.pwrite(fence.fileno(), b"%020d" % token, 0)
-            self.add(token=token, looked=looked_s, until=until_s, at=_now(), taken=taken)
+            self.add(token=token, looked=checked_s, until=until_s, at=_now(), taken=taken)
 
 
 # -------------------------------------------------------------------- one client
@@ -164,12 +164,12 @@ class Client:
     def __init__(self, shared: Shared, number: int) -> None:
         self._shared = shared
         self._choice = random.Random(number)
-        self._numbers = itertools.count(number * ADDITIONS_MOST + 1)
+        self._numbers = itertools.count(number * ADDITIONS_MAX + 1)
         self._nodes: dict[str, Any] = {}
-        self._look_where()
+        self._find_nodes()
         self._session = Session(self._nodes, self._choice, Counter())
 
-    def _look_where(self) -> None:
+    def _find_nodes(self) -> None:
         """Reload the nodes' addresses, because a member may have been replaced."""
         self._nodes.update(
             {name: Place(*place) for name, place in json.loads(self._shared.nodes.read_text()).items()}
@@ -179,7 +179,7 @@ class Client:
         """Run until this process is killed or its parent ends."""
         parent = os.getppid()
         while os.getppid() == parent:
-            self._look_where()
+            self._find_nodes()
             with suppress(NotSent, Lost):
                 await self._hold()
             await self._count()
@@ -196,12 +196,12 @@ class Client:
             with suppress(NotSent, Lost):
                 if await self._ask("POST", f"/v1/leases/{lease}?timeout_s={WAIT_S}"):
                     until_s = sent_s + TTL_S
-            looked_s = _now()
-            if looked_s >= until_s:
+            checked_s = _now()
+            if checked_s >= until_s:
                 return
             await asyncio.sleep(self._choice.uniform(0, WORK_S))
-            self._shared.write(token, looked_s, until_s)
-        self._shared.write(token, looked_s, min(until_s, _now()))  # the holder gives the lock up from here on
+            self._shared.write(token, checked_s, until_s)
+        self._shared.write(token, checked_s, min(until_s, _now()))  # the holder gives the lock up from here on
         await self._ask("DELETE", f"{LOCK}?lease={lease}")
 
     async def _count(self) -> None:
@@ -244,7 +244,7 @@ class Holders:
 
     def __enter__(self) -> Holders:
         self._shared.begin()
-        self._say_where()
+        self._publish_nodes()
         self._clients = [self._start() for _ in range(CLIENTS)]
         self._thread.start()
         return self
@@ -338,7 +338,7 @@ class Holders:
 
     def _disturb(self) -> None:
         """Pause, resume, or kill and replace clients at random."""
-        self._say_where()
+        self._publish_nodes()
         for place, client in enumerate(self._clients):
             assert client.poll() is None, (self._folder / "output.log").read_text()
             what = self._choice.random()
@@ -361,7 +361,7 @@ class Holders:
             client.kill()
             client.wait()
 
-    def _say_where(self) -> None:
+    def _publish_nodes(self) -> None:
         """Write the nodes' addresses to their file atomically."""
         places = {name: (node.port, node.netns and str(node.netns)) for name, node in self._nodes.items()}
         written = self._shared.nodes.with_suffix(".new")

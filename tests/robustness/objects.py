@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 from tests.robustness.client import Changed, Client, NotApplied, Row
 from tests.robustness.history import History, called
 
-__all__ = ["KINDS", "Thing"]
+__all__ = ["KINDS", "SharedObject"]
 
 ACCOUNTS = 4
 OPENING = 100
@@ -24,7 +24,7 @@ ABSENT = Row("", 0)
 _numbers = itertools.count(1)
 
 
-class Thing(ABC):
+class SharedObject(ABC):
     """One object. `steps` and `opened` decide when it is replaced, which keeps each key's history short."""
 
     model: ClassVar[str]
@@ -78,7 +78,7 @@ class Thing(ABC):
         return changed if ok else None
 
 
-class Register(Thing):
+class Register(SharedObject):
     """A key that is set, removed, and compared and set by its revision."""
 
     model = "register"
@@ -141,7 +141,7 @@ class List(Register):
         return self.acknowledged - set(self._read_last.split(","))
 
 
-class Set(Thing):
+class Set(SharedObject):
     """Keys below a prefix, read as one range."""
 
     model = "set"
@@ -165,7 +165,7 @@ class Set(Thing):
         return self.acknowledged - set(self._read_last)
 
 
-class Bank(Thing):
+class Bank(SharedObject):
     """Accounts below a prefix; each transfer is one transaction over two of them."""
 
     model = "bank"
@@ -213,4 +213,4 @@ class Bank(Thing):
         await self._write(session, client, "transfer", puts, unchanged, **values)
 
 
-KINDS: tuple[type[Thing], ...] = (Register, List, Set, Bank)
+KINDS: tuple[type[SharedObject], ...] = (Register, List, Set, Bank)

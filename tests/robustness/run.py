@@ -64,7 +64,7 @@ class Outcome:
     etcd_faults: list[str] | None
     """Faults of watches, and kinds of work that etcd's client never did."""
     differences: list[str] | None
-    rivals: list[str]
+    duplicate_leaders: list[str]
     verdict: Verdict
     held: Counter[str]
     """Counts of the lock holders' outcomes."""
@@ -94,7 +94,7 @@ class Outcome:
             *(self.breaches or ()),
             *(self.etcd_faults or ()),
             *(self.differences or ()),
-            *self.rivals,
+            *self.duplicate_leaders,
             *(() if self.turns is None else stalls(self.turns)),
             *verdict,
         ]
@@ -117,7 +117,7 @@ class Outcome:
             f"compactions: {_counted(self.compactions) or 'none'}; faults of watches: {_found(self.etcd_faults)}",
             *(f"long turn of an event loop: {turn}" for turn in (self.turns or [])[:TURNS_SHOWN] if turn.seconds),
             f"differences between the nodes: {_found(self.differences)}",
-            f"terms with two leaders: {_found(self.rivals)}",
+            f"terms with two leaders: {_found(self.duplicate_leaders)}",
             f"verdict: {verdict} ({verdict.keys} keys, at most {verdict.longest} operations each)",
             *self.notes,
             *self.broken_off,
@@ -208,7 +208,7 @@ def run(
             compactions=workload.compactions,
             turns=longest_turns(turns_file) if heavy else None,
             differences=differences,
-            rivals=cluster.rivals(),
+            duplicate_leaders=cluster.duplicate_leaders(),
             verdict=check(history.path, drawing=folder / "not-linearizable.html"),
             held=holders.happened if holders else Counter(),
             written=writers.happened if writers else Counter(),

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from tests.robustness.checker import Verdict, check
-from tests.robustness.examine import rivals
 from tests.robustness.history import Change, called
+from tests.robustness.invariants import duplicate_leaders
 from tests.robustness.run import slow_restarts
 from tests.robustness.stalls import PROCESSES, Turn, stalls
-from tests.robustness.watchers import differences, flaws, needless
+from tests.robustness.watchers import differences, event_faults, needless_compactions
 from tests.robustness.watching import Event, Gap
 
 Operation = dict[str, Any]
@@ -152,11 +152,11 @@ def test_two_leaders_of_a_term_are_noticed() -> None:
 
     first = log("node1", "role=leader term=2 leader=node1", "role=follower term=3 leader=node2")
     second = log("node2", "role=leader term=3 leader=node2")
-    assert rivals([first, second]) == []
-    assert rivals([first, second, log("node1", "role=leader term=3 leader=node1")]) == [
+    assert duplicate_leaders([first, second]) == []
+    assert duplicate_leaders([first, second, log("node1", "role=leader term=3 leader=node1")]) == [
         "term 3 was led by node1 and by node2"
     ]
-    assert rivals([log("node1", "role=follower term=2 leader=None")])
+    assert duplicate_leaders([log("node1", "role=follower term=2 leader=None")])
 
 
 EVENTS = [Event(2, "a", 7, 1), Event(3, "a", 8, 2), Event(3, "b", 9, 0), Event(4, "a", None, 3), Event(5, "b", 6, 3)]
@@ -179,7 +179,7 @@ EVENTS = [Event(2, "a", 7, 1), Event(3, "a", 8, 2), Event(3, "b", 9, 0), Event(4
 def test_events_must_be_complete_and_in_order(order: str, acknowledged: list[Change], flaw: str | None) -> None:
     """A gap, a repeat or a swap is found, also within a revision, and so is an acknowledged change without event."""
     events = [EVENTS[int(place)] for place in order]
-    found = "; ".join(flaws(events, acknowledged, 5))
+    found = "; ".join(event_faults(events, acknowledged, 5))
     assert flaw in found if flaw else not found
     assert bool([*differences(events, EVENTS)]) == (events != EVENTS)
 
@@ -187,16 +187,16 @@ def test_events_must_be_complete_and_in_order(order: str, acknowledged: list[Cha
 def test_only_unchecked_revisions_may_be_missing() -> None:
     """Events and acknowledged changes after them count again."""
     events = [EVENTS[0], *EVENTS[3:]]
-    assert [*flaws(events, [Change(3, "b", 9)], 6, {3, 6})] == []
-    assert [*flaws([EVENTS[0], EVENTS[4]], [], 5, {3})] == ["revision 5 follows 2"]
-    assert len([*flaws([*events, EVENTS[4]], [Change(4, "b", 9)], 5, {3})]) == 2
+    assert [*event_faults(events, [Change(3, "b", 9)], 6, {3, 6})] == []
+    assert [*event_faults([EVENTS[0], EVENTS[4]], [], 5, {3})] == ["revision 5 follows 2"]
+    assert len([*event_faults([*events, EVENTS[4]], [Change(4, "b", 9)], 5, {3})]) == 2
 
 
 def test_only_a_compacted_revision_may_lack_previous_records() -> None:
     """A watch from exactly that revision cannot get them."""
     events = [*EVENTS[:3], EVENTS[3]._replace(previous=0), EVENTS[4]]
-    assert [*flaws(events, [], 5, compacted={4})] == []
-    assert len([*flaws(events, [], 5, compacted={3})]) == 1
+    assert [*event_faults(events, [], 5, compacted={4})] == []
+    assert len([*event_faults(events, [], 5, compacted={3})]) == 1
 
 
 @pytest.mark.parametrize(
@@ -211,7 +211,7 @@ def test_only_a_compacted_revision_may_lack_previous_records() -> None:
 )
 def test_compacted_needs_a_reason(gap: Gap, flaw: str | None) -> None:
     """The reason is a compaction that did not wait, and for a running watch also a change that it misses."""
-    found = "; ".join(needless([gap], newest={9}, changed={6}))
+    found = "; ".join(needless_compactions([gap], newest={9}, changed={6}))
     assert flaw in found if flaw else not found
 
 

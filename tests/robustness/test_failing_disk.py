@@ -13,7 +13,7 @@ import pytest
 
 from raftkv_testing.deployment import Deployment, wait_for
 from raftkv_testing.mounts import Mounts
-from tests.robustness.examine import rows, unsound
+from tests.robustness.invariants import rows, unsound
 from tests.robustness.load import Load
 
 pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http]

@@ -14,7 +14,7 @@ import pytest
 
 from raftkv_testing.deployment import Answer, Deployment, wait_for
 from raftkv_testing.mounts import Image, Mounts
-from tests.robustness.examine import rows, unsound
+from tests.robustness.invariants import rows, unsound
 
 pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http, pytest.mark.timeout(300)]
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftkv_testing.deployment import Deployment, wait_for
-from tests.robustness.examine import rows, unsound
+from tests.robustness.invariants import rows, unsound
 from tests.robustness.load import Load
 
 pytestmark = [pytest.mark.long, pytest.mark.lmdb, pytest.mark.http]

@@ -18,7 +18,7 @@ import pytest
 from raftkv_testing.deployment import DEADLINE_S, Deployment
 from raftkv_testing.mounts import Image, Mounts
 from tests.integration.killing import killed_at
-from tests.robustness.examine import raftkv, rows, unsound
+from tests.robustness.invariants import raftkv, rows, unsound
 from tests.robustness.load import Ledger, Load
 
 pytestmark = [
@@ -30,7 +30,7 @@ pytestmark = [
 ]
 
 ROUNDS = int(os.environ.get("FAULT_ROUNDS", "1"))
-STEPS_MOST = 200
+STEPS_MAX = 200
 """Upper bound on the steps of one `migrate`. The test ends earlier, once a run completes uninterrupted."""
 IMAGE_BYTES = 256 << 20
 """The image is sparse: only written blocks take space."""
@@ -173,7 +173,7 @@ def test_power_loss_amid_a_change_of_engine(tmp_path: Path, mounts: Mounts) -> N
         assert node.stop() == 0
     cut_short = 0
     words = ("migrate", "--config", node.config, "--to", "pysyncobj", "--yes")
-    for step in range(1, STEPS_MOST, 1 if ROUNDS > 1 else 6):
+    for step in range(1, STEPS_MAX, 1 if ROUNDS > 1 else 6):
         done = killed_at(step, image.path / "data", *words, enter=node.enter)
         image.lose_power()
         image.unmount()
@@ -183,7 +183,7 @@ def test_power_loss_amid_a_change_of_engine(tmp_path: Path, mounts: Mounts) -> N
             break
         cut_short += 1
     else:
-        raise AssertionError(f"more than {STEPS_MOST} steps")
+        raise AssertionError(f"more than {STEPS_MAX} steps")
     assert cut_short > 3
     node.config.write_text(node.config.read_text().replace('use = "solo"', 'use = "pysyncobj"'))
     with node.started():

@@ -28,11 +28,11 @@ from tests.robustness.cluster import Node
 from tests.robustness.history import Change
 from tests.robustness.watching import FIRST, QUIET, EtcdWatcher, Event, Gap, Plan, PythonWatcher, Watcher
 
-__all__ = ["Watchers", "differences", "flaws", "needless"]
+__all__ = ["Watchers", "differences", "event_faults", "needless_compactions"]
 
 SHOWN = 3
 """Faults that are reported for each watcher."""
-LOOK_S = 0.25
+POLL_INTERVAL_S = 0.25
 LATE_S = 5.0
 """Time after the deadline at which a thread that still waits for a node is left behind."""
 PLANS = {
@@ -107,7 +107,7 @@ class Watchers:
             while not done.done():
                 if self._deadline is not None and time.monotonic() > self._deadline + LATE_S:
                     return
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
         except asyncio.CancelledError:  # another client has failed
             self.stop_at(0, 0)
             raise
@@ -127,11 +127,11 @@ class Watchers:
                 wrong = iter([f"stopped at revision {watcher.reached} of {self._last}"])
             elif watcher is everything:
                 events = self._events(watcher, unchecked)
-                wrong = flaws(events, acknowledged, self._last, unchecked, self.compacted)
+                wrong = event_faults(events, acknowledged, self._last, unchecked, self.compacted)
             else:
                 expected = (each for each in self._events(everything, unchecked) if each.key.startswith(prefix))
                 wrong = differences(self._events(watcher, unchecked), expected)
-            for some in (watcher.faults, needless(gaps, self.newest, changed | unknown), wrong):
+            for some in (watcher.faults, needless_compactions(gaps, self.newest, changed | unknown), wrong):
                 found += [f"watcher {name}: {each}" for each in itertools.islice(some, SHOWN)]
         return found
 
@@ -151,7 +151,7 @@ def _run_into(done: Future[None], work: Callable[[], None]) -> None:
         done.set_exception(error)
 
 
-def needless(gaps: Iterable[Gap], newest: Container[int], changed: Container[int]) -> Iterator[str]:
+def needless_compactions(gaps: Iterable[Gap], newest: Container[int], changed: Container[int]) -> Iterator[str]:
     """Describe each `compacted` without a reason. `newest`: the compactions that did not wait for the watchers.
     `changed`: the revisions that changed the watched keys, or may have."""
     for compacted, revisions, was_running in gaps:
@@ -162,7 +162,7 @@ def needless(gaps: Iterable[Gap], newest: Container[int], changed: Container[int
             yield f"{told}, although it missed nothing"
 
 
-def flaws(
+def event_faults(
     events: Iterable[Event],
     acknowledged: Iterable[Change],
     last: int,

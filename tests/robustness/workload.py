@@ -28,7 +28,7 @@ from tests.robustness.cluster import Node
 from tests.robustness.compactor import compacting
 from tests.robustness.etcd_client import RELAY, EtcdSession, relay
 from tests.robustness.history import History
-from tests.robustness.objects import KINDS, Thing
+from tests.robustness.objects import KINDS, SharedObject
 from tests.robustness.watchers import Watchers
 from tools.go.programs import build
 
@@ -73,7 +73,7 @@ class Workload:
         self._nodes = nodes
         self._seed = seed
         self._levels = levels
-        self._things: dict[type[Thing], list[Thing]] = {kind: [] for kind in KINDS}
+        self._objects: dict[type[SharedObject], list[SharedObject]] = {kind: [] for kind in KINDS}
         self._stopping = False
         self._lost: list[str] | None = None
         self._patience_s = FINAL_S
@@ -217,9 +217,9 @@ class Workload:
                 await thing.step(session, number, choice, level)
             await asyncio.sleep(choice.uniform(0, 2 * THINK_S))
 
-    def _current(self, kind: type[Thing]) -> Thing:
+    def _current(self, kind: type[SharedObject]) -> SharedObject:
         """Return the object of this kind that all clients work on. Start a new one when its history is too long."""
-        made = self._things[kind]
+        made = self._objects[kind]
         if not made or made[-1].steps >= kind.steps_max or made[-1].opened >= OPEN_MAX:
             made.append(kind(f"{kind.model}{len(made) + 1}", self.history))
         return made[-1]
@@ -227,7 +227,7 @@ class Workload:
     async def _last_reads(self, session: Session, number: int) -> list[str]:
         """Read every object at any node, and describe the lost values."""
         found = []
-        for thing in (thing for made in self._things.values() for thing in made):
+        for thing in (thing for made in self._objects.values() for thing in made):
             await self._patiently(partial(thing.read, session, number, "linearizable"))
             if lost := thing.lost():
                 found.append(f"{thing.key}: acknowledged and not there: {sorted(lost)[:5]}")

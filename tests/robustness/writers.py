@@ -48,7 +48,7 @@ class Program:
         add_new_members(self.db, self._nodes)
         if self._choice.random() < 0.3:
             with suppress(ClientError):
-                self.look(self._choice.choice(TIMEOUTS_S))
+                self.check(self._choice.choice(TIMEOUTS_S))
             return
         self._sent += 1
         try:
@@ -61,7 +61,7 @@ class Program:
             self._happened["write acknowledged"] += 1
             self._newest = self._sent
 
-    def look(self, timeout: float) -> None:
+    def check(self, timeout: float) -> None:
         """Read the key, and record it if an older value has returned. Raises ClientError."""
         entry = self.db.get(self._key, timeout=timeout)
         seen = int(entry.text) if entry else 0
@@ -96,7 +96,7 @@ class Writers:
         """Stop, read once more, and describe the older values that returned. The nodes must be serving."""
         self._stop()
         for program in self._programs:
-            program.look(patience_s)
+            program.check(patience_s)
         if self._failures:
             raise AssertionError("a program met what it did not expect") from self._failures[0]
         return [sentence for program in self._programs for sentence in program.returned]

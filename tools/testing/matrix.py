@@ -32,7 +32,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import FrameType
 
-from tools.progress import in_its_place, waiting
+from tools.progress import over_progress, show_progress
 from tools.testing.interpreters import SUPPORTED, Interpreter, dotted, find_interpreters
 from tools.testing.matrix_report import Result, print_summary, read_result, summary_faults
 
@@ -140,7 +140,7 @@ def installer_options() -> list[str]:
     if probe.returncode == 0:
         return []
     why = "uv reaches no package index with this machine's settings; installing with pip, which takes longer"
-    print(in_its_place(why), flush=True)
+    print(over_progress(why), flush=True)
     return ["--runner", "virtualenv"]
 
 
@@ -160,7 +160,7 @@ def make_environments(tox: Tox, environments: Sequence[str]) -> None:
             stamp.write_text(digest)
 
 
-def has_company(environment: str) -> bool:
+def runs_in_parallel(environment: str) -> bool:
     """Whether an environment runs beside another one: the checks, `mid` with its single test, and the whole gate."""
     return environment in CHECKS or environment.partition("-")[2] in GATE
 
@@ -173,12 +173,12 @@ def run_two_at_a_time(tox: Tox, environments: Sequence[str]) -> list[Result]:
         log = running[environment] = REPORTS / f"{environment}.log"
         result = tox.run(environment, log)
         del running[environment]
-        print(in_its_place(f"    {environment}: {result.word} ({result.seconds:.0f} s)"), flush=True)
+        print(over_progress(f"    {environment}: {result.word} ({result.seconds:.0f} s)"), flush=True)
         if not result.ok:
             print(log.read_text(errors="replace"), flush=True)
         return result
 
-    with waiting("running", lambda: how_far(dict(running))), ThreadPoolExecutor(2) as pool:
+    with show_progress("running", lambda: describe_progress(dict(running))), ThreadPoolExecutor(2) as pool:
         try:
             return list(pool.map(check, environments))
         except KeyboardInterrupt:
@@ -186,7 +186,7 @@ def run_two_at_a_time(tox: Tox, environments: Sequence[str]) -> list[Result]:
             raise
 
 
-def how_far(running: Mapping[str, Path]) -> str:
+def describe_progress(running: Mapping[str, Path]) -> str:
     """Describe the progress, from pytest's percentages in the logs."""
     shown = []
     for environment, log in running.items():
@@ -216,12 +216,12 @@ def main() -> int:
     print(f"Environments: {' '.join(environments)}", flush=True)
 
     REPORTS.mkdir(parents=True, exist_ok=True)
-    with waiting("making environments"):
+    with show_progress("making environments"):
         tox = Tox(used, installer_options())
         make_environments(tox, environments)
 
     results = []
-    together = [name for name in environments if has_company(name)]
+    together = [name for name in environments if runs_in_parallel(name)]
     if together:
         print(f"==> {', '.join(together)}", flush=True)
         results += run_two_at_a_time(tox, together)

@@ -18,7 +18,7 @@ from raftkv_server.cli.offline.recovery import Survivor, recover
 from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_testing.simulation.context import recorded_logger
-from tests.integration.recovering import do_recover, fill, join, look, make_config, restore_from_solo, running
+from tests.integration.recovering import check_node, do_recover, fill, join, make_config, restore_from_solo, running
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -36,7 +36,7 @@ def test_the_data_goes_on_in_a_new_history(tmp_path: Path, storage: str) -> None
         assert made is not None
         assert asked[0].history_id in histories
         assert (made.keys, made.applied) == (before["figures"]["state"]["keys"], made.last.index)
-        after = asyncio.run(look(config))
+        after = asyncio.run(check_node(config))
         assert after["compacted_revision"] > before["revision"]
         assert after["cluster_id"] == before["cluster_id"]
         assert [each["node_id"] for each in after["members"]] == ["node1"]
@@ -74,7 +74,7 @@ def test_a_crash_leaves_what_can_be_finished(
     asked: list[Survivor] = []
     assert do_recover(config, asked) is None
     assert asked == []
-    assert asyncio.run(look(config))["revision"] > REVISIONS_SKIPPED
+    assert asyncio.run(check_node(config))["revision"] > REVISIONS_SKIPPED
 
 
 def test_a_refusal_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,7 +96,7 @@ def test_a_refusal_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
     with pytest.raises(ConfigError, match="no"):
         recover(config, Registry.discover(), recorded_logger([]), refuse)
-    assert asyncio.run(look(config))["history_id"] == before["history_id"]
+    assert asyncio.run(check_node(config))["history_id"] == before["history_id"]
 
 
 def test_what_cannot_be_recovered(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_ports
 from tests.integration.operations import Operations
-from tests.integration.real_nodes import Nodes
+from tests.support.nodes import Nodes
 
 DAY_S = 86_400
 AUTHORITY = """
@@ -80,13 +80,13 @@ class TestOperations(Operations):
             node.start(wait=False)
         for node in cluster:
             node.wait_ready()
-            node.says("expires soon")
+            node.wait_for_output("expires soon")
         metrics = two.request("GET", "/metrics").body.decode()
         left_s = metrics.partition("\nraftkv_node_figures_consensus_certificate_left_seconds ")[2].split()[0]
         assert 2 * DAY_S < float(left_s) <= 3 * DAY_S
 
         issue(tmp_path, -1)
-        one.says("has expired")
+        one.wait_for_output("has expired")
         assert three.stop() == 0, three.output()
         three.start(wait=False)
         wait_for(three.ready_status, "its listener")

@@ -15,7 +15,7 @@ from raftkv_core.errors import DataDirectoryError
 from raftkv_core.interfaces.consensus import Entry, Position, SurvivingLog
 from raftkv_server.cli.offline.recovery import Survivor
 from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED
-from tests.integration.recovering import do_recover, fill, join, look, make_config, restore_from_solo
+from tests.integration.recovering import check_node, do_recover, fill, join, make_config, restore_from_solo
 
 
 def test_the_log_is_applied_and_a_new_history_begun(tmp_path: Path) -> None:
@@ -27,7 +27,7 @@ def test_the_log_is_applied_and_a_new_history_begun(tmp_path: Path) -> None:
     assert made is not None
     assert asked[0].applied == 0 < asked[0].last.index
     assert (made.applied, made.keys) == (made.last.index, 20)
-    after = asyncio.run(look(config))
+    after = asyncio.run(check_node(config))
     assert after["revision"] > before["revision"] + REVISIONS_SKIPPED
     assert after["cluster_id"] == before["cluster_id"]
     assert after["history_id"] != before["history_id"]
@@ -49,7 +49,7 @@ def test_a_crash_leaves_what_can_be_finished(tmp_path: Path, monkeypatch: pytest
     asked: list[Survivor] = []
     assert do_recover(config, asked) is None
     assert asked == []
-    assert asyncio.run(look(config))["revision"] > REVISIONS_SKIPPED
+    assert asyncio.run(check_node(config))["revision"] > REVISIONS_SKIPPED
 
 
 def test_a_log_that_does_not_reach_down_to_the_store_is_refused(
@@ -73,7 +73,7 @@ def test_a_log_that_does_not_reach_down_to_the_store_is_refused(
         patch.setattr(SidecarConsensus, "surviving_log", later)
         with pytest.raises(DataDirectoryError, match="an older copy than the log, so recover another node"):
             do_recover(config, [])
-    asyncio.run(look(config))
+    asyncio.run(check_node(config))
 
 
 def test_an_empty_directory_is_refused(tmp_path: Path) -> None:

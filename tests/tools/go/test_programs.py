@@ -65,7 +65,7 @@ def test_built_once_for_each_state(program: GoProgram) -> None:
 @pytest.mark.needs("go")
 def test_the_newest_few_are_kept(program: GoProgram, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cache does not grow with each change."""
-    monkeypatch.setattr(go_programs, "KEPT", 2)
+    monkeypatch.setattr(go_programs, "BUILDS_KEPT_MAX", 2)
     made = []
     for number in range(3):
         (program.module / "main.go").write_text(SOURCE % number)
@@ -153,7 +153,7 @@ def test_a_build_shows_how_far_it_is(
     go.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("COLUMNS", "100")
-    monkeypatch.setattr(progress, "SAID_S", 0.02)
+    monkeypatch.setattr(progress, "LOG_INTERVAL_S", 0.02)
     monkeypatch.setattr("sys.stderr", Onlooker(tmp_path, is_terminal=is_terminal))
     assert build(program).exists()
     first, *rest, _end = sys.stderr.getvalue().split("\n")  # type: ignore[attr-defined]

@@ -10,7 +10,7 @@ import pytest
 
 from tools.testing import matrix as test_matrix
 from tools.testing.interpreters import Interpreter
-from tools.testing.matrix import CHECKS, GATE_CHECKS, ROOT, how_far, plan
+from tools.testing.matrix import CHECKS, GATE_CHECKS, ROOT, describe_progress, plan
 from tools.testing.matrix_report import Result, print_summary, read_result, summary_faults
 
 PYTHONS = [Interpreter((3, minor), f"3.{minor}.0", Path(f"/python3.{minor}")) for minor in (10, 11, 12)]
@@ -128,4 +128,4 @@ def test_how_far_the_tests_are(tmp_path: Path) -> None:
     (tmp_path / "gate").write_text("..... [  9%]\n..... [ 35%]\n...")
     (tmp_path / "go").write_text("building")
     running = {name: tmp_path / name for name in ("gate", "go", "lint")}
-    assert how_far(running) == "gate 35 %, go, lint"
+    assert describe_progress(running) == "gate 35 %, go, lint"

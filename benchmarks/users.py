@@ -1,4 +1,4 @@
-"""Measure what a name costs a put, in processor time: `python -m benchmarks.names --help`.
+"""Measure what a user's rights cost a put, in processor time: `python -m benchmarks.users --help`.
 
 wrk puts 256-byte values to three single nodes with LMDB: with a name's token, with a token of a token file,
 and without a token. They run at the same time, so that whatever else the machine does slows all alike. The first two
@@ -27,7 +27,7 @@ from raftkv_testing.deployment import Deployment
 RULES: Final = ["bench/*", *(f"team{number}/*" for number in range(20))]
 
 
-async def add_name(node: Deployment) -> str:
+async def add_user(node: Deployment) -> str:
     """Return the token of a new name."""
     async with administration(Config.from_json(Layout(node.data).resolved_file.read_bytes())) as names:
         return str((await names.add("bench", write=RULES))["token"])
@@ -72,7 +72,7 @@ def main() -> None:
             stack.enter_context(Deployment(Path(name) / str(number), storage="lmdb", extra=extra).started())
             for number, extra in enumerate([f'token_file = "{file}"'] * 2 + [""])
         )
-        named = [(node, asyncio.run(add_name(node))) for node in closed]
+        named = [(node, asyncio.run(add_user(node))) for node in closed]
         threads = stack.enter_context(ThreadPoolExecutor(len(spent)))
         for _ in range(1 + arguments.rounds):  # the first warms up
             named.reverse()

@@ -88,7 +88,7 @@ workers = 1
         self.process = None
         return int(status[0])
 
-    def says(self, text: str) -> None:
+    def wait_for_output(self, text: str) -> None:
         wait_for(lambda: text in self.output(), f"{self.node_id} says {text!r}", PATIENCE_S)
 
     def put(self, key: str, value: bytes, headers: Mapping[str, str] | None = None) -> None:

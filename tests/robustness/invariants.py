@@ -19,7 +19,7 @@ from raftkv_server.fsm.snapshots.snapshot import install
 from raftkv_testing.deployment import Answer, Deployment, wait_for
 from raftkv_testing.verify import contradictions
 
-__all__ = ["raftkv", "rivals", "rows", "unsound"]
+__all__ = ["duplicate_leaders", "raftkv", "rows", "unsound"]
 
 LED = re.compile(r" role node=(\S+) role=leader term=(\d+) ")
 """Matches the log line of a node that became leader."""
@@ -63,7 +63,7 @@ def unsound(node: Deployment) -> list[str]:
         return contradictions(txn)
 
 
-def rivals(logs: Iterable[str]) -> list[str]:
+def duplicate_leaders(logs: Iterable[str]) -> list[str]:
     """Describe each term that had more than one leader, according to the logs."""
     led: dict[int, set[str]] = defaultdict(set)
     for log in logs:
