@@ -30,11 +30,11 @@ from raftkv_core.interfaces.transport import Change, ChangesPage, Lease, Range, 
 from raftkv_core.values import LeaderState
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.fsm.keys.query import Query
-from raftkv_server.fsm.snapshots.snapshot import StreamSource
+from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.meta import read_state
-from raftkv_server.node.users import NamesWatch
+from raftkv_server.node.users import UserPublisher
 from raftkv_server.reads.leader import Monitor
 
 __all__ = ["MachineStore"]
@@ -49,7 +49,7 @@ _PAGE_CHANGES: Final = 100
 class _Backup:
     """A stream that is held in memory."""
 
-    def __init__(self, source: StreamSource) -> None:
+    def __init__(self, source: SnapshotSource) -> None:
         self.label = source.label
         self.length_bytes = source.length_bytes
         self._chunks = list(source.chunks())
@@ -95,7 +95,7 @@ class MachineStore:
         """The events that were sent to the audit log."""
         self._leader_monitor = Monitor()
         self._is_cut_off = False
-        self._names = NamesWatch(
+        self._names = UserPublisher(
             self._machine,
             lambda command, _timeout_s: asyncio.ensure_future(self.propose(command)),
             node_id="node1",
@@ -382,7 +382,7 @@ class MachineStore:
     async def backup(self) -> Snapshot:
         await self._enter("backup")
         with self._storage.read() as txn:
-            return _Backup(StreamSource(txn))
+            return _Backup(SnapshotSource(txn))
 
     async def audit(self, event: Mapping[str, Any]) -> None:
         self.audited.append(event)

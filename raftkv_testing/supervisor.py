@@ -22,8 +22,8 @@ from typing import Any, Final
 
 from raftkv_core.errors import RaftkvError
 from raftkv_core.registry import Registry
-from raftkv_server.cli.up.layout import Wanted, lay_out
-from raftkv_server.cli.up.member import Member
+from raftkv_server.cli.up.layout import ClusterOptions, lay_out
+from raftkv_server.cli.up.member import LocalMember
 from raftkv_server.process import socketdir
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.signals import Signals
@@ -43,9 +43,9 @@ class Keeper:
     def __init__(self, root: Path, count: int) -> None:
         self._registry = Registry.discover()
         self._registry.transport("http")  # clients need it; raises PluginError with a remedy
-        wanted = Wanted(nodes=count, storage="memory", http_port=free_http_port(count))
+        wanted = ClusterOptions(nodes=count, storage="memory", http_port=free_http_port(count))
         self._nodes = {node.name: node for node in lay_out(root, wanted, self._registry, os.environ)}
-        self._members: dict[str, Member] = {}
+        self._members: dict[str, LocalMember] = {}
         self._asked: tuple[str, str, float] | None = None
         """The pending command, the node's name and the deadline."""
 
@@ -70,7 +70,7 @@ class Keeper:
                 socketdir.remove(Layout(member.node.config.node.data_dir).socket_file.read_text().strip())
 
     def _start(self, name: str) -> None:
-        member = Member(self._nodes[name], self._registry, restart=False)
+        member = LocalMember(self._nodes[name], self._registry, restart=False)
         member.start()
         self._members[name] = member
 
@@ -120,7 +120,7 @@ class Keeper:
             return None if is_leaving else ""
         return "" if member.ended else None
 
-    def _fault(self, member: Member, until: float) -> str | None:
+    def _fault(self, member: LocalMember, until: float) -> str | None:
         """Return why the node does not serve, "" if it does, or None while it may still start."""
         now = time.monotonic()
         row = member.row(now)

@@ -23,14 +23,14 @@ from raftkv_core.commands.records import (
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_server.fsm.storage.compaction import total_before
 from raftkv_server.fsm.storage.meta import read_meta
-from raftkv_server.fsm.storage.recount import miscounts
+from raftkv_server.fsm.storage.recount import find_miscounts
 
 __all__ = ["contradictions"]
 
 
 def contradictions(txn: ReadTransaction) -> list[str]:
     """Return all inconsistencies, one sentence each; [] for a sound store."""
-    return [*miscounts(txn), *_history(txn)]
+    return [*find_miscounts(txn), *_history(txn)]
 
 
 def _history(txn: ReadTransaction) -> Iterator[str]:

@@ -29,7 +29,7 @@ MARKS: Final[dict[str, list[tuple[str, str]]]] = {
         ("_Connection.resolved", "outcome known"),
     ],
     "raftkv_server.node.writes.proposer": [("Proposer._launch", "entry packed")],
-    "raftkv_server.wal.log": [("DurableLog.append", "entry to the log"), ("DurableLog._heard", "entry synced")],
+    "raftkv_server.wal.log": [("DurableLog.append", "entry to the log"), ("DurableLog._on_report", "entry synced")],
     "raftkv_server.wal.disk": [("_RealFile.write", "write begins"), ("ThreadExecutor.call_soon", "write ended")],
     "raftkv_server.node.machine": [("NodeMachine.apply", "applied")],
     _RAFT + "wire": [("Wire.send", "to a peer")],

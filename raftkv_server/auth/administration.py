@@ -16,7 +16,7 @@ from raftkv_core.errors import InvalidRequest, Refused, RequestError, Unavailabl
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Outcome, raise_for_status
 from raftkv_server.auth.callers import TOKEN_PREFIX, Caller, Right, Validity, digest_of
-from raftkv_server.fsm.users import Name, decode_names
+from raftkv_server.fsm.users import User, decode_users
 
 __all__ = ["Administration"]
 
@@ -111,10 +111,10 @@ class Administration:
         rule = caller.rule_that_allows(cast(Right, right), key)
         return {"allowed": bool(rule), "rule": rule}
 
-    async def _names(self) -> dict[str, Name]:
+    async def _names(self) -> dict[str, User]:
         """Return the names, including every change acknowledged before this call."""
         await self._store.get_many([])  # a read barrier
-        return decode_names((await self._store.names()).row)[1]
+        return decode_users((await self._store.names()).row)[1]
 
     async def list(self) -> dict[str, Any]:
         """Return all names in order, with their rights and the ids of their tokens."""

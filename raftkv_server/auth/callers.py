@@ -9,7 +9,7 @@ from typing import Final, Literal
 from raftkv_core.commands.principal import encode_principal, principal_head
 from raftkv_core.commands.rules import Rules, rule_for
 from raftkv_core.errors import InvalidRequest
-from raftkv_server.fsm.users import Name
+from raftkv_server.fsm.users import User
 
 __all__ = ["TOKEN_PREFIX", "Caller", "Forbidden", "Right", "Unauthorized", "Validity", "digest_of"]
 
@@ -55,8 +55,8 @@ class Caller:
 
     __slots__ = ("_rules", "head", "is_admin", "name", "readable", "sees_metrics", "trust", "writable")
 
-    def __init__(self, trust: Validity, name: str = "", known: Name | None = None) -> None:
-        known = known or Name(0, admin=True)
+    def __init__(self, trust: Validity, name: str = "", known: User | None = None) -> None:
+        known = known or User(0, admin=True)
         self.trust = trust
         self.name = name
         self.is_admin = known.admin
@@ -64,7 +64,7 @@ class Caller:
         write = ("*",) if known.admin else known.write
         self._rules = {"read": sorted({*known.read, *write}), "write": sorted(write)}
         self.readable, self.writable = Rules(self._rules["read"]), Rules(write)
-        self.head = principal_head(encode_principal(name, known.epoch)) if name else b""
+        self.head = principal_head(encode_principal(name, known.rights_version)) if name else b""
         """The bytes that precede each of this caller's commands."""
 
     def rule_that_allows(self, right: Right, key: bytes) -> str:

@@ -15,7 +15,7 @@ from raftkv_core.interfaces.transport import NamesNews, Store
 from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth.callers import TOKEN_PREFIX, Caller, Unauthorized, Validity, digest_of
-from raftkv_server.fsm.users import Name, decode_names
+from raftkv_server.fsm.users import User, decode_users
 
 __all__ = ["UNKNOWN_TOKEN", "UserCache"]
 
@@ -33,7 +33,7 @@ _PREFIX: Final = TOKEN_PREFIX.encode()
 _logger = logging.getLogger("raftkv.transport")
 
 
-def _only_monitors(known: Name) -> bool:
+def _only_monitors(known: User) -> bool:
     """Whether a name has only the right `metrics`.
 
     Such a name needs no confirmation: it gets no data, and metrics matter most when there is no leader.
@@ -52,7 +52,7 @@ class UserCache:
         self._id = secrets.randbits(63)
         self._number = 0
         self._trust = Validity(-inf)
-        self._names: dict[str, Name] = {}
+        self._names: dict[str, User] = {}
         self._credentials: dict[bytes | str, str] = {}
         """Maps each token's digest, and each subject, to its name."""
         self.has_asked = asyncio.Event()
@@ -107,7 +107,7 @@ class UserCache:
         """Apply the node's answer. A node that has just started may be behind this process, and confirms nothing."""
         until = self._trust.until if news.trusted_until == -inf else news.trusted_until
         if news.number > self._number:
-            self._number, self._names = decode_names(news.row)
+            self._number, self._names = decode_users(news.row)
             names = self._names.items()
             self._credentials = {digest: name for name, known in names for digest, _date in known.tokens}
             self._credentials.update((known.subject, name) for name, known in names if known.subject)

@@ -85,7 +85,7 @@ def backup(
     header = made.header
     about = f"revision {header.revision}, {header.length_bytes:,} bytes, cluster {header.cluster_id.hex()}"
     typer.echo(f"{'backup' if to_output else file}: {about}", err=to_output)
-    _say_age(made, err=to_output)
+    _print_age(made, err=to_output)
 
 
 def restore(
@@ -105,7 +105,7 @@ def restore(
     with show_progress("restore") as progress:
         meta = make_restore(resolved, registry, file, progress, min_revision=min_revision, short=short_revisions)
     typer.echo(f"{resolved.node.data_dir}: {meta.state.keys:,} keys as of revision {meta.state.revision}")
-    _say_age(read_backup(file))
+    _print_age(read_backup(file))
     if others := [node_id for node_id in resolved.cluster.members if node_id != resolved.node.id]:
         how = ", with the same options," if short_revisions or min_revision is not None else ""
         typer.echo(f"Restore the same file on {', '.join(others)} too{how} before you start the nodes.")
@@ -114,7 +114,7 @@ def restore(
         typer.echo(f"For the first start, one node needs node.bootstrap = true, or BOOTSTRAP=true.{unless}")
 
 
-def _say_age(backup: Backup, *, err: bool = False) -> None:
+def _print_age(backup: Backup, *, err: bool = False) -> None:
     """Print which acknowledged writes the backup may lack, if it was made with --stale."""
     if backup.label is None:
         return

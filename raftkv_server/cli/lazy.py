@@ -27,17 +27,17 @@ if TYPE_CHECKING:
     from raftkv_core.hookspecs import CommandPlugin
     from raftkv_core.registry import Registry
 
-__all__ = ["LazyGroup", "at_hand", "installed_plugins", "names_of"]
+__all__ = ["LazyGroup", "find_client_command", "installed_plugins", "names_of"]
 
 UsageError: type[Any] = typer.BadParameter.__mro__[1]
 """click's UsageError. Newer typers bundle click and older ones depend on it; this finds the class in both."""
 
-AT_HAND: Final = "raftkv_transport_http_falcon.commands"
+CLIENT_COMMANDS: Final = "raftkv_transport_http_falcon.commands"
 """Module that lists the client commands shipped with `raftkv`. Scripts call them often, so they are imported
 directly: discovering all plugins takes longer than a request to a node."""
 
 _DISABLED: Final = "RAFTKV_PLUGINS__DISABLED"
-_ELSEWHERE = {"set": "put", "rm": "delete", "del": "delete", "remove": "delete", "list": "ls", "start": "serve"}
+_SYNONYMS = {"set": "put", "rm": "delete", "del": "delete", "remove": "delete", "list": "ls", "start": "serve"}
 """Maps commands of other stores to ours, for which suggestions by spelling would be wrong."""
 
 _COMPLETION_OPTIONS = {"install_completion", "show_completion"}
@@ -60,7 +60,7 @@ def names_of(kind: str) -> Callable[[str], list[str]]:
     return complete
 
 
-def at_hand(name: str) -> Any:
+def find_client_command(name: str) -> Any:
     """Return a client command without plugin discovery, or None.
 
     Also returns None if any plugin is disabled, because that plugin may be the one that provides the command.
@@ -68,7 +68,7 @@ def at_hand(name: str) -> Any:
     if os.environ.get(_DISABLED):
         return None
     try:
-        listed = import_module(AT_HAND).COMMANDS
+        listed = import_module(CLIENT_COMMANDS).COMMANDS
     except ModuleNotFoundError:
         return None
     for known, load, _help in listed:
@@ -139,7 +139,7 @@ class LazyGroup(TyperGroup):
             return super().resolve_command(ctx, args)
         except UsageError as error:
             broken = [row for row in self._discover().rows if row.kind == "plugin" and row.reason]
-            meant = _ELSEWHERE.get(args[0]) if args else None
+            meant = _SYNONYMS.get(args[0]) if args else None
             if meant in self.commands:
                 error.message = f"No such command {args[0]!r}. Did you mean {meant!r}?"
             elif "Did you mean" not in error.message and args:

@@ -53,7 +53,7 @@ def migrate(
     configure_logging(now.logging, node=now.node.id)
 
     def confirm(found: SealedNode) -> None:
-        typer.echo(_told(found, to), err=True)
+        typer.echo(_describe(found, to), err=True)
         if digest and digest.lower() != found.digest:
             raise ConfigError(
                 f"the digest of this node's data is {found.digest}, not {digest.lower()}; nothing was changed. Find "
@@ -68,7 +68,7 @@ def migrate(
         typer.echo(f'Set [consensus] use = "{to}" in {config} before you start the node.')
 
 
-def _told(found: SealedNode, to: str) -> str:
+def _describe(found: SealedNode, to: str) -> str:
     index, term = found.sealed
     return "\n".join(
         (

@@ -17,7 +17,7 @@ from raftkv_server.cli.lazy import installed_plugins
 
 __all__ = ["plugins"]
 
-_TOLD = ("kind", "name", "distribution", "version", "capabilities", "status", "reason", "summary")
+_JSON_KEYS = ("kind", "name", "distribution", "version", "capabilities", "status", "reason", "summary")
 """The keys of each plugin in JSON."""
 _COLOURS = {"ok": "green", "disabled": "yellow", "incomplete": "yellow"}
 
@@ -40,7 +40,7 @@ def plugins(
         choose_plugins(config, os.environ, registry)
     rows = [_checked(row, registry) for row in registry.rows]
     if as_json:
-        typer.echo(json.dumps([{name: getattr(row, name) for name in _TOLD} for row in rows], indent=2))
+        typer.echo(json.dumps([{name: getattr(row, name) for name in _JSON_KEYS} for row in rows], indent=2))
     else:
         _print_table(rows)
 

@@ -46,7 +46,7 @@ def recover(
     configure_logging(resolved.logging, node=resolved.node.id)
 
     def confirm(found: Survivor) -> None:
-        typer.echo(_told(found), err=True)
+        typer.echo(_describe(found), err=True)
         if not force_new_cluster:
             raise ConfigError(
                 "nothing was changed. Compare the other surviving nodes, then pass --force-new-cluster on the one "
@@ -64,7 +64,7 @@ def recover(
     )
 
 
-def _told(found: Survivor) -> str:
+def _describe(found: Survivor) -> str:
     return "\n".join(
         (
             f"{found.node_id}, cluster {found.cluster_name}, history {found.history_id or 'not begun'}",

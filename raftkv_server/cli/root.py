@@ -9,7 +9,7 @@ import typer
 import typer.main
 
 from raftkv_core import __version__
-from raftkv_server.cli.lazy import LazyGroup, at_hand
+from raftkv_server.cli.lazy import LazyGroup, find_client_command
 
 __all__ = ["app", "run"]
 
@@ -44,7 +44,7 @@ def root(
 
 def run(words: list[str]) -> Any:
     """Run a command line. Return the command's return value or its exit code; other exceptions pass through."""
-    command = at_hand(words[0]) if words else None
+    command = find_client_command(words[0]) if words else None
     path = "raftkv" if command is None else f"raftkv {words.pop(0)}"
     return (command or typer.main.get_command(app)).main(
         words or ([] if command else ["--help"]),  # `raftkv` alone shows the help

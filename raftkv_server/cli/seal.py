@@ -48,10 +48,10 @@ def seal(
             sealed = asyncio.run(seal_cluster(resolved))
     with progress("checking which members have the seal"):
         members, _sealed = asyncio.run(members_and_seal(resolved))
-    typer.echo(_told(resolved, sealed, members))
+    typer.echo(_describe(resolved, sealed, members))
 
 
-def _told(config: Config, sealed: Sealed, members: Sequence[MemberStatus]) -> str:
+def _describe(config: Config, sealed: Sealed, members: Sequence[MemberStatus]) -> str:
     return "\n".join(
         (
             f"cluster {config.cluster.name} is sealed at index {sealed.index:,}, term {sealed.term}: "

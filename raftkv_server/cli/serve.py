@@ -18,9 +18,9 @@ from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_server.process.addresses import wait_for_addresses
 from raftkv_server.process.launch import prepare
-from raftkv_server.process.log_format import Lines
-from raftkv_server.process.nonblocking_stderr import keep_writing
-from raftkv_server.process.supervisor import Supervised, run
+from raftkv_server.process.log_format import LineLogger
+from raftkv_server.process.nonblocking_stderr import make_nonblocking
+from raftkv_server.process.supervisor import NodeSupervisor, run
 
 __all__ = ["app"]
 
@@ -51,10 +51,10 @@ def serve(
     registry = Registry.discover()
     resolution = load_config(path or config_file, registry=registry)
     config = resolution.config
-    say = Lines(config.logging, node=config.node.id)
-    keep_writing(partial(say, "warning"))
+    log = LineLogger(config.logging, node=config.node.id)
+    make_nonblocking(partial(log, "warning"))
     for warning in resolution.warnings:
-        say("warning", warning)
+        log("warning", warning)
     with closing(prepare(config, registry)) as launch:
-        status = run(Supervised(launch, say)) if wait_for_addresses(config, registry, say) else 0
+        status = run(NodeSupervisor(launch, log)) if wait_for_addresses(config, registry, log) else 0
     raise typer.Exit(status)

@@ -20,13 +20,13 @@ def version(*, as_json: Annotated[bool, typer.Option("--json", help="JSON, for p
     commit."""
     commit, python = installed_commit(), this_python()
     if as_json:
-        told = {
+        summary = {
             "version": __version__,
             "plugin_api": API_VERSION,
             "commit": commit or None,
             "python": python._asdict(),
         }
-        typer.echo(json.dumps(told))
+        typer.echo(json.dumps(summary))
         return
     source = f", commit {commit}" if commit else ""
     typer.echo(f"raftkv {__version__} (plugin API v{API_VERSION}, {python}{source})")

@@ -57,7 +57,7 @@ from raftkv_server.process.launch import RESOLVED
 from raftkv_server.process.observability import configure_logging, keep_logging
 from raftkv_server.process.temporary import temporary_places
 from raftkv_server.reads.leader import Monitor
-from raftkv_server.reads.reading import Reading, copy_error
+from raftkv_server.reads.scheduler import ReadScheduler, copy_error
 from raftkv_server.reads.store import ReadingStore
 
 __all__ = [
@@ -270,14 +270,14 @@ class SharedStore(ReadingStore, WorkerStore):
         self._client.on_other_store = self._close_reader
         ReadingStore.__init__(
             self,
-            Reading(self._reader, self._client.barrier, self._client.news, self._client.seen.index),
+            ReadScheduler(self._reader, self._client.barrier, self._client.news, self._client.seen.index),
             self._client.feed,
             timeout_s=config.limits.request_timeout_s,
         )
 
     def _close_reader(self) -> None:
         """Close the reader of a store that the node has replaced."""
-        self._reading.let_go()
+        self._reading.close_view()
         self._reader.close()
 
     async def close(self) -> None:

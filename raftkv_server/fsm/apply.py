@@ -37,28 +37,28 @@ from raftkv_core.commands.records import (
 from raftkv_core.errors import MachineFault, StreamNeeded
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT, WIDE_BYTES_MAX, WIDE_KEYS_MAX
 from raftkv_core.values import WRITER, Outcome, Position, Status
-from raftkv_server.fsm.format_1 import amend
-from raftkv_server.fsm.idempotency import Remembered
-from raftkv_server.fsm.keys.bulk_put import put_together
+from raftkv_server.fsm.format_1 import upgrade
+from raftkv_server.fsm.idempotency import IdempotencyTable
+from raftkv_server.fsm.keys.bulk_put import bulk_put
 from raftkv_server.fsm.keys.compare import holds
-from raftkv_server.fsm.keys.counters import added
-from raftkv_server.fsm.keys.puts import put_run, unbury
-from raftkv_server.fsm.keys.wide import ROW_BYTES, Steps, Wide
+from raftkv_server.fsm.keys.counters import add_decimal
+from raftkv_server.fsm.keys.puts import apply_put_run, remove_tombstone
+from raftkv_server.fsm.keys.wide import ROW_BYTES, Steps, WideExecutor
 from raftkv_server.fsm.leases import LEASE_RULES_FORM, Leases
-from raftkv_server.fsm.storage.buffer import Refusal, WriteBuffer
+from raftkv_server.fsm.storage.aux_rows import AuxRows
+from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.compaction import HistoryBound
 from raftkv_server.fsm.storage.meta import (
     IDENTITY_KEY,
     SEAL_KEY,
     SETTINGS_KEY,
-    HistoryIdentity,
+    EpochIdentity,
     Meta,
     State,
     encode_seal,
     encode_settings,
 )
-from raftkv_server.fsm.storage.side_rows import SideRows
-from raftkv_server.fsm.users import Author, Names
+from raftkv_server.fsm.users import Principal, Users
 
 __all__ = ["SEALED", "Applier", "Check", "MemberReport"]
 
@@ -98,7 +98,7 @@ class Applier:
         self._buffer = buffer
         self.state: State = meta.state
         """The current state. Only commands change it."""
-        self.identity: HistoryIdentity = meta.identity
+        self.identity: EpochIdentity = meta.identity
         self.next_history_id = meta.next_history_id
         """Id of the history that `raftkv migrate` begins after the seal; b"" if the store is not sealed."""
         self.settings: dict[str, int] = meta.settings
@@ -111,17 +111,17 @@ class Applier:
         """Checks from members since `take_checks` was last called. They do not change the store."""
         self.tick_allowed_ms: int | None = None
         """How far the newest tick could advance the clock; None if it had no effect."""
-        self.names = Names(buffer, self.state)
-        self.names_seen: dict[str, int] = {}
+        self.users = Users(buffer, self.state)
+        self.users_seen: dict[str, int] = {}
         """The newest change of names that each member has reported to enforce. It is not part of the store."""
-        self._by: Author | None = None
+        self._principal: Principal | None = None
         """The name that sent the current command."""
-        self._side = SideRows(buffer, self.state)
-        self.remembered = Remembered(buffer, self.state, self._side)
-        self.leases = Leases(buffer, self.state, self._side)
+        self._aux = AuxRows(buffer, self.state)
+        self.idempotency = IdempotencyTable(buffer, self.state, self._aux)
+        self.leases = Leases(buffer, self.state, self._aux)
         self._bound = HistoryBound(buffer.get, self.state)
-        self._wide = Wide(buffer, self.state)
-        self._know_history()
+        self._wide = WideExecutor(buffer, self.state)
+        self._refresh_epoch()
         self._at = Position(0, 0)
         """Position of the entry being applied."""
         self._revision = 0
@@ -134,16 +134,16 @@ class Applier:
         self._work = 0
         """Rows handled since the last pause, except within wide transactions, which count their own."""
 
-    def _know_history(self) -> None:
+    def _refresh_epoch(self) -> None:
         """Update the fields that follow from `identity` and the seal, which every command reads."""
         self.history_id = self.identity.history_id
         """16 bytes, or b"" before genesis."""
         self.is_sealed = self.state.sealed_index > 0
-        self.takes_commands = bool(self.history_id) and not self.is_sealed
+        self.accepts_commands = bool(self.history_id) and not self.is_sealed
         """Whether a history has begun and is not sealed. Otherwise, commands are refused."""
 
     @property
-    def _released(self) -> bool:
+    def _is_format_1(self) -> bool:
         """Whether the current entry comes from the first release. Commands acknowledged by that release must not be
         refused now."""
         return self._form == 1
@@ -154,11 +154,11 @@ class Applier:
         """Execute the encoded commands of the entry at `at` that have no outcome yet, by the rules of its format, and
         append their outcomes. Stops at a command that may pause, and returns its steps, which the caller must run."""
         self._form = form
-        remembered = self.remembered if form >= _FORM_OF_TURNS else None
-        authors = self.names.authors if form >= _FORM_OF_NAMES else {}
+        idempotency = self.idempotency if form >= _SEQUENCES_FORMAT else None
+        principals = self.users.principals if form >= _USERS_FORMAT else {}
         while (done := len(outcomes)) < len(commands):
-            if self.takes_commands:
-                outcomes += put_run(
+            if self.accepts_commands:
+                outcomes += apply_put_run(
                     commands,
                     done,
                     self._buffer,
@@ -166,8 +166,8 @@ class Applier:
                     self._bound,
                     self.settings,
                     self.leases,
-                    remembered,
-                    authors,
+                    idempotency,
+                    principals,
                 )
             if (done := len(outcomes)) < len(commands):
                 if self._work >= PAUSE_ROWS:
@@ -182,60 +182,69 @@ class Applier:
     def execute(self, data: bytes, at: Position) -> Outcome | Steps[Outcome]:  # noqa: PLR0911 - one for each ending
         """Execute one encoded command of the entry at `at`."""
         state = self.state
-        self.remembered.write_turns()
+        self.idempotency.write_sequences()
         self._sub = self._touched = self._touched_bytes = self._compared_bytes = 0
-        author, data = split_principal(data) if self._form >= _FORM_OF_NAMES else (b"", data)
+        principal_id, data = split_principal(data) if self._form >= _USERS_FORMAT else (b"", data)
         try:
-            command, data, turn, form = decode_sequenced(data, self._amend if self._released else None)
+            command, data, sequence, form = decode_sequenced(data, self._upgrade if self._is_format_1 else None)
         except BadCommand as error:
             return Outcome(Status.INVALID, state.revision, str(error))
         op = command[0]
-        self._work += (len(self.names.authors) if op in _OF_NAMES else count_parts(command)) + len(data) // ROW_BYTES
+        self._work += (len(self.users.principals) if op in _USER_OPERATIONS else count_parts(command)) + len(
+            data
+        ) // ROW_BYTES
         if not self.history_id and op != Op.GENESIS:
             return Outcome(Status.NO_GENESIS, state.revision, "the store has no history yet")
-        self._by = self.leases.by = by = self.names.authors.get(author)
-        if author and by is None:
-            return Outcome(Status.RIGHTS_CHANGED, state.revision, f"the rights of {user_of(author)} have changed")
-        if by is not None and command[1] is not None:
-            command[1] = by.scope + command[1]
-        idempotency_key = command[1]
-        if idempotency_key is not None and not turn:
-            turn = self.remembered.turn_of(idempotency_key)
-        if self.is_sealed:
-            return self._after_the_seal(idempotency_key, data, turn)
-        if idempotency_key is not None:
-            remembered = self.remembered.answer(
-                idempotency_key, data, self.settings, turn=turn, released=self._released, by=by
+        self._principal = self.leases.principal = principal = self.users.principals.get(principal_id)
+        if principal_id and principal is None:
+            return Outcome(
+                Status.RIGHTS_CHANGED, state.revision, f"the rights of {user_of(principal_id)} have changed"
             )
-            if remembered is not None:
-                return remembered
+        if principal is not None and command[1] is not None:
+            command[1] = principal.scope + command[1]
+        idempotency_key = command[1]
+        if idempotency_key is not None and not sequence:
+            sequence = self.idempotency.sequence_of(idempotency_key)
+        if self.is_sealed:
+            return self._refuse_after_seal(idempotency_key, data, sequence)
+        if idempotency_key is not None:
+            idempotency = self.idempotency.answer(
+                idempotency_key,
+                data,
+                self.settings,
+                sequence=sequence,
+                is_format_1=self._is_format_1,
+                principal=principal,
+            )
+            if idempotency is not None:
+                return idempotency
         self._buffer.begin_command()
-        saved = state.copy() if op in _MANY_STEPS or idempotency_key is not None else None
+        saved = state.copy() if op in _PARTLY_REFUSABLE or idempotency_key is not None else None
         self._at = at
         self._revision = state.revision + 1
         self._touched_max, self._touched_bytes_max = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
         try:
             if form > max(2, self._form):
-                raise Refusal(Status.UNSUPPORTED, f"an entry of format {self._form} has no {Op(op).name}")
-            if op in _IN_STEPS:
-                return self._execute_in_steps(command, data, turn, form)
-            payload = _CARRY_OUT[op](self, *command[2:])
-        except Refusal as refusal:
+                raise CommandRefused(Status.UNSUPPORTED, f"an entry of format {self._form} has no {Op(op).name}")
+            if op in _PAUSING_HANDLERS:
+                return self._execute_in_steps(command, data, sequence, form)
+            payload = _HANDLERS[op](self, *command[2:])
+        except CommandRefused as refusal:
             self._buffer.roll_back()
             if saved is not None:
                 state.become(saved)
             return Outcome(refusal.status, self.state.revision, str(refusal))
-        return self._succeed(command, data, turn, form, payload)
+        return self._succeed(command, data, sequence, form, payload)
 
-    def _execute_in_steps(self, command: Sequence[Any], data: bytes, turn: int, form: int) -> Steps[Outcome]:
+    def _execute_in_steps(self, command: Sequence[Any], data: bytes, sequence: int, form: int) -> Steps[Outcome]:
         saved = self.state.copy()
         try:
-            payload = yield from _IN_STEPS[command[0]](self, *command[2:])
-        except Refusal as refusal:
+            payload = yield from _PAUSING_HANDLERS[command[0]](self, *command[2:])
+        except CommandRefused as refusal:
             yield from self._wide.roll_back()
             self.state.become(saved)
             return Outcome(refusal.status, saved.revision, str(refusal))
-        return self._succeed(command, data, turn, form, payload)
+        return self._succeed(command, data, sequence, form, payload)
 
     def _pause(self) -> Steps[None]:
         self._work = 0
@@ -246,7 +255,7 @@ class Applier:
         outcome = self.execute(data, at)
         return outcome if isinstance(outcome, Outcome) else (yield from outcome)
 
-    def _succeed(self, command: Sequence[Any], data: bytes, turn: int, form: int, payload: Any) -> Outcome:
+    def _succeed(self, command: Sequence[Any], data: bytes, sequence: int, form: int, payload: Any) -> Outcome:
         """Finish a command that was not refused."""
         state, op, idempotency_key = self.state, command[0], command[1]
         if self._sub:
@@ -257,17 +266,17 @@ class Applier:
             state.compacted = self._bound.compacted(state, self.settings)
         outcome = Outcome(Status.OK, state.revision, payload)
         if idempotency_key is not None:
-            self.remembered.remember(idempotency_key, data, outcome, self.settings, turn=turn)
+            self.idempotency.remember(idempotency_key, data, outcome, self.settings, sequence=sequence)
         return outcome
 
-    def _amend(self, command: list[Any]) -> None:
-        amend(command, self.state, self.settings)
+    def _upgrade(self, command: list[Any]) -> None:
+        upgrade(command, self.state, self.settings)
 
     # ---------------------------------------------------------------- keys
 
     def _put(self, key: bytes, value: bytes, lease: int, attributes: Mapping[str, str] | None, want: bool) -> Any:
         if lease:
-            raise Refusal(Status.LEASE_NOT_FOUND, f"there is no lease {lease}")
+            raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}")
         old = self._buffer.get("kv", table_key(key))
         self._write(key, old, value, 0, attributes)
         return old if want else None
@@ -286,7 +295,7 @@ class Applier:
     def _put_keeping(self, key: bytes, value: bytes | None, lease: int | None, want: bool) -> Any:
         old = self._buffer.get("kv", table_key(key))
         if old is None:
-            raise Refusal(Status.KEY_NOT_FOUND, "the key does not exist, so it has no value or lease to keep")
+            raise CommandRefused(Status.KEY_NOT_FOUND, "the key does not exist, so it has no value or lease to keep")
         record = decode_record(old)
         if lease:
             self.leases.attach(lease, key)
@@ -301,10 +310,10 @@ class Applier:
         old = self._buffer.get("kv", table_key(key))
         record = None if old is None else decode_record(old)
         if record is None:
-            total = added(key, b"0", delta)
+            total = add_decimal(key, b"0", delta)
             self._write(key, old, b"%d" % total, 0, None)
         else:
-            total = added(key, record.value, delta)
+            total = add_decimal(key, record.value, delta)
             self._write(key, old, b"%d" % total, record.lease, record.attributes)
         return total
 
@@ -315,9 +324,9 @@ class Applier:
         buffer, state = self._buffer, self.state
         tkey = KEY_PREFIX + key
         revision, sub = self._revision, self._sub
-        if self._by is not None:
-            attributes = {**(attributes or {}), WRITER: self._by.name}
-        elif attributes and self.names.number:
+        if self._principal is not None:
+            attributes = {**(attributes or {}), WRITER: self._principal.name}
+        elif attributes and self.users.number:
             attributes = {name: text for name, text in attributes.items() if name != WRITER}
         self.touch(0 if old is None else len(old))
         if old is not None:
@@ -330,7 +339,7 @@ class Applier:
                 self.leases.detach(old_lease, key)
         else:
             row = encode_record(revision, revision, 1, lease, sub, value, attributes)
-            prev = unbury(buffer, tkey, state.compacted)
+            prev = remove_tombstone(buffer, tkey, state.compacted)
             state.keys += 1
             state.live_bytes += len(tkey) + len(row)
         state.kv_digest = (state.kv_digest + row_hash(key, row)) & _MASK
@@ -376,15 +385,15 @@ class Applier:
         self._touched += 1
         self._touched_bytes += size
         if self._touched > self._touched_max:
-            raise Refusal(Status.TOO_LARGE, f"the command touches more than {self._touched_max} keys")
+            raise CommandRefused(Status.TOO_LARGE, f"the command touches more than {self._touched_max} keys")
         if self._touched_bytes > self._touched_bytes_max:
-            raise Refusal(
+            raise CommandRefused(
                 Status.TOO_LARGE, f"the command touches more than {self._touched_bytes_max} bytes of records"
             )
 
-    def carry_out(self, op: int, arguments: Sequence[Any]) -> Any:
+    def execute_operation(self, op: int, arguments: Sequence[Any]) -> Any:
         """Implement `wide.Keys`."""
-        return _CARRY_OUT[op](self, *arguments)
+        return _HANDLERS[op](self, *arguments)
 
     def _range(self, start: bytes, end: bytes, limit: int = COMMAND_KEYS_MAX + 1) -> list[tuple[bytes, bytes]]:
         """Return the rows of a range. It reads only one row more than the limits allow, so that the next check
@@ -398,7 +407,7 @@ class Applier:
             rows.append((tkey, row))
             size += len(row)
             if size > COMMAND_REPLACED_BYTES_MAX or len(rows) > COMMAND_KEYS_MAX:
-                raise Refusal(
+                raise CommandRefused(
                     Status.TOO_LARGE,
                     f"the range has more than {COMMAND_KEYS_MAX} keys or {COMMAND_REPLACED_BYTES_MAX} bytes; "
                     "take it in parts",
@@ -411,11 +420,11 @@ class Applier:
         succeeded = all(self._holds(*compare) for compare in compares)
         operations = then if succeeded else otherwise
         puts = plain_puts(operations)
-        tag = self._by.tag if self._by else b""
-        if puts is not None and put_together(*puts, self._buffer, self.state, self.leases, tag):
+        tag = self._principal.tag if self._principal else b""
+        if puts is not None and bulk_put(*puts, self._buffer, self.state, self.leases, tag):
             self._sub = len(operations)
             return [succeeded, [None] * len(operations)]
-        return [succeeded, [_CARRY_OUT[op](self, *arguments) for op, *arguments in operations]]
+        return [succeeded, [_HANDLERS[op](self, *arguments) for op, *arguments in operations]]
 
     def _txn_wide(self, *transaction: Sequence[Any]) -> Steps[Any]:
         self._touched_max, self._touched_bytes_max = WIDE_KEYS_MAX, WIDE_BYTES_MAX
@@ -425,8 +434,8 @@ class Applier:
         row = self._buffer.get("kv", table_key(key))
         if row is not None:
             self._compared_bytes += len(row)  # storage reads the whole record, whatever part is compared
-            if self._compared_bytes > COMMAND_REPLACED_BYTES_MAX and not self._released:
-                raise Refusal(
+            if self._compared_bytes > COMMAND_REPLACED_BYTES_MAX and not self._is_format_1:
+                raise CommandRefused(
                     Status.TOO_LARGE, f"the command compares more than {COMMAND_REPLACED_BYTES_MAX} bytes of records"
                 )
         return holds(row, target, operator, operand)
@@ -451,7 +460,7 @@ class Applier:
 
     def _revoke(self, lease: int) -> Steps[int]:
         if not self.leases.exists(lease):
-            raise Refusal(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
+            raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
         self.leases.check_revoke(lease)
         return (yield from self._end(lease))
 
@@ -482,14 +491,14 @@ class Applier:
     def _compact(self, revision: int) -> None:
         state = self.state
         if revision > state.revision:
-            raise Refusal(Status.FUTURE_REVISION, f"the store is at revision {state.revision}")
+            raise CommandRefused(Status.FUTURE_REVISION, f"the store is at revision {state.revision}")
         if revision < state.compacted:
-            raise Refusal(Status.COMPACTED, f"history is compacted to revision {state.compacted} already")
+            raise CommandRefused(Status.COMPACTED, f"history is compacted to revision {state.compacted} already")
         state.compacted = revision
 
     def _change_settings(self, changes: Mapping[str, int]) -> None:
         self.settings = {**self.settings, **changes}
-        self.state.tick_most_ms = min(self.state.tick_most_ms, self.settings["tick_ms"])
+        self.state.tick_max_ms = min(self.state.tick_max_ms, self.settings["tick_ms"])
         self._buffer.put("meta", SETTINGS_KEY, encode_settings(self.settings))
 
     def _genesis(
@@ -503,33 +512,33 @@ class Applier:
     ) -> None:
         state = self.state
         if self.history_id:
-            raise Refusal(Status.NO_GENESIS, "the store has a history; a second genesis is refused")
+            raise CommandRefused(Status.NO_GENESIS, "the store has a history; a second genesis is refused")
         self._check_base(Base(*base))
-        self.identity = HistoryIdentity(cluster_id, history_id, base_revision)
+        self.identity = EpochIdentity(cluster_id, history_id, base_revision)
         self._buffer.put("meta", IDENTITY_KEY, self.identity.encode())
         self._change_settings(settings)
-        state.tick_most_ms = settings["tick_ms"]
+        state.tick_max_ms = settings["tick_ms"]
         state.revision = state.compacted = base_revision
         if state.leases:
             state.lease_grace_ms = state.clock_ms
         state.history_total = 0  # `base` does not contain the old total, but every later history row depends on it
         self._bound = HistoryBound(self._buffer.get, state)
-        self._know_history()
+        self._refresh_epoch()
 
-    def _check_base(self, said: Base) -> None:
+    def _check_base(self, stated: Base) -> None:
         """Raise unless this store holds the data that the history begins with. A difference would otherwise show only
         much later."""
         mine = self.state.base
-        if said == mine:
+        if stated == mine:
             return
         if mine == NO_BASE:
             raise StreamNeeded(
-                f"this history began on the restored data of revision {said.revision}, which no log holds, and this "
-                "store is empty: it needs a stream of a member's store, and the entries after that"
+                f"this history began on the restored data of revision {stated.revision}, which no log holds, and "
+                "this store is empty: it needs a stream of a member's store, and the entries after that"
             )
-        differing = ", ".join(name for name in Base._fields if getattr(said, name) != getattr(mine, name))
+        differing = ", ".join(name for name in Base._fields if getattr(stated, name) != getattr(mine, name))
         raise MachineFault(
-            f"genesis begins on {said}, but this store holds {mine} (different: {differing}): it was restored from "
+            f"genesis begins on {stated}, but this store holds {mine} (different: {differing}): it was restored from "
             "another backup, or with another --min-revision; restore the same one on every member"
         )
 
@@ -537,45 +546,45 @@ class Applier:
         """End this history. Another engine may continue from this position, under the new id. Every member then holds
         exactly the entries up to here, so no later command may change anything."""
         if next_history_id == self.history_id:
-            raise Refusal(Status.INVALID, "a history is not sealed for itself; draw a new id")
+            raise CommandRefused(Status.INVALID, "a history is not sealed for itself; draw a new id")
         self.state.sealed_index, self.state.sealed_term = self._at
         self.next_history_id = next_history_id
         self._buffer.put("meta", SEAL_KEY, encode_seal(next_history_id))
-        self._know_history()
+        self._refresh_epoch()
 
-    def _after_the_seal(self, idempotency_key: bytes | None, data: bytes, turn: int) -> Outcome:
+    def _refuse_after_seal(self, idempotency_key: bytes | None, data: bytes, sequence: int) -> Outcome:
         """Refuse a command after the seal. A retry of a command that was applied before still gets the original
         outcome."""
-        if idempotency_key is not None and self.remembered.knows(idempotency_key, turn):
-            remembered = self.remembered.answer(idempotency_key, data, self.settings, turn=turn)
-            assert remembered is not None
-            return remembered
+        if idempotency_key is not None and self.idempotency.knows(idempotency_key, sequence):
+            idempotency = self.idempotency.answer(idempotency_key, data, self.settings, sequence=sequence)
+            assert idempotency is not None
+            return idempotency
         return Outcome(Status.SEALED, self.state.revision, SEALED)
 
     def _report(self, node_id: str, formats: Sequence[int], low_space: bool, gone: bool) -> None:
         known = self.members.get(node_id)
         if gone:
             self.members.pop(node_id, None)
-            self._side.put("members", node_id.encode(), None)
+            self._aux.put("members", node_id.encode(), None)
         else:
             self._set_member(node_id, MemberReport(tuple(formats), low_space, known.urls if known else {}))
 
     def _advertise(self, node_id: str, transport: str, urls: Sequence[str]) -> None:
         known = self.members.get(node_id)
         if known is None:
-            raise Refusal(Status.INVALID, f"{node_id} has not reported yet")
+            raise CommandRefused(Status.INVALID, f"{node_id} has not reported yet")
         wanted = sorted({**known.urls, transport: tuple(urls)}.items())
         self._set_member(node_id, known._replace(urls={name: each for name, each in wanted if each}))
 
     def _set_member(self, node_id: str, report: MemberReport) -> None:
         self.members[node_id] = report
         fields = report if report.urls else report[:2]  # older releases read exactly two
-        self._side.put("members", node_id.encode(), bytes((FORMAT, 0)) + msgpack.packb(fields))
+        self._aux.put("members", node_id.encode(), bytes((FORMAT, 0)) + msgpack.packb(fields))
 
-    def _see_names(self, node_id: str, number: int) -> None:
-        self.names_seen[node_id] = number
+    def _note_users_seen(self, node_id: str, number: int) -> None:
+        self.users_seen[node_id] = number
 
-    def _hear(self, node_id: str, index: int, digests: Sequence[int]) -> None:
+    def _note_check(self, node_id: str, index: int, digests: Sequence[int]) -> None:
         self.checks.append(Check(node_id, index, (digests[0], digests[1])))
 
     def _tick(self, term: int, interval_ms: int) -> None:
@@ -588,13 +597,13 @@ class Applier:
         state = self.state
         self.tick_allowed_ms = None
         if term == self._at.term:
-            self.tick_allowed_ms = state.tick_most_ms
-            state.clock_ms += min(interval_ms, state.tick_most_ms)
-            state.tick_most_ms = self.settings["tick_ms"]
-            self.remembered.forget_expired()
+            self.tick_allowed_ms = state.tick_max_ms
+            state.clock_ms += min(interval_ms, state.tick_max_ms)
+            state.tick_max_ms = self.settings["tick_ms"]
+            self.idempotency.forget_expired()
 
 
-_CARRY_OUT: Final[Mapping[int, Callable[..., Any]]] = {
+_HANDLERS: Final[Mapping[int, Callable[..., Any]]] = {
     Op.PUT: Applier._put,
     Op.DELETE: Applier._delete,
     Op.TXN: Applier._txn,
@@ -605,10 +614,10 @@ _CARRY_OUT: Final[Mapping[int, Callable[..., Any]]] = {
     Op.REPORT: Applier._report,
     Op.TICK: Applier._tick,
     Op.SEAL: Applier._seal,
-    Op.CHECK: Applier._hear,
-    Op.NAME_ADD: lambda applier, *arguments: applier.names.add(*arguments),
-    Op.NAME_REMOVE: lambda applier, *arguments: applier.names.remove(*arguments),
-    Op.NAMES_SEEN: Applier._see_names,
+    Op.CHECK: Applier._note_check,
+    Op.NAME_ADD: lambda applier, *arguments: applier.users.add(*arguments),
+    Op.NAME_REMOVE: lambda applier, *arguments: applier.users.remove(*arguments),
+    Op.NAMES_SEEN: Applier._note_users_seen,
     Op.LEASE_GRANT: Applier._grant,
     Op.LEASE_KEEPALIVE: Applier._keep_alive,
     Op.ADD: Applier._add,
@@ -619,17 +628,17 @@ _CARRY_OUT: Final[Mapping[int, Callable[..., Any]]] = {
     Op.FORMAT_5: lambda _applier: None,  # `_succeed` raises the format
 }
 
-_IN_STEPS: Final[Mapping[int, Callable[..., Steps[Any]]]] = {
+_PAUSING_HANDLERS: Final[Mapping[int, Callable[..., Steps[Any]]]] = {
     Op.TXN_WIDE: Applier._txn_wide,
     Op.LEASE_REVOKE: Applier._revoke,
     Op.EXPIRE: Applier._expire,
 }
-_OF_NAMES: Final = frozenset((Op.NAME_ADD, Op.NAME_REMOVE))
+_USER_OPERATIONS: Final = frozenset((Op.NAME_ADD, Op.NAME_REMOVE))
 """Operations that encode all names again."""
 
-_FORM_OF_TURNS: Final = format_of(Op.IN_TURN)
-_FORM_OF_NAMES: Final = format_of(Op.BY)
-_MANY_STEPS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.PUT_LEASED, Op.ADD))
+_SEQUENCES_FORMAT: Final = format_of(Op.IN_TURN)
+_USERS_FORMAT: Final = format_of(Op.BY)
+_PARTLY_REFUSABLE: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.PUT_LEASED, Op.ADD))
 """Operations that may be refused after they have changed something."""
 
 

@@ -13,14 +13,14 @@ from raftkv_core.commands.cluster_settings import SETTINGS_ADDED
 from raftkv_core.commands.operations import Op
 from raftkv_server.fsm.storage.meta import State
 
-__all__ = ["amend"]
+__all__ = ["upgrade"]
 
 
-def amend(command: list[Any], state: State, settings: Mapping[str, int]) -> None:
+def upgrade(command: list[Any], state: State, settings: Mapping[str, int]) -> None:
     """Convert a decoded command before it is applied. A command that was malformed in the first release stays
     malformed."""
     if command[0] == Op.TICK and len(command) == 3:
-        state.tick_most_ms = settings["tick_ms"]  # a tick of that release advanced the clock by this
+        state.tick_max_ms = settings["tick_ms"]  # a tick of that release advanced the clock by this
         command.append(settings["tick_ms"])
     elif command[0] == Op.GENESIS and len(command) == 8 and type(command[5]) is dict and type(command[7]) is int:
         command[5] = {**SETTINGS_ADDED, **command[5]}

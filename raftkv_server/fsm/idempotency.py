@@ -6,7 +6,7 @@ A row of `dedupe` contains a hash of the command, its expiry and the answer. Com
 of the last turn, before the answer. Such a row is kept for one to two times the configured time, so that not every
 write has to move it in the expiry index.
 
-The keys of a name begin with its `Author.scope`. A name may hold as many as are still free, so however many names
+The keys of a name begin with its `Principal.scope`. A name may hold as many as are still free, so however many names
 fill their shares, there is room for another.
 """
 
@@ -24,36 +24,36 @@ from raftkv_core.commands.records import ROW_OVERHEAD, check_head
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET, split_sequence_number
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Outcome, Status
+from raftkv_server.fsm.storage.aux_rows import AuxRows, Expiries, expiry_ms
 from raftkv_server.fsm.storage.buffer import WriteBuffer
 from raftkv_server.fsm.storage.meta import State
-from raftkv_server.fsm.storage.side_rows import Expiries, SideRows, expiry_ms
-from raftkv_server.fsm.users import Author
+from raftkv_server.fsm.users import Principal
 
-__all__ = ["Remembered"]
+__all__ = ["IdempotencyTable"]
 
 _HEAD: Final = bytes((FORMAT, 0))
-_TURN_HEAD: Final = b"\x93\xcf"
+_SEQUENCE_HEAD: Final = b"\x93\xcf"
 """The start of an array of three elements, the first being a turn's number in 8 bytes."""
 _NIL: Final = b"\xc0"
 _pack: Final = msgpack.Packer(autoreset=True).pack
-FORGOTTEN_MOST: Final = 256
+EXPIRED_KEYS_MAX: Final = 256
 """Number of expired keys that one tick removes."""
 
 
-_Turn = tuple[int, int, bytes, bytes]
+_LastWrite = tuple[int, int, bytes, bytes]
 """Number of the turn, revision of the answer, the command with its head, and expiry of the client's row."""
 
 
-class Remembered:
+class IdempotencyTable:
     """The idempotency keys of one store. `settings` are the current ones."""
 
-    def __init__(self, buffer: WriteBuffer, state: State, side: SideRows) -> None:
+    def __init__(self, buffer: WriteBuffer, state: State, aux: AuxRows) -> None:
         self._buffer = buffer
         self._state = state
-        self._side = side
+        self._aux = aux
         self._expiries = Expiries(buffer, "dedupe_expiry")
-        self._turns: dict[bytes, _Turn] = {}
-        """Turns by client name that `write_turns` has yet to write."""
+        self._sequences: dict[bytes, _LastWrite] = {}
+        """Turns by client name that `write_sequences` has yet to write."""
         self._keys_of: Counter[bytes] = Counter()
         self._bytes_of: Counter[bytes] = Counter()
         """Both by scope."""
@@ -64,7 +64,7 @@ class Remembered:
         """Set or remove a row, and count it."""
         state = self._state
         rows, size = state.aux_rows, state.aux_bytes
-        self._side.put("dedupe", key, row)
+        self._aux.put("dedupe", key, row)
         rows, size = state.aux_rows - rows, state.aux_bytes - size
         state.dedupe_keys += rows
         state.dedupe_bytes += size
@@ -78,32 +78,34 @@ class Remembered:
         if not self._keys_of[scope]:
             del self._keys_of[scope], self._bytes_of[scope]
 
-    def _why_full(self, settings: Mapping[str, int], by: Author | None, *, released: bool) -> str:
+    def _why_full(self, settings: Mapping[str, int], principal: Principal | None, *, is_format_1: bool) -> str:
         """Return why no further key is admitted; "" if it is."""
         keys, size = self._state.dedupe_keys, self._state.dedupe_bytes
         free_keys, free_bytes = settings["dedupe_keys"] - keys, settings["dedupe_bytes"] - size
-        if free_keys <= 0 or (free_bytes <= 0 and not released):
+        if free_keys <= 0 or (free_bytes <= 0 and not is_format_1):
             what = f"{keys} idempotency keys are remembered, in {size} bytes"
-        elif by is not None and (self._keys_of[by.scope] >= free_keys or self._bytes_of[by.scope] >= free_bytes):
-            what = f"{by.name} has {self._keys_of[by.scope]} idempotency keys, which is its share"
+        elif principal is not None and (
+            self._keys_of[principal.scope] >= free_keys or self._bytes_of[principal.scope] >= free_bytes
+        ):
+            what = f"{principal.name} has {self._keys_of[principal.scope]} idempotency keys, which is its share"
         else:
             return ""
         return f"{what}; no more are admitted (settings dedupe_keys, dedupe_bytes); retry when some have expired"
 
-    def knows(self, key: bytes, turn: int = 0) -> bool:
-        """Return whether the command with this key was applied, so that a retry would only be answered. `turn` is its
-        number, if it has one."""
-        row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if turn else None
-        if row is not None and (last := _last_turn(row)):
-            return last == turn
+    def knows(self, key: bytes, sequence: int = 0) -> bool:
+        """Return whether the command with this key was applied, so that a retry would only be answered. `sequence` is
+        its number, if it has one."""
+        row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if sequence else None
+        if row is not None and (last := _last_sequence(row)):
+            return last == sequence
         return self._buffer.get("dedupe", key) is not None
 
-    def turn_of(self, key: bytes) -> int:
+    def sequence_of(self, key: bytes) -> int:
         """Return the turn in the key of a command that was sent without a turn's head, if other commands of this
         client had one; otherwise 0."""
-        name, turn = split_sequence_number(key)
-        row = self._buffer.get("dedupe", name) if turn else None
-        return turn if row is not None and _last_turn(row) else 0
+        name, sequence = split_sequence_number(key)
+        row = self._buffer.get("dedupe", name) if sequence else None
+        return sequence if row is not None and _last_sequence(row) else 0
 
     def answer(
         self,
@@ -111,26 +113,26 @@ class Remembered:
         data: bytes,
         settings: Mapping[str, int],
         *,
-        turn: int = 0,
-        released: bool = False,
-        by: Author | None = None,
+        sequence: int = 0,
+        is_format_1: bool = False,
+        principal: Principal | None = None,
     ) -> Outcome | None:
-        """Return the answer for a command that must not be executed; None if it must be. Set `released` for commands
-        of the first release, which had no limit in bytes."""
+        """Return the answer for a command that must not be executed; None if it must be. Set `is_format_1` for
+        commands of the first release, which had no limit in bytes."""
         state = self._state
-        row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if turn else None
-        last = 0 if row is None else _last_turn(row)
-        if 0 < last < turn:
+        row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if sequence else None
+        last = 0 if row is None else _last_sequence(row)
+        if 0 < last < sequence:
             return None
         if not last:  # it may have been sent without a turn, while some members did not know turns
             row = self._buffer.get("dedupe", key) or row
-        if last > turn or (row is None and turn > 1):
+        if last > sequence or (row is None and sequence > 1):
             reason = (
                 f"turn {last} of this client was carried out before" if last else "this client's turns are forgotten"
             )
             return Outcome(Status.TURN_PASSED, state.revision, f"{reason}; go on with another name, from turn 1")
         if row is None:
-            reason = self._why_full(settings, by, released=released)
+            reason = self._why_full(settings, principal, is_format_1=is_format_1)
             return Outcome(Status.DEDUPE_FULL, state.revision, reason) if reason else None
         check_head("remembered idempotency key", row)
         if row[2:10] != _request_hash(data):
@@ -139,7 +141,7 @@ class Remembered:
                 state.revision,
                 "this idempotency key was used with another request; take a new key",
             )
-        *_turn, revision, payload = msgpack.unpackb(row[18:])
+        *_sequence, revision, payload = msgpack.unpackb(row[18:])
         return Outcome(Status.OK, revision, payload, True)
 
     def next_put(
@@ -152,27 +154,27 @@ class Remembered:
             return None
         idempotency_key, key, value = put
         name, number = split_sequence_number(scope + idempotency_key)
-        before = self._turns.get(name) or self._turn_before(name, settings)
+        before = self._sequences.get(name) or self._previous_write(name, settings)
         if before is None or number <= before[0]:
             return None
-        self._turns[name] = number, revision, data, before[3]
+        self._sequences[name] = number, revision, data, before[3]
         return key, value
 
-    def _turn_before(self, name: bytes, settings: Mapping[str, int]) -> _Turn | None:
+    def _previous_write(self, name: bytes, settings: Mapping[str, int]) -> _LastWrite | None:
         """Return a client's last turn, if its row will be kept long enough."""
         row = self._buffer.get("dedupe", name) if name else None
-        if row is None or not (last := _last_turn(row)) or _expiry(row) < self._expiry(settings):
+        if row is None or not (last := _last_sequence(row)) or _expiry(row) < self._expiry(settings):
             return None
         return last, 0, b"", row[10:18]
 
-    def write_turns(self) -> None:
+    def write_sequences(self) -> None:
         """Write the rows for turns seen by `next_put`. Call this before reading these rows or their counters. They
         are written late because most would be replaced at once."""
-        if not self._turns:
+        if not self._sequences:
             return
-        turns, self._turns = self._turns, {}
-        for name, (number, revision, data, expiry) in turns.items():
-            answer = _TURN_HEAD + number.to_bytes(8, "big") + _pack(revision) + _NIL
+        sequences, self._sequences = self._sequences, {}
+        for name, (number, revision, data, expiry) in sequences.items():
+            answer = _SEQUENCE_HEAD + number.to_bytes(8, "big") + _pack(revision) + _NIL
             self._put(name, _HEAD + _request_hash(data[INNER_OFFSET:]) + expiry + answer)
 
     def _expiry(self, settings: Mapping[str, int]) -> int:
@@ -180,14 +182,14 @@ class Remembered:
         return expiry_ms(self._state, settings["dedupe_ttl_ms"], settings["tick_ms"])
 
     def remember(
-        self, key: bytes, data: bytes, outcome: Outcome, settings: Mapping[str, int], *, turn: int = 0
+        self, key: bytes, data: bytes, outcome: Outcome, settings: Mapping[str, int], *, sequence: int = 0
     ) -> None:
         packed = msgpack.packb([outcome.revision, outcome.payload])
         if len(packed) > settings["dedupe_outcome_bytes"]:
             packed = msgpack.packb([outcome.revision, None])
         expiry = self._expiry(settings)
-        if turn:
-            packed = _TURN_HEAD + turn.to_bytes(8, "big") + packed[1:]
+        if sequence:
+            packed = _SEQUENCE_HEAD + sequence.to_bytes(8, "big") + packed[1:]
             key = split_sequence_number(key)[0]
             row = self._buffer.get("dedupe", key)
             known = 0 if row is None else _expiry(row)
@@ -204,7 +206,7 @@ class Remembered:
 
     def forget_expired(self) -> None:
         """Remove expired keys, up to a limit."""
-        for expiry, key in self._expiries.due(self._state.clock_ms, FORGOTTEN_MOST):
+        for expiry, key in self._expiries.due(self._state.clock_ms, EXPIRED_KEYS_MAX):
             self._expiries.remove(expiry, key)
             self._put(key, None)
 
@@ -222,6 +224,6 @@ def _expiry(row: bytes) -> int:
     return int.from_bytes(row[10:18], "big")
 
 
-def _last_turn(row: bytes) -> int:
+def _last_sequence(row: bytes) -> int:
     """Return the last turn in a row; 0 if the row belongs to a single command."""
-    return int.from_bytes(row[20:28], "big") if row[18:20] == _TURN_HEAD else 0
+    return int.from_bytes(row[20:28], "big") if row[18:20] == _SEQUENCE_HEAD else 0

@@ -28,10 +28,10 @@ from raftkv_core.commands.principal import user_of
 from raftkv_core.commands.records import check_head, table_key
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
 from raftkv_core.values import Status
-from raftkv_server.fsm.storage.buffer import Refusal, WriteBuffer
+from raftkv_server.fsm.storage.aux_rows import AuxRows, Expiries, expiry_ms
+from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import State
-from raftkv_server.fsm.storage.side_rows import Expiries, SideRows, expiry_ms
-from raftkv_server.fsm.users import Author
+from raftkv_server.fsm.users import Principal
 
 __all__ = ["LEASE_RULES_FORM", "LeaseRow", "Leases", "decode_lease", "lease_key"]
 
@@ -47,7 +47,7 @@ class LeaseRow(NamedTuple):
     expiry_ms: int
     """By the cluster's clock. 0 while the lease is ending."""
     own: bool
-    author: bytes = b""
+    principal_id: bytes = b""
 
     def due_ms(self, state: State, tick_ms: int) -> int:
         """Return when the lease expires. After a new history began on existing data, it first gets its full time to
@@ -76,20 +76,20 @@ def decode_lease(row: bytes) -> LeaseRow:
 class Leases:
     """The leases of one store. `tick_ms` is the current value of the setting."""
 
-    def __init__(self, buffer: WriteBuffer, state: State, side: SideRows) -> None:
+    def __init__(self, buffer: WriteBuffer, state: State, aux: AuxRows) -> None:
         self._buffer = buffer
         self._state = state
-        self._side = side
+        self._aux = aux
         self._expiries = Expiries(buffer, "lease_expiry")
-        self.by: Author | None = None
+        self.principal: Principal | None = None
         """The name that sent the current command."""
 
     def grant(self, lease: int, ttl_ms: int, tick_ms: int, *, own: bool = False) -> None:
         """Create a lease. Raises Refusal if the id is taken."""
         if self._row(lease) is not None:
-            raise Refusal(Status.LEASE_EXISTS, f"there is a lease {lease} already; draw another id")
+            raise CommandRefused(Status.LEASE_EXISTS, f"there is a lease {lease} already; draw another id")
         expiry = expiry_ms(self._state, given_ms(ttl_ms), tick_ms)
-        self._set(lease, LeaseRow(ttl_ms, expiry, own, self.by.encoded if self.by else b""))
+        self._set(lease, LeaseRow(ttl_ms, expiry, own, self.principal.encoded if self.principal else b""))
         self._state.leases += 1
 
     def keep_alive(self, leases: Sequence[int], tick_ms: int) -> list[int]:
@@ -99,7 +99,7 @@ class Leases:
         Clients renew all their leases together. So among several, one whose keys the name may no longer write
         counts as gone, and the others go on.
         """
-        if self.by is None:
+        if self.principal is None:
             return [self._keep_alive(lease, tick_ms) for lease in leases]
         lost = {lease for lease in dict.fromkeys(leases) if self._has_lost(lease)}
         if lost and len(leases) == 1:
@@ -110,32 +110,32 @@ class Leases:
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             return 0
-        if self.by is not None and user_of(row.author) == self.by.name:
-            row = row._replace(author=self.by.encoded)
+        if self.principal is not None and user_of(row.principal_id) == self.principal.name:
+            row = row._replace(principal_id=self.principal.encoded)
         self._move(lease, row, expiry_ms(self._state, given_ms(row.ttl_ms), tick_ms))
         return row.ttl_ms
 
     def check_revoke(self, lease: int) -> None:
         """Raise Refusal if the current name may not end the lease."""
         self._check_rights(lease)
-        if self.by and self._state.form >= LEASE_RULES_FORM and self._has_foreign_key(lease, self.by):
-            raise Refusal(
+        if self.principal and self._state.form >= LEASE_RULES_FORM and self._has_foreign_key(lease, self.principal):
+            raise CommandRefused(
                 Status.FORBIDDEN,
-                f"lease {lease:x} has a key that {self.by.name} may not write; let it expire, or ask an admin to "
-                "revoke it",
+                f"lease {lease:x} has a key that {self.principal.name} may not write; let it expire, or ask an "
+                "admin to revoke it",
             )
 
-    def needs_format_5(self, lease: int, by: Author | None = None) -> bool:
-        """Return whether ending the lease now, in the name of `by`, has another result from format 5 on. It may
-        be called while an entry is paused."""
+    def needs_format_5(self, lease: int, principal: Principal | None = None) -> bool:
+        """Return whether ending the lease now, in the name of `principal`, has another result from format 5 on. It
+        may be called while an entry is paused."""
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             return False
-        if by is not None and not by.is_admin:
-            if user_of(row.author) != by.name:
+        if principal is not None and not principal.is_admin:
+            if user_of(row.principal_id) != principal.name:
                 return False
-            if self._has_foreign_key(lease, by):
-                return row.author == by.encoded
+            if self._has_foreign_key(lease, principal):
+                return row.principal_id == principal.encoded
         if self.weight(lease) < COMMAND_WEIGHT_MAX:
             return False
         size = 0
@@ -146,48 +146,56 @@ class Leases:
         return False
 
     def _check_rights(self, lease: int) -> None:
-        if self.by is not None and self._has_lost(lease):
-            raise Refusal(Status.FORBIDDEN, f"{self.by.name} may no longer write all keys of lease {lease:x}")
+        if self.principal is not None and self._has_lost(lease):
+            raise CommandRefused(
+                Status.FORBIDDEN, f"{self.principal.name} may no longer write all keys of lease {lease:x}"
+            )
 
     def _has_lost(self, lease: int) -> bool:
         """Return whether the lease has a key that the current name may not write. Raises Refusal if it is another
         name's."""
-        by, row = self.by, self._row(lease)
-        if by is None or by.is_admin or row is None or row.author == by.encoded:
+        principal, row = self.principal, self._row(lease)
+        if principal is None or principal.is_admin or row is None or row.principal_id == principal.encoded:
             return False
         self._check_owner(lease, row)
-        return self._has_foreign_key(lease, by)
+        return self._has_foreign_key(lease, principal)
 
-    def _has_foreign_key(self, lease: int, by: Author) -> bool:
-        at = None if by.is_admin else b""
+    def _has_foreign_key(self, lease: int, principal: Principal) -> bool:
+        at = None if principal.is_admin else b""
         while at is not None and (key := next(self.keys(lease, at), None)) is not None:
-            if key not in by.writable:
+            if key not in principal.writable:
                 return True
-            at = by.writable.first_refused(key)
+            at = principal.writable.first_refused(key)
         return False
 
     def _check_owner(self, lease: int, row: LeaseRow) -> None:
-        if self.by is not None and not self.by.is_admin and user_of(row.author) != self.by.name:
-            raise Refusal(Status.FORBIDDEN, f"lease {lease:x} does not belong to {self.by.name}")
+        if (
+            self.principal is not None
+            and not self.principal.is_admin
+            and user_of(row.principal_id) != self.principal.name
+        ):
+            raise CommandRefused(Status.FORBIDDEN, f"lease {lease:x} does not belong to {self.principal.name}")
 
     def attach(self, lease: int, key: bytes) -> None:
         """Make the key end with the lease. Raises Refusal if the lease does not exist or belongs to another key."""
         row = self._row(lease)
         if row is None or not row.expiry_ms:
-            raise Refusal(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
+            raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
         self._check_owner(lease, row)
         if row.own and self._buffer.get("lease_keys", lease_key(lease) + key) is None:
-            raise Refusal(Status.LEASE_NOT_FOUND, f"lease {lease} is that of one other key alone; grant one for both")
-        self._side.put("lease_keys", lease_key(lease) + key, _NOTHING)
+            raise CommandRefused(
+                Status.LEASE_NOT_FOUND, f"lease {lease} is that of one other key alone; grant one for both"
+            )
+        self._aux.put("lease_keys", lease_key(lease) + key, _NOTHING)
 
     def own(self, lease: int, key: bytes, ttl_ms: int, tick_ms: int) -> None:
         """Create a lease for this key alone."""
         self.grant(lease, ttl_ms, tick_ms, own=True)
-        self._side.put("lease_keys", lease_key(lease) + key, _NOTHING)
+        self._aux.put("lease_keys", lease_key(lease) + key, _NOTHING)
 
     def detach(self, lease: int, key: bytes) -> None:
         """Remove the key from the lease, after it was deleted or put without this lease."""
-        self._side.put("lease_keys", lease_key(lease) + key, None)
+        self._aux.put("lease_keys", lease_key(lease) + key, None)
         row = self._row(lease)
         if row is not None and row.own:
             self.drop(lease)
@@ -227,7 +235,7 @@ class Leases:
         row = self._row(lease)
         if row is not None:
             self._expiries.remove(row.expiry_ms, lease_key(lease))
-            self._side.put("lease", lease_key(lease), None)
+            self._aux.put("lease", lease_key(lease), None)
             self._state.leases -= 1
 
     def end(self, lease: int) -> None:
@@ -253,10 +261,10 @@ class Leases:
         row = self._row(lease)
         return row is not None and row.expiry_ms > 0
 
-    def due(self, most: int) -> list[tuple[int, int]]:
+    def due(self, limit: int) -> list[tuple[int, int]]:
         """Return id and expiry of expired leases, oldest first."""
         return [
-            (int.from_bytes(key, "big"), expiry) for expiry, key in self._expiries.due(self._state.clock_ms, most)
+            (int.from_bytes(key, "big"), expiry) for expiry, key in self._expiries.due(self._state.clock_ms, limit)
         ]
 
     def _row(self, lease: int) -> LeaseRow | None:
@@ -265,7 +273,7 @@ class Leases:
 
     def _set(self, lease: int, row: LeaseRow) -> None:
         key = lease_key(lease)
-        self._side.put("lease", key, _ROW.pack(FORMAT, 0, row.ttl_ms, row.expiry_ms, row.own) + row.author)
+        self._aux.put("lease", key, _ROW.pack(FORMAT, 0, row.ttl_ms, row.expiry_ms, row.own) + row.principal_id)
         self._expiries.add(row.expiry_ms, key)
 
     def _move(self, lease: int, row: LeaseRow, expiry: int) -> None:

@@ -37,7 +37,7 @@ from raftkv_server.fsm.apply import Applier, Check
 from raftkv_server.fsm.keys.wide import Steps
 from raftkv_server.fsm.storage.buffer import Layer, WriteBuffer
 from raftkv_server.fsm.storage.compaction import (
-    TRIM_ROWS_LEAST,
+    TRIM_ROWS_MIN,
     total_before,
     trim_rows,
     without_forgotten_preimages,
@@ -45,7 +45,7 @@ from raftkv_server.fsm.storage.compaction import (
 from raftkv_server.fsm.storage.meta import ENGINE_KEY, STATE_KEY, Meta, State, read_meta
 from raftkv_server.fsm.storage.reads import change_of
 
-__all__ = ["Applied", "StateMachine"]
+__all__ = ["AppliedEntry", "StateMachine"]
 
 DIGEST_EVERY_INDEXES = 1_024
 DIGESTS_KEPT = 64
@@ -56,7 +56,7 @@ _PUTS = frozenset(map(bytes, ((Op.PUT, 0xC4), (Op.PUT, 0xC5), (Op.IN_TURN, Op.PU
 pause, which saves a copy of the state."""
 
 
-class Applied(NamedTuple):
+class AppliedEntry(NamedTuple):
     """The outcomes of one entry. `proposal` is None for entries without commands."""
 
     proposal: ProposalId | None
@@ -78,7 +78,7 @@ class StateMachine(Applier):
         self._engine_pending: deque[tuple[bytes, Position]] = deque()
         self.trim_pending = False
         """History may be left to remove after the last commit."""
-        self._torn = False
+        self._is_aborted = False
         """A fault interrupted an entry."""
         self.on_executed: Callable[[int, DecodedEntry, Sequence[Outcome], int], Steps[None]] | None = None
         """Called after the commands of each entry, with its index, their outcomes and the revision before them. Its
@@ -101,7 +101,7 @@ class StateMachine(Applier):
         meta = read_meta(self._buffer.txn)
         super().__init__(self._buffer, meta)
         self._engine_state = meta.engine_state
-        self.steps: Steps[Applied] | None = None
+        self.steps: Steps[AppliedEntry] | None = None
         """The rest of an entry that is paused, for `resume`; otherwise None."""
         self._whole: State = self.state
         """The state after the last complete entry."""
@@ -129,12 +129,12 @@ class StateMachine(Applier):
     @property
     def has_expired(self) -> bool:
         """Whether expired idempotency keys are left for the next tick."""
-        return self.remembered.has_expired
+        return self.idempotency.has_expired
 
-    def remembers(self, idempotency_key: bytes, turn: int) -> bool:
+    def remembers(self, idempotency_key: bytes, sequence: int) -> bool:
         """Return whether the command with this key was applied, so that a retry would only be answered."""
-        self.remembered.write_turns()
-        return self.remembered.knows(idempotency_key, turn)
+        self.idempotency.write_sequences()
+        return self.idempotency.knows(idempotency_key, sequence)
 
     @property
     def cluster_id(self) -> bytes:
@@ -210,7 +210,7 @@ class StateMachine(Applier):
             self.checks = []
         return checks
 
-    def figures(self) -> dict[str, int | float]:
+    def metrics(self) -> dict[str, int | float]:
         """Return figures about the store's contents."""
         state = self.state
         return {
@@ -224,12 +224,12 @@ class StateMachine(Applier):
         }
 
     def _meta(self) -> Meta:
-        self.remembered.write_turns()
+        self.idempotency.write_sequences()
         return Meta(self._whole, self.identity, self.settings, self._engine_state, self.next_history_id)
 
     # ---------------------------------------------------------------- apply
 
-    def apply(self, prev_index: int, entries: Sequence[Entry], *, may_pause: bool = False) -> list[Applied]:
+    def apply(self, prev_index: int, entries: Sequence[Entry], *, may_pause: bool = False) -> list[AppliedEntry]:
         """Apply entries in order. Returns the outcomes of those that were not applied before.
 
         `prev_index` is the index before the first entry. Raises MachineFault for a gap, and for an entry that is
@@ -245,7 +245,7 @@ class StateMachine(Applier):
         done = self.applied.index
         if prev_index > done:
             raise MachineFault(f"entries after {prev_index} were handed over, but only {done} is applied: a gap")
-        results: list[Applied] = []
+        results: list[AppliedEntry] = []
         for entry in entries:
             if entry.index <= done:
                 continue
@@ -257,7 +257,7 @@ class StateMachine(Applier):
             if entry.kind == EntryKind.COMMAND:
                 form, history_id, proposal, commands = decoded = decode_entry(entry.data)
                 if history_id != self.history_id:
-                    self._check_history(history_id, commands)
+                    self._check_epoch(history_id, commands)
                 if self.on_executed is not None or not _PUTS.issuperset(map(_KIND, commands)):
                     self.steps = self._in_steps(decoded, at)
                     while (applied := self.resume()) is None:
@@ -270,15 +270,15 @@ class StateMachine(Applier):
                     while (steps := self.execute_all(commands, at, form, outcomes)) is not None:
                         outcomes.append(_finish(steps))
                 except Exception as error:  # noqa: BLE001 - raised again
-                    self._tear(at, error)
+                    self._abort_entry(at, error)
             elif entry.kind not in (EntryKind.CONFIG, EntryKind.NOOP):
                 raise MachineFault(f"entry {entry.index} is of kind {entry.kind}, unknown here; upgrade raftkv")
             self._move(at)
-            results.append(new(Applied, (proposal, outcomes)))
+            results.append(new(AppliedEntry, (proposal, outcomes)))
             done = at.index
         return results
 
-    def resume(self) -> Applied | None:
+    def resume(self) -> AppliedEntry | None:
         """Work on the paused entry for a few milliseconds. Returns its outcomes once it is complete. Raises like
         `apply`."""
         assert self.steps is not None
@@ -286,13 +286,13 @@ class StateMachine(Applier):
             next(self.steps)
         except StopIteration as ended:
             self.steps = None
-            applied: Applied = ended.value
+            applied: AppliedEntry = ended.value
             return applied
         return None
 
-    def _in_steps(self, entry: DecodedEntry, at: Position) -> Steps[Applied]:
+    def _in_steps(self, entry: DecodedEntry, at: Position) -> Steps[AppliedEntry]:
         form, _history_id, proposal, commands = entry
-        self.remembered.write_turns()
+        self.idempotency.write_sequences()
         self._whole = self.state.copy()
         outcomes: list[Outcome] = []
         try:
@@ -302,20 +302,20 @@ class StateMachine(Applier):
             if self.on_executed is not None:
                 yield from self.on_executed(at.index, entry, outcomes, self._whole.revision)
         except Exception as error:  # noqa: BLE001 - raised again
-            self._tear(at, error)
+            self._abort_entry(at, error)
         self._whole = self.state
         self._move(at)
-        return Applied(proposal, outcomes)
+        return AppliedEntry(proposal, outcomes)
 
-    def _tear(self, at: Position, error: Exception) -> NoReturn:
+    def _abort_entry(self, at: Position, error: Exception) -> NoReturn:
         """End all commits. The write buffer holds half of the entry, while the position is still before it. If that
         reached storage, a replay would apply it twice."""
-        self._torn = True
+        self._is_aborted = True
         if isinstance(error, RaftkvError):
             raise error
         raise MachineFault(f"entry {at.index} could not be applied, which is a bug: {error!r}") from error
 
-    def _check_history(self, history_id: bytes, commands: Sequence[bytes]) -> None:
+    def _check_epoch(self, history_id: bytes, commands: Sequence[bytes]) -> None:
         """Raise MachineFault for an entry of another history, unless it is a genesis. On a store with a history, a
         genesis alone in its entry is refused as a command: a leader that missed the outcome of its first genesis
         proposes another, with a new history id."""
@@ -364,9 +364,14 @@ class StateMachine(Applier):
     def begin_commit(self) -> Layer | None:
         """Take everything applied since the last commit. Returns None if there is nothing to commit, a commit is
         running, or an entry is paused or was interrupted by a fault."""
-        if self._buffer.committing or self._torn or self.steps or not (self.commit_pending or self.trim_pending):
+        if (
+            self._buffer.committing
+            or self._is_aborted
+            or self.steps
+            or not (self.commit_pending or self.trim_pending)
+        ):
             return None
-        self.remembered.write_turns()
+        self.idempotency.write_sequences()
         layer = self._buffer.begin_commit(self.state.copy())
         self._taken = self.applied
         self._commits.append(self._taken)
@@ -392,7 +397,7 @@ class StateMachine(Applier):
                     txn.put_many(table, sorted(kept.items()))
                     txn.delete_many(table, deleted)
             txn.put("meta", STATE_KEY, state.encode())
-            more = trim_rows(txn, state.compacted, max(TRIM_ROWS_LEAST, 2 * written))
+            more = trim_rows(txn, state.compacted, max(TRIM_ROWS_MIN, 2 * written))
             txn.commit()
         self.trim_pending = more
         if sync:

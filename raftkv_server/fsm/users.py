@@ -16,24 +16,24 @@ from raftkv_core.commands.records import check_head, encode_attributes, row_hash
 from raftkv_core.commands.rules import TOKEN_ID_BYTES, Rules
 from raftkv_core.limits import FORMAT, VALUE_BYTES_MAX
 from raftkv_core.values import WRITER, Status
-from raftkv_server.fsm.storage.buffer import Refusal, WriteBuffer
-from raftkv_server.fsm.storage.meta import NAMES_KEY, State
+from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
+from raftkv_server.fsm.storage.meta import USERS_KEY, State
 
-__all__ = ["Author", "Name", "Names", "decode_names"]
+__all__ = ["Principal", "User", "Users", "decode_users"]
 
-NAMES_BYTES_MAX: Final = VALUE_BYTES_MAX
+USERS_BYTES_MAX: Final = VALUE_BYTES_MAX
 """Room for about 8,000 names with a token and three rules each."""
 RULES_MAX: Final = 256
 """Limit on the rules of a name, which apply may have to compare with the keys of a lease."""
 SCOPE_BYTES_MAX: Final = 66
-"""Length of the longest `Author.scope`."""
+"""Length of the longest `Principal.scope`."""
 
 _MASK: Final = (1 << 64) - 1
 
 
-class Name(NamedTuple):
-    epoch: int
-    """The number of the change that created the name, or last took something from it: see `authors`."""
+class User(NamedTuple):
+    rights_version: int
+    """The number of the change that created the name, or last took something from it: see `principals`."""
     read: tuple[str, ...] = ()
     write: tuple[str, ...] = ()
     admin: bool = False
@@ -43,14 +43,14 @@ class Name(NamedTuple):
     """SHA-256 and date of each token, oldest first."""
 
 
-class Author:
+class Principal:
     """The details that apply needs about the name that sent a command."""
 
     __slots__ = ("encoded", "is_admin", "name", "scope", "tag", "writable")
 
-    def __init__(self, name: str, known: Name) -> None:
+    def __init__(self, name: str, known: User) -> None:
         self.name = name
-        self.encoded = encode_principal(name, known.epoch)
+        self.encoded = encode_principal(name, known.rights_version)
         self.is_admin = known.admin
         self.writable = Rules(known.write)
         self.scope = b"\x00%s\x00" % name.encode()
@@ -59,25 +59,25 @@ class Author:
         """Precedes the value in the record of a plain put."""
 
 
-def decode_names(row: bytes) -> tuple[int, dict[str, Name]]:
+def decode_users(row: bytes) -> tuple[int, dict[str, User]]:
     """Return the number of changes so far, and the names. b"" stands for a store that never had one."""
     if not row:
         return 0, {}
     check_head("list of names", row)
-    number, names = msgpack.unpackb(row[2:], use_list=False)
-    return number, {name: Name(*fields) for name, fields in names}
+    number, users = msgpack.unpackb(row[2:], use_list=False)
+    return number, {name: User(*fields) for name, fields in users}
 
 
-class Names:
+class Users:
     """The names of one store."""
 
     def __init__(self, buffer: WriteBuffer, state: State) -> None:
         self._buffer = buffer
         self._state = state
-        self.row = buffer.get("meta", NAMES_KEY) or b""
-        self.number, self._names = decode_names(self.row)
-        authors = (Author(name, known) for name, known in self._names.items())
-        self.authors = {author.encoded: author for author in authors}
+        self.row = buffer.get("meta", USERS_KEY) or b""
+        self.number, self._users = decode_users(self.row)
+        principals = (Principal(name, known) for name, known in self._users.items())
+        self.principals = {principal_id.encoded: principal_id for principal_id in principals}
         """The current authors, by their encoded form."""
 
     def add(  # noqa: PLR0917 - in the order of the encoding
@@ -92,13 +92,15 @@ class Names:
         created_s: int,
     ) -> int:
         """Create a name, or add to it. A subject replaces the one that it had. Returns the number of the change."""
-        old = self._names.get(name) or Name(self.number + 1)
-        for other, known in self._names.items():
+        old = self._users.get(name) or User(self.number + 1)
+        for other, known in self._users.items():
             if subject and known.subject == subject and other != name:
-                raise Refusal(Status.INVALID, f"the subject {subject!r} leads to {other}; remove it there first")
+                raise CommandRefused(
+                    Status.INVALID, f"the subject {subject!r} leads to {other}; remove it there first"
+                )
         is_new_token = digest and digest not in dict(old.tokens)
-        new = Name(
-            self.number + 1 if subject and old.subject not in ("", subject) else old.epoch,
+        new = User(
+            self.number + 1 if subject and old.subject not in ("", subject) else old.rights_version,
             tuple(sorted({*old.read, *read})),
             tuple(sorted({*old.write, *write})),
             old.admin or admin,
@@ -107,7 +109,9 @@ class Names:
             (*old.tokens, (digest, created_s)) if is_new_token else old.tokens,
         )
         if len(new.read) + len(new.write) > RULES_MAX:
-            raise Refusal(Status.TOO_LARGE, f"a name has at most {RULES_MAX} rules; use prefixes, such as 'app/*'")
+            raise CommandRefused(
+                Status.TOO_LARGE, f"a name has at most {RULES_MAX} rules; use prefixes, such as 'app/*'"
+            )
         return self._set(name, new, grows=True)
 
     def remove(  # noqa: PLR0917 - in the order of the encoding
@@ -125,9 +129,9 @@ class Names:
         Removing something that the name does not have is refused, so that a typing error cannot pass for a withdrawn
         right.
         """
-        old = self._names.get(name)
+        old = self._users.get(name)
         if old is None:
-            raise Refusal(Status.NO_SUCH_NAME, f"there is no name {name}; `raftkv token list` shows the names")
+            raise CommandRefused(Status.NO_SUCH_NAME, f"there is no name {name}; `raftkv token list` shows the names")
         if not (read or write or admin or metrics or subject or token_id):
             return self._set(name, None)
         tokens = tuple(token for token in old.tokens if token[0][:TOKEN_ID_BYTES] != token_id)
@@ -137,8 +141,10 @@ class Names:
         missing += ["subject"] * (subject and not old.subject)
         missing += [f"token {token_id.hex()}"] * (bool(token_id) and tokens == old.tokens)
         if missing:
-            raise Refusal(Status.NOT_GRANTED, f"{name} has no {missing[0]}; `raftkv token list` shows what it has")
-        new = Name(
+            raise CommandRefused(
+                Status.NOT_GRANTED, f"{name} has no {missing[0]}; `raftkv token list` shows what it has"
+            )
+        new = User(
             self.number + 1,
             tuple(sorted({*old.read} - {*read})),
             tuple(sorted({*old.write} - {*write})),
@@ -149,19 +155,19 @@ class Names:
         )
         return self._set(name, new)
 
-    def _set(self, name: str, new: Name | None, *, grows: bool = False) -> int:
-        names = {other: known for other, known in {**self._names, name: new}.items() if known is not None}
-        row: bytes = bytes((FORMAT, 0)) + msgpack.packb([self.number + 1, sorted(names.items())])
-        if grows and len(row) > NAMES_BYTES_MAX:
-            raise Refusal(
-                Status.TOO_LARGE, f"names, rules and tokens would take over {NAMES_BYTES_MAX} bytes; remove some"
+    def _set(self, name: str, new: User | None, *, grows: bool = False) -> int:
+        users = {other: known for other, known in {**self._users, name: new}.items() if known is not None}
+        row: bytes = bytes((FORMAT, 0)) + msgpack.packb([self.number + 1, sorted(users.items())])
+        if grows and len(row) > USERS_BYTES_MAX:
+            raise CommandRefused(
+                Status.TOO_LARGE, f"names, rules and tokens would take over {USERS_BYTES_MAX} bytes; remove some"
             )
-        digest = self._state.local_digest + row_hash(NAMES_KEY, row)
-        self._state.local_digest = (digest - (row_hash(NAMES_KEY, self.row) if self.row else 0)) & _MASK
-        self._buffer.put("meta", NAMES_KEY, row)
-        if name in self._names:
-            del self.authors[encode_principal(name, self._names[name].epoch)]
+        digest = self._state.local_digest + row_hash(USERS_KEY, row)
+        self._state.local_digest = (digest - (row_hash(USERS_KEY, self.row) if self.row else 0)) & _MASK
+        self._buffer.put("meta", USERS_KEY, row)
+        if name in self._users:
+            del self.principals[encode_principal(name, self._users[name].rights_version)]
         if new is not None:
-            self.authors[encode_principal(name, new.epoch)] = Author(name, new)
-        self.row, self.number, self._names = row, self.number + 1, names
+            self.principals[encode_principal(name, new.rights_version)] = Principal(name, new)
+        self.row, self.number, self._users = row, self.number + 1, users
         return self.number

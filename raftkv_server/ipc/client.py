@@ -60,7 +60,7 @@ from raftkv_server.ipc.messages import (
 from raftkv_server.reads.feed import Feed
 from raftkv_server.reads.leader import Monitor
 from raftkv_server.reads.ranges import Range
-from raftkv_server.reads.revision_notifier import RevisionNews
+from raftkv_server.reads.revision_notifier import RevisionNotifier
 
 __all__ = ["NodeClient"]
 
@@ -120,7 +120,7 @@ class NodeClient:
         self._streams: dict[int, IncomingStream] = {}
         self.seen = IndexReader()
         """The node's acknowledged index: a read that sees it is linearizable. With 0, ask for a `barrier`."""
-        self.news = RevisionNews(on_watched=self._watched, check=self._check_connected)
+        self.news = RevisionNotifier(on_watched=self._watched, check=self._check_connected)
         self.feed = Feed(self._watch, self.news.hurry, check=self._check_connected)
         self.node_pid = 0
         self.standing = Standing()

@@ -24,7 +24,7 @@ from msgspec import Struct
 from raftkv_core import errors
 from raftkv_core.errors import Compacted, RequestError, Unavailable
 from raftkv_core.values import ChangesPage, LeaderState, Outcome, Standing
-from raftkv_server.reads.stretches import Stretch
+from raftkv_server.reads.spans import RevisionSpan
 
 __all__ = [
     "CALLS_PROTOCOL",
@@ -218,7 +218,7 @@ class Changed(Struct, array_like=True, tag=9, frozen=True):
     message."""
 
     revision: int
-    stretches: list[Stretch]
+    stretches: list[RevisionSpan]
 
 
 class Applied(Struct, array_like=True, tag=10, frozen=True):

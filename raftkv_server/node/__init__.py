@@ -29,7 +29,7 @@ The rest, by topic:
 
     leading                                     commands that the leader proposes by itself
     costly, revokes                             commands that wait: long transactions, and revokes of leases
-    space, digest_check, formats, catching_up   checks on every member: free space, equal data, releases, its own lag
+    space, digest_check, formats, lag_monitor   checks on every member: free space, equal data, releases, its own lag
     checks, join, full                          startup: matching store and log, joining a cluster, a full disk
     outgoing, stream_file, copies               the whole store as a stream: to a member, a file, a backup
     revisions                                   where a restored or recovered store may continue its revisions

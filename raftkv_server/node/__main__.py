@@ -43,8 +43,8 @@ def main(resolved: Path) -> int:
             uvloop.run(_serve(NodeRuntime(config, registry, data)))
     except RaftkvError as error:
         if error.__cause__ is not None:
-            tell = logger.error if debugging() else logger.debug
-            tell("what the next line comes from", exc_info=error.__cause__)
+            log = logger.error if debugging() else logger.debug
+            log("what the next line comes from", exc_info=error.__cause__)
         logger.error(str(error))
         return error.exit_code
     except Exception:

@@ -46,8 +46,8 @@ from raftkv_server.node.environment import SystemClock, SystemNetwork, one_threa
 from raftkv_server.node.faults import Blame, Fatal
 from raftkv_server.node.machine import NodeMachine
 from raftkv_server.node.reads.barrier import ReadBarrier
-from raftkv_server.node.reads.catching_up import CatchingUp
-from raftkv_server.node.reads.watched import Watched
+from raftkv_server.node.reads.lag import LagMonitor
+from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.server import NodeServer, Services
 from raftkv_server.node.status import NodeStatus
 from raftkv_server.node.storage.checks import (
@@ -55,42 +55,42 @@ from raftkv_server.node.storage.checks import (
     check_engine,
     check_limits,
     check_log,
-    check_log_is_there,
-    log_of_the_core,
+    check_log_exists,
+    describe_log,
 )
 from raftkv_server.node.storage.committer import Committer
 from raftkv_server.node.storage.digest_check import DigestCheck
-from raftkv_server.node.storage.snapshot_file import StreamFile, make_storage
-from raftkv_server.node.storage.snapshot_sender import OutgoingStream
-from raftkv_server.node.storage.space import Reserves, SpaceWatch, buffered, low_bytes_of, queued
+from raftkv_server.node.storage.snapshot_file import SnapshotFile, make_storage
+from raftkv_server.node.storage.snapshot_sender import SnapshotSender
+from raftkv_server.node.storage.space import Reserves, SpaceMonitor, commit_bytes_max, low_bytes_of, queue_bytes_max
 from raftkv_server.node.store import LocalStore
-from raftkv_server.node.users import NamesWatch
+from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.advertising import Advertiser
 from raftkv_server.node.writes.formats import can_raise_format, check_format
-from raftkv_server.node.writes.leader_tasks import Expirer, Genesis, Ticker
+from raftkv_server.node.writes.leader_tasks import Genesis, LeaseExpirer, Ticker
 from raftkv_server.node.writes.proposer import Proposer
-from raftkv_server.node.writes.revokes import Revokes
+from raftkv_server.node.writes.revokes import RevokeGate
 from raftkv_server.node.writes.sealing import Sealing
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.reads.leader import LeaderTimer
-from raftkv_server.reads.revision_notifier import RevisionNews
+from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_server.wal import Disk, DurableLog, RealDisk, SyncExecutor, ThreadExecutor
 
-__all__ = ["Assembly", "Surroundings"]
+__all__ = ["Assembly", "NodeEnvironment"]
 
 TRIM_EVERY_ENTRIES: Final = 1_000
 LOG_RESERVE_BYTES: Final = 16 << 20
 
-SpoolStream = Callable[[Callable[[], ReadTransaction], Path, float, int], Awaitable[Snapshot]]
-"""Like `OutgoingStream.begin`: read transaction to pin, spool directory, longest pin in seconds, bytes to leave
+SpoolSnapshot = Callable[[Callable[[], ReadTransaction], Path, float, int], Awaitable[Snapshot]]
+"""Like `SnapshotSender.begin`: read transaction to pin, spool directory, longest pin in seconds, bytes to leave
 free."""
 
 EngineFactory = Callable[[ConsensusContext, Any], Consensus]
 
 
 @dataclass(frozen=True)
-class Surroundings:
+class NodeEnvironment:
     """The environment of a node: by default, this machine. A simulation passes its own."""
 
     config: Config
@@ -110,7 +110,7 @@ class Surroundings:
         default_factory=lambda: lambda: ThreadExecutor(asyncio.get_running_loop())
     )
     log_reserve_bytes: int = LOG_RESERVE_BYTES
-    begin_stream: SpoolStream = OutgoingStream.begin
+    begin_snapshot: SpoolSnapshot = SnapshotSender.begin
     free_bytes: Callable[[Path], int] = free_bytes
 
 
@@ -119,7 +119,7 @@ class Assembly:
 
     def __init__(
         self,
-        around: Surroundings,
+        env: NodeEnvironment,
         *,
         fatal: Fatal,
         spawn: Callable[[Coroutine[Any, Any, None], str], Any],
@@ -131,7 +131,7 @@ class Assembly:
 
         Raises ConfigError, DataDirectoryError or StorageError, after closing everything it opened.
         """
-        self.around = around
+        self.env = env
         self._fatal = fatal
         self._spawn = spawn
         self._begins_log = begins_log
@@ -144,45 +144,45 @@ class Assembly:
         self.maintenance_due = False
         """A reader process ended, and may have left stale readers in storage."""
         self.storage: Storage
-        config, registry, logger = around.config, around.registry, around.logger
+        config, registry, logger = env.config, env.registry, env.logger
         self.storage_blame = Blame.of(registry.storage(config.storage.name), registry, logger)
         self.consensus_blame = Blame.of(registry.consensus(config.consensus.name), registry, logger)
         with self.storage_blame.refusing("open"):
-            keeper = self._open_storage()
+            snapshot_file = self._open_storage()
         try:
-            self._build(keeper, make_engine)
+            self._build(snapshot_file, make_engine)
         except BaseException:
             self._close_opened()
             raise
 
     # ---------------------------------------------------------------- from the bottom up
 
-    def _open_storage(self) -> StreamFile | None:
-        config, registry, data = self.around.config, self.around.registry, self.around.data
-        storage, keeper = make_storage(config, registry, data, self.around.logger)
+    def _open_storage(self) -> SnapshotFile | None:
+        config, registry, data = self.env.config, self.env.registry, self.env.data
+        storage, snapshot_file = make_storage(config, registry, data, self.env.logger)
         try:
             check_limits(config.storage.name, storage)
             if storage.space().free_bytes < config.limits.space_low_bytes:
                 storage.release_reserve()  # the replay may need the reserved space
-            if keeper is not None:
-                keeper.load()
+            if snapshot_file is not None:
+                snapshot_file.load()
         except BaseException:
             storage.close()
             raise
         self.storage = storage
-        self.storage_durable = keeper is None
-        return keeper
+        self.storage_durable = snapshot_file is None
+        return snapshot_file
 
     def _close_opened(self) -> None:
         if self._log is not None:
             self._log.close()
         self.storage.close()
 
-    def _build(self, keeper: StreamFile | None, make_engine: EngineFactory | None) -> None:
-        config, data, logger = self.around.config, self.around.data, self.around.logger
+    def _build(self, snapshot_file: SnapshotFile | None, make_engine: EngineFactory | None) -> None:
+        config, data, logger = self.env.config, self.env.data, self.env.logger
         with self.storage_blame.refusing("read"):
             self.machine = machine = StateMachine(self.storage, storage_durable=self.storage_durable, settled=False)
-        if keeper is not None:
+        if snapshot_file is not None:
             machine.mark_durable(machine.visible)
         self._check_identity()
         self.audit = AuditLog(config.security, machine, config.node.id, logger)
@@ -191,23 +191,23 @@ class Assembly:
             machine,
             self.storage,
             commit_delay_s=config.limits.commit_delay_ms / 1_000,
-            buffer_bytes=buffered(config.limits, low_bytes),
+            buffer_bytes=commit_bytes_max(config.limits, low_bytes),
             fatal=self._fail,
             blame=self.storage_blame,
-            thread=self.around.thread,
-            keeper=keeper,
+            thread=self.env.thread,
+            snapshot_file=snapshot_file,
         )
-        self.news = RevisionNews(machine.revision, on_watched=self.committer.watch)
-        self.watched = Watched(machine.revision, lambda: machine.revision, self.committer.show_soon)
+        self.notifier = RevisionNotifier(machine.revision, on_watched=self.committer.watch)
+        self.watched = WatchRegistry(machine.revision, lambda: machine.revision, self.committer.commit_soon)
         self.committer.on_visible = self._on_visible
         self.committer.on_durable = self._on_durable
         self.proposer = Proposer(
             config.node.id,
-            int.from_bytes(self.around.random_bytes(8), "big"),
-            now=self.around.clock.boottime,
+            int.from_bytes(self.env.random_bytes(8), "big"),
+            now=self.env.clock.boottime,
             on_bug=self._fail,
             queue_commands=config.limits.queue_commands,
-            queue_bytes=queued(config.limits, low_bytes, len(self.configured_members())),
+            queue_bytes=queue_bytes_max(config.limits, low_bytes, len(self.configured_members())),
         )
         self.node_machine = NodeMachine(
             machine,
@@ -215,23 +215,23 @@ class Assembly:
             self.committer,
             self.proposer,
             self.watched,
-            begin_stream=self._begin_stream,
-            thread=self.around.thread,
-            on_history=self._on_history,
+            begin_snapshot=self._begin_snapshot,
+            thread=self.env.thread,
+            on_epoch=self._on_epoch,
             on_role=self._on_role,
             fatal=self._fatal,
             blame=self.storage_blame,
         )
-        self._reserves = Reserves(self.storage, keeper, self.around.free_bytes)
+        self._reserves = Reserves(self.storage, snapshot_file, self.env.free_bytes)
         self.engine = self.proposer.engine = self._make_engine(make_engine)
-        self.space = SpaceWatch(
+        self.space = SpaceMonitor(
             machine,
             self.storage,
             self.proposer.propose,
             node_id=config.node.id,
             members=self._member_ids,
             away=self._away_ids,
-            directories=[data.log] if keeper is None else [data.log, data.streams],
+            directories=[data.log] if snapshot_file is None else [data.log, data.streams],
             low_bytes=config.limits.space_low_bytes,
             store_low_bytes=low_bytes,
             logger=logger,
@@ -239,19 +239,19 @@ class Assembly:
             committer=self.committer,
         )
         self.space.measure()
-        self.ticker = Ticker(machine, self.around.clock, self.proposer.propose)
-        self.expirer = Expirer(machine, self.proposer.propose, self._can_raise_format)
+        self.ticker = Ticker(machine, self.env.clock, self.proposer.propose)
+        self.expirer = LeaseExpirer(machine, self.proposer.propose, self._can_raise_format)
         self.genesis = Genesis(
             machine,
-            self.proposer.begin_history,
-            partial(self.around.random_bytes, 16),
+            self.proposer.begin_epoch,
+            partial(self.env.random_bytes, 16),
             cluster_id=bytes.fromhex(data.identity.cluster_id),
             settings=config.cluster.settings,
             logger=logger,
         )
         self.node_machine.on_applied.append(self.genesis.poll)
         self.node_machine.on_applied.append(self.expirer.poll)
-        self.node_machine.on_applied.append(self.space.look)
+        self.node_machine.on_applied.append(self.space.check)
         self.digest_check = DigestCheck(
             machine,
             self.proposer.propose,
@@ -264,12 +264,12 @@ class Assembly:
         )
         self.node_machine.on_applied.append(self.digest_check.poll)
         self.barrier = ReadBarrier(self._read_index, self.committer.visible)
-        self.revokes = Revokes(
+        self.revokes = RevokeGate(
             machine,
             self.proposer,
             ReadBarrier(self._read_index, self._applied),
             can_raise_format=self._can_raise_format,
-            now=self.around.clock.boottime,
+            now=self.env.clock.boottime,
         )
         self.admission = Admission(
             self.proposer,
@@ -291,22 +291,22 @@ class Assembly:
         self.started = False
         self.stopping = False
         """The engine is stopping; do not call it any more."""
-        offered = capabilities(config, self.around.registry)
+        offered = capabilities(config, self.env.registry)
         self._replicated = "replicated" in offered
         self._lease_reads = "lease_reads" in offered
-        can_tell = {"replicated", "linearizable_reads"} <= offered
-        self.catching_up = CatchingUp(machine, self.engine, self.around.clock, alone=not can_tell)
+        has_read_index = {"replicated", "linearizable_reads"} <= offered
+        self.lag_monitor = LagMonitor(machine, self.engine, self.env.clock, alone=not has_read_index)
         self._replays = make_engine is None
-        self.names = NamesWatch(
+        self.users = UserPublisher(
             machine,
             self.proposer.propose,
             node_id=config.node.id,
             members=self._member_ids,
-            now=self.around.clock.boottime,
-            confirmed_at=self._names_confirmed_at,
+            now=self.env.clock.boottime,
+            confirmed_at=self._users_confirmed_at,
             cut_off_s=config.security.cut_off_s,
         )
-        self.node_machine.on_applied.append(self.names.poll)
+        self.node_machine.on_applied.append(self.users.poll)
         self.status = NodeStatus(
             config=config,
             machine=machine,
@@ -314,25 +314,25 @@ class Assembly:
             space=self.space,
             digest_check=self.digest_check,
             capabilities=sorted(offered),
-            insecure_listeners=insecure_listeners(config, self.around.registry),
-            warnings=[*config_warnings(config, self.around.registry)],
-            figures={
-                "proposer": self.proposer.figures,
-                "storage": lambda: {**self.storage.figures(), **self.committer.figures()},
-                "state": machine.figures,
-                "reads": self.barrier.figures,
-                "digests": self.digest_check.figures,
-                "audit": self.audit.figures,
+            insecure_listeners=insecure_listeners(config, self.env.registry),
+            warnings=[*config_warnings(config, self.env.registry)],
+            metrics={
+                "proposer": self.proposer.metrics,
+                "storage": lambda: {**self.storage.figures(), **self.committer.metrics()},
+                "state": machine.metrics,
+                "reads": self.barrier.metrics,
+                "digests": self.digest_check.metrics,
+                "audit": self.audit.metrics,
             },
             replaying=lambda: not self.started,
-            catching_up=self.catching_up,
+            lag_monitor=self.lag_monitor,
         )
-        self.sealing = Sealing(machine, self.proposer.propose, partial(self.around.random_bytes, 16))
-        self.standstill = PauseDetector(self.around.clock.boottime)
+        self.sealing = Sealing(machine, self.proposer.propose, partial(self.env.random_bytes, 16))
+        self.pause_detector = PauseDetector(self.env.clock.boottime)
         self.store = LocalStore(
             storage=self.storage,
             barrier=self.barrier,
-            news=self.news,
+            notifier=self.notifier,
             watched=self.watched,
             admission=self.admission,
             engine=self.engine,
@@ -340,9 +340,9 @@ class Assembly:
             standing=lambda: self.server.standing,
             advertiser=self.advertiser,
             backup=self._begin_backup,
-            names=self.names,
+            users=self.users,
             audit=self.audit,
-            standstill=self.standstill,
+            pause_detector=self.pause_detector,
             timeout_s=config.limits.request_timeout_s,
         )
         self.server = NodeServer(
@@ -351,20 +351,20 @@ class Assembly:
                 admission=self.admission,
                 proposer=self.proposer,
                 barrier=self.barrier,
-                news=self.news,
+                notifier=self.notifier,
                 watched=self.watched,
                 calls=Calls(self.store, self.sealing),
-                begin_stream=self._begin_backup,
+                begin_snapshot=self._begin_backup,
                 worker_gone=self._on_worker_gone,
                 logger=logger,
             )
         )
         self.node_machine.on_acknowledged = self.server.acknowledged
         self.server.show(*machine.visible, self.storage.generation)
-        self._stand()
+        self._publish_standing()
 
     def _make_engine(self, make_engine: EngineFactory | None) -> Consensus:
-        config, registry = self.around.config, self.around.registry
+        config, registry = self.env.config, self.env.registry
         plugin = registry.consensus(config.consensus.name)
         settings = registry.settings(plugin, config.consensus.settings)
         factory: EngineFactory = make_engine or registry.load(plugin)
@@ -374,25 +374,25 @@ class Assembly:
         return engine
 
     def _context(self) -> ConsensusContext:
-        around, config = self.around, self.around.config
+        env, config = self.env, self.env.config
         return ConsensusContext(
-            directory=around.data.consensus,
+            directory=env.data.consensus,
             identity=Identity(
                 node_id=config.node.id,
                 cluster_name=config.cluster.name,
-                cluster_id=around.data.identity.cluster_id,
+                cluster_id=env.data.identity.cluster_id,
                 history_id=self.machine.history_id.hex(),
-                directory_id=around.data.identity.directory_id,
+                directory_id=env.data.identity.directory_id,
             ),
             bind=config.node.raft_bind,
             advertise=config.node.raft_advertise or config.node.raft_bind,
             members=self.configured_members(),
             open_log=self._open_log,
-            clock=around.clock,
-            random=around.random,
-            network=around.network,
+            clock=env.clock,
+            random=env.random,
+            network=env.network,
             spawn=self._spawn,
-            logger=around.logger.bind(engine=config.consensus.name),
+            logger=env.logger.bind(engine=config.consensus.name),
             propose=lambda command, timeout_s: self.store.propose(command, timeout_s=timeout_s),
             secret=read_secret(config.cluster.secret_file),
             insecure=config.node.raft_insecure,
@@ -400,29 +400,29 @@ class Assembly:
 
     def configured_members(self) -> list[Member]:
         """Return the members that the configuration names, including this node."""
-        node = self.around.config.node
-        members = {node.id: node.raft_advertise or node.raft_bind, **self.around.config.cluster.members}
+        node = self.env.config.node
+        members = {node.id: node.raft_advertise or node.raft_bind, **self.env.config.cluster.members}
         return [Member(node_id, address) for node_id, address in members.items()]
 
     def _open_log(self) -> DurableLog:
         assert self._log is None, "an engine may open the log only once"
-        config, data = self.around.config, self.around.data
+        config, data = self.env.config, self.env.data
         if not self._begins_log:
-            check_log_is_there(self.around.log_disk, data.log, self.machine.visible)
+            check_log_exists(self.env.log_disk, data.log, self.machine.visible)
         self._log = self._reserves.log = log = DurableLog(
             data.log,
-            executor=self.around.log_executor(),
-            disk=self.around.log_disk,
+            executor=self.env.log_executor(),
+            disk=self.env.log_disk,
             on_failed=self._fail,
             sync=config.log.sync,
             segment_bytes=config.log.segment_bytes,
-            reserve_bytes=self.around.log_reserve_bytes,
+            reserve_bytes=self.env.log_reserve_bytes,
             stall_s=config.log.stall_s,
-            random_bytes=self.around.random_bytes,
+            random_bytes=self.env.random_bytes,
         )
         for cut in log.cuts:
-            self.around.logger.info("the log was cut after a crash", what=cut)
-        if self.around.free_bytes(data.log) < config.limits.space_low_bytes:
+            self.env.logger.info("the log was cut after a crash", what=cut)
+        if self.env.free_bytes(data.log) < config.limits.space_low_bytes:
             log.release_reserve()
         store, history_id = self.machine.visible, self.machine.history_id
         goes_on = not self._begins_log and check_core_log(log, data.log, store, history_id)
@@ -432,16 +432,16 @@ class Assembly:
         return log
 
     def _check_identity(self) -> None:
-        known, stored = self.around.data.identity.cluster_id, self.machine.cluster_id.hex()
+        known, stored = self.env.data.identity.cluster_id, self.machine.cluster_id.hex()
         if stored and known and stored != known:
             raise IdentityMismatch(
-                f"the store in {self.around.data.storage} is of cluster {stored}, the data directory of {known}; "
+                f"the store in {self.env.data.storage} is of cluster {stored}, the data directory of {known}; "
                 "put back the storage folder that belongs here, or replace this node"
             )
 
-    def _begin_stream(self, read: Callable[[], ReadTransaction]) -> Awaitable[Snapshot]:
-        around, limits = self.around, self.around.config.limits
-        return around.begin_stream(read, around.data.streams, limits.pin_max_s, limits.space_low_bytes)
+    def _begin_snapshot(self, read: Callable[[], ReadTransaction]) -> Awaitable[Snapshot]:
+        env, limits = self.env, self.env.config.limits
+        return env.begin_snapshot(read, env.data.streams, limits.pin_max_s, limits.space_low_bytes)
 
     @property
     def log(self) -> DurableLog:
@@ -454,7 +454,7 @@ class Assembly:
         self.digest_check.refuse()
         if level == "lease" and not self._lease_reads:
             raise InvalidRequest(
-                f"consensus {self.around.config.consensus.name!r} has no lease reads; use level=linearizable",
+                f"consensus {self.env.config.consensus.name!r} has no lease reads; use level=linearizable",
                 code="bad_parameter",
             )
         return self.engine.read_index(level, timeout_s)
@@ -468,24 +468,24 @@ class Assembly:
         self.audit.write({"event": "backup"})
         return await self.node_machine.snapshot()
 
-    def _names_confirmed_at(self) -> float | None:
+    def _users_confirmed_at(self) -> float | None:
         """A node that has not applied its own log, or whose data is faulty, cannot vouch for its names."""
         if self.started and self._replays and self.machine.applied >= self.node_machine.applied:
             self._has_replayed = True  # later backlogs hold only entries that `complete_at` allows for
-        return self.catching_up.complete_at if self._has_replayed and not self.digest_check.faulty else None
+        return self.lag_monitor.complete_at if self._has_replayed and not self.digest_check.faulty else None
 
     def _fail(self, reason: str) -> None:
         self.node_machine.fatal(reason)
 
-    def _stand(self) -> None:
+    def _publish_standing(self) -> None:
         machine = self.machine
         term = max(self.node_machine.role[1], machine.applied.term)
-        self.server.stand(Standing(term, machine.history_id, machine.visible_compacted))
+        self.server.publish_standing(Standing(term, machine.history_id, machine.visible_compacted))
 
     def _on_visible(self) -> None:
-        self._stand()
+        self._publish_standing()
         is_other_store = self.server.show(*self.machine.visible, self.storage.generation)
-        self.news.announce(self.machine.visible_revision)
+        self.notifier.announce(self.machine.visible_revision)
         self.watched.shown(
             self.machine.visible_revision, self.machine.visible_compacted, is_other_store=is_other_store
         )
@@ -499,7 +499,7 @@ class Assembly:
         logged = self.committer.logged_bytes
         due = (
             index - self._trimmed_index >= TRIM_EVERY_ENTRIES
-            or logged - self._trimmed_at_bytes >= self.around.config.log.segment_bytes
+            or logged - self._trimmed_at_bytes >= self.env.config.log.segment_bytes
         )
         if due and index > self._trimmed_index and self.started and not self.stopping:
             self._trimmed_index, self._trimmed_at_bytes = index, logged
@@ -510,13 +510,13 @@ class Assembly:
         slow followers, which is limited in entries and in bytes."""
         if not self._replicated:
             return durable_index
-        keep = self.around.config.log
+        keep = self.env.config.log
         beyond_bytes = 0 if self._log is None else self._log.index_behind(keep.keep_bytes)
         return min(durable_index, max(durable_index - keep.keep_entries, beyond_bytes))
 
-    def _on_history(self, cluster_id: bytes, history_id: bytes) -> None:
+    def _on_epoch(self, cluster_id: bytes, history_id: bytes) -> None:
         """Record a history that begins or is joined in the data directory and the log, before storage commits it."""
-        self.around.data.adopt_cluster_id(cluster_id.hex())
+        self.env.data.adopt_cluster_id(cluster_id.hex())
         if self._log is not None:
             known = self._log.history_id
             if known and known != history_id:
@@ -525,18 +525,18 @@ class Assembly:
                 )
             self._log.set_history(history_id)
         self.engine.set_history(history_id)
-        self._stand()
-        self.around.logger.info("the store's history", cluster_id=cluster_id.hex(), history_id=history_id.hex())
+        self._publish_standing()
+        self.env.logger.info("the store's history", cluster_id=cluster_id.hex(), history_id=history_id.hex())
 
     def _on_role(self, role: Role, term: int, leader: str | None) -> None:
         leads = term if role == "leader" else None
-        self._stand()
+        self._publish_standing()
         self._leader_timer.on_role(role, leader)
-        self.ticker.led(leads)
-        self.space.led(leads is not None)
-        self.expirer.led(leads is not None)
-        self.genesis.led(leads)
-        self.around.logger.info("role", role=role, term=term, leader=leader)
+        self.ticker.on_leadership(leads)
+        self.space.on_leadership(leads is not None)
+        self.expirer.on_leadership(leads is not None)
+        self.genesis.on_leadership(leads)
+        self.env.logger.info("role", role=role, term=term, leader=leader)
 
     def _publish_leader_state(self, state: LeaderState) -> None:
         self.store.leader_monitor().update(state)
@@ -570,21 +570,21 @@ class Assembly:
         """
         log = await self.engine.surviving_log()
         if log is not None:
-            name = f"the log of consensus {self.around.config.consensus.name!r}"
+            name = f"the log of consensus {self.env.config.consensus.name!r}"
             check_log(log, name, self.machine.applied, self.machine.history_id)
             self.machine.settle()
             return log
-        return None if self._log is None else log_of_the_core(self._log)
+        return None if self._log is None else describe_log(self._log)
 
-    async def bootstrap_if_told(self) -> None:
+    async def bootstrap_if_configured(self) -> None:
         """Bootstrap a cluster if the configuration asks for it, the store has no history, and the engine agrees."""
-        if not self.around.config.node.bootstrap or not self.is_new:
+        if not self.env.config.node.bootstrap or not self.is_new:
             return
         members = self.configured_members()
         if await self.engine.ask_before_bootstrap(members):
-            if not self.machine.revision and self.around.data.unrestored_file.exists():
+            if not self.machine.revision and self.env.data.unrestored_file.exists():
                 raise DataDirectoryError(
-                    f"a restore into {self.around.data.path} was begun and not finished: run `raftkv restore` again, "
+                    f"a restore into {self.env.data.path} was begun and not finished: run `raftkv restore` again, "
                     "or begin with an empty directory"
                 )
             await self.engine.bootstrap(members, Position(0, 0))

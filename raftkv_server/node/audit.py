@@ -78,7 +78,7 @@ class AuditLog:
         if self._path:
             machine.on_executed = self.executed
 
-    def figures(self) -> dict[str, int]:
+    def metrics(self) -> dict[str, int]:
         return {"lines_lost": self.lines_lost}
 
     def write(self, *events: Event) -> None:
@@ -122,8 +122,8 @@ class AuditLog:
         for data, outcome in zip(entry.commands, outcomes, strict=True):
             if outcome.status or outcome.replayed:
                 continue
-            author, command = split_principal(data)
-            op, name = command[1], user_of(author)
+            principal_id, command = split_principal(data)
+            op, name = command[1], user_of(principal_id)
             if outcome.revision > revision and self._keys.bounds:
                 revision = outcome.revision
                 for key, is_put in self._machine.changes_at(revision):

@@ -24,7 +24,7 @@ from raftkv_server.process.join_credentials import join_tls, join_token
 
 __all__ = ["Joiner"]
 
-AGAIN_S: Final = 2.0
+RETRY_INTERVAL_S: Final = 2.0
 CONNECT_S: Final = 5.0
 ANSWER_S: Final = 660.0
 """Longer than a member takes to bring a new node up to date."""
@@ -69,7 +69,7 @@ class Joiner:
         asking = asyncio.ensure_future(self._ask_until_in())
         try:
             while not (asking.done() or self._is_member()):  # the member that added this node may be dead
-                await asyncio.wait((asking,), timeout=AGAIN_S)
+                await asyncio.wait((asking,), timeout=RETRY_INTERVAL_S)
             if asking.done():
                 asking.result()
         finally:
@@ -84,7 +84,7 @@ class Joiner:
             if refusal != self.refusal:
                 self._logger.warning("not let in yet, asking again", at=self._shown, reason=why_not)
                 self.refusal = refusal
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_INTERVAL_S)
 
     async def _ask(self) -> str:
         """Send one request. Returns why the node was not added, or "" if it was."""

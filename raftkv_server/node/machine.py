@@ -20,17 +20,17 @@ from typing import Any
 from raftkv_core.errors import IdentityMismatch, RaftkvError
 from raftkv_core.interfaces.consensus import Entry, Position, Role, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, Restore, Storage
-from raftkv_server.fsm.snapshots.snapshot import Installation
+from raftkv_server.fsm.snapshots.snapshot import SnapshotInstaller
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.fsm.storage.meta import HistoryIdentity, Meta
+from raftkv_server.fsm.storage.meta import EpochIdentity, Meta
 from raftkv_server.node.faults import Blame, Fatal
-from raftkv_server.node.reads.watched import Watched
+from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.committer import Committer
 from raftkv_server.node.writes.proposer import Proposer
 
-__all__ = ["BeginStream", "NodeMachine"]
+__all__ = ["BeginSnapshot", "NodeMachine"]
 
-BeginStream = Callable[[Callable[[], ReadTransaction]], Awaitable[Snapshot]]
+BeginSnapshot = Callable[[Callable[[], ReadTransaction]], Awaitable[Snapshot]]
 """Pins the read transaction that the given function opens. Raises StorageError."""
 
 
@@ -43,25 +43,25 @@ class NodeMachine:
         storage: Storage,
         committer: Committer,
         proposer: Proposer,
-        watched: Watched,
+        watched: WatchRegistry,
         *,
-        begin_stream: BeginStream,
+        begin_snapshot: BeginSnapshot,
         thread: Callable[[str], Executor],
-        on_history: Callable[[bytes, bytes], None],
+        on_epoch: Callable[[bytes, bytes], None],
         on_role: Callable[[Role, int, str | None], None],
         fatal: Fatal,
         blame: Blame,
     ) -> None:
-        """`on_history(cluster id, history id)` makes both durable where the node keeps them. It is called before
+        """`on_epoch(cluster id, history id)` makes both durable where the node keeps them. It is called before
         anything of that history is committed to storage. `thread(name)` makes an executor with one thread."""
         self._machine = machine
         self._storage = storage
         self._committer = committer
         self._proposer = proposer
         self._watched = watched
-        self._begin_stream = begin_stream
+        self._begin_snapshot = begin_snapshot
         self._thread = thread
-        self._on_history = on_history
+        self._on_epoch = on_epoch
         self._on_role = on_role
         self._fatal = fatal
         self._blame = blame
@@ -79,7 +79,7 @@ class NodeMachine:
         self._redo: list[Callable[[], object]] | None = None
         """Changes made to the old store while a stream replaces it, to be repeated on the new one; otherwise None."""
         self.on_applied: list[Callable[[], None]] = []
-        """Called after entries that may have changed more than keys, and once `committer.look_at_bytes` have been
+        """Called after entries that may have changed more than keys, and once `committer.check_at_bytes` have been
         logged."""
         self._others = self._digest_index = 0
         self.role: tuple[Role, int, str | None] = ("starting", 0, None)
@@ -130,7 +130,7 @@ class NodeMachine:
                 done = [entry for entry in entries if entry.index <= machine.applied.index]
                 self._redo.append(partial(machine.apply, prev_index, done))
             if machine.history_id != self._history_id:
-                self._note_history()
+                self._note_epoch()
         except Exception as error:  # noqa: BLE001 - reported or raised again
             self._fail(error)
             return
@@ -147,9 +147,9 @@ class NodeMachine:
         if (
             machine.others != self._others
             or machine.digest_index != self._digest_index
-            or committer.logged_bytes >= committer.look_at_bytes
+            or committer.logged_bytes >= committer.check_at_bytes
         ):
-            self._tell()
+            self._notify()
 
     def _fail(self, error: Exception) -> None:
         self._committer.halt(f"an entry was not applied: {error}")
@@ -209,7 +209,7 @@ class NodeMachine:
         if self._watched.ranges:
             if machine.revision != self._paused_at_revision:
                 self._watched.changed(self._paused_at_revision, machine.changed_since, machine.change)
-            self._committer.show_soon()  # a commit for earlier changes could not begin during the pause
+            self._committer.commit_soon()  # a commit for earlier changes could not begin during the pause
         self._committer.applied(0)
 
     async def _backlog_done(self) -> None:
@@ -218,13 +218,13 @@ class NodeMachine:
 
     # ---------------------------------------------------------------- after entries
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         self._others, self._digest_index = self._machine.others, self._machine.digest_index
         for listener in self.on_applied:
             listener()
 
-    def _note_history(self) -> None:
-        self._on_history(self._machine.cluster_id, self._machine.history_id)
+    def _note_epoch(self) -> None:
+        self._on_epoch(self._machine.cluster_id, self._machine.history_id)
         self._history_id = self._machine.history_id
         self._proposer.set_history(self._history_id)
 
@@ -237,7 +237,7 @@ class NodeMachine:
         """Pin a snapshot. Its label is at least the index applied at the time of the call."""
         label = self.applied
         await self._committer.make_durable(label.index)
-        stream = await self._begin_stream(self._storage.read)
+        stream = await self._begin_snapshot(self._storage.read)
         assert stream.label >= label
         return stream
 
@@ -264,7 +264,7 @@ class NodeMachine:
             try:
                 with self._blame.failing("restore"):
                     meta = await self._fill(run, restore, chunks)
-                self._check_stream(meta)
+                self._check_snapshot(meta)
             except BaseException:
                 await run(restore.discard)
                 raise
@@ -278,16 +278,16 @@ class NodeMachine:
 
     async def _fill(self, run: Callable[..., Awaitable[Any]], restore: Restore, chunks: AsyncIterator[bytes]) -> Meta:
         """Feed each chunk to the thread as it arrives, so that the thread never waits for the event loop."""
-        installation: Installation = await run(Installation, restore)
+        installer: SnapshotInstaller = await run(SnapshotInstaller, restore)
         try:
             async for chunk in chunks:
-                await run(installation.feed, chunk)
-            meta: Meta = await run(installation.finish)
+                await run(installer.feed, chunk)
+            meta: Meta = await run(installer.finish)
         finally:
-            await run(installation.close)
+            await run(installer.close)
         return meta
 
-    def _check_stream(self, meta: Meta) -> None:
+    def _check_snapshot(self, meta: Meta) -> None:
         mine, theirs = self._machine.identity, meta.identity
         for what, here, there in (
             ("cluster", mine.cluster_id, theirs.cluster_id),
@@ -322,11 +322,11 @@ class NodeMachine:
             self._redo = None
         self._proposer.restored(self._machine.applied)
         self._proposer.set_history(self._history_id)
-        self._tell()
+        self._notify()
 
-    async def _activate(self, identity: HistoryIdentity, restore: Restore) -> None:
+    async def _activate(self, identity: EpochIdentity, restore: Restore) -> None:
         if identity.history_id != self._history_id:
-            self._on_history(identity.cluster_id, identity.history_id)
+            self._on_epoch(identity.cluster_id, identity.history_id)
             self._history_id = identity.history_id
         activating = asyncio.get_running_loop().run_in_executor(None, restore.activate)
         try:

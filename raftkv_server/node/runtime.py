@@ -34,10 +34,10 @@ from raftkv_core.errors import (
 )
 from raftkv_core.interfaces.transport import InProcessTransport, Store
 from raftkv_core.registry import Registry
-from raftkv_server.node.assembly import Assembly, EngineFactory, Surroundings
+from raftkv_server.node.assembly import Assembly, EngineFactory, NodeEnvironment
 from raftkv_server.node.faults import Blame
 from raftkv_server.node.join import Joiner
-from raftkv_server.node.storage.read_only import FullEngine
+from raftkv_server.node.storage.read_only import DiskFullEngine
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.observability import get_logger
 
@@ -46,15 +46,15 @@ __all__ = ["NodeFailed", "NodeRuntime"]
 STEP_S: Final = 3.0
 """Timeout for each step of a stop. The supervisor waits longer than all steps together."""
 
-CANCEL_AGAIN_S: Final = 0.5
+CANCEL_INTERVAL_S: Final = 0.5
 
-POLL_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 """Interval at which the ticker checks its clock."""
 
 HOUSEKEEPING_S: Final = 1.0
 MAINTAIN_S: Final = 60.0
 
-PATIENCE_S: Final = 3.0
+LEADER_WAIT_S: Final = 3.0
 """A node without a leader for this long is considered to be waiting for other members."""
 
 SWITCH_INTERVAL_S: Final = 0.0005
@@ -85,8 +85,8 @@ class NodeRuntime:
     """Runs one node; see the module docstring. The caller closes `data`, after `stop` or NodeFailed."""
 
     def __init__(self, config: Config, registry: Registry, data: DataDirectory, *, logger: Any = None) -> None:
-        self._around = Surroundings(config, registry, data, logger or get_logger("raftkv.node"))
-        self._logger = self._around.logger
+        self._env = NodeEnvironment(config, registry, data, logger or get_logger("raftkv.node"))
+        self._logger = self._env.logger
         self._parts: Assembly | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._transports: list[InProcessTransport] = []
@@ -127,8 +127,8 @@ class NodeRuntime:
             await self._start_or_read_only()
             self._check_failure()
             self._spawn(self._poll(), "poll")
-            self._spawn(self._keep_house(), "housekeeping")
-            self._spawn(self.parts.catching_up.run(), "catching up")
+            self._spawn(self._housekeeping(), "housekeeping")
+            self._spawn(self.parts.lag_monitor.run(), "catching up")
             await self._start_transports()
             await self._settle()
             self._check_failure()
@@ -152,26 +152,26 @@ class NodeRuntime:
                 await self._start_read_only(self._failure)
 
     async def _start(self, make_engine: EngineFactory | None) -> None:
-        socket = self._around.data.prepare_socket()
-        parts = self._parts = Assembly(self._around, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine)
+        socket = self._env.data.prepare_socket()
+        parts = self._parts = Assembly(self._env, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine)
         await self._listen(parts, socket)
         with parts.consensus_blame.refusing("start"):
-            await parts.bootstrap_if_told()
+            await parts.bootstrap_if_configured()
             if make_engine is None and await parts.surviving_log() is None:
                 self._logger.warning("the consensus engine does not show its log: if it is lost, nobody will notice")
             await parts.engine.start(parts.node_machine)
             parts.digest_check.begin()
-        await self._see_replay_committed(parts)
+        await self._wait_for_replay_commit(parts)
         if make_engine is None:
-            self._join_if_told(parts)
+            self._join_if_configured(parts)
         parts.space.measure()
         parts.started = True
         self._logger.info("started", index=parts.machine.applied.index, revision=parts.machine.revision)
 
-    def _join_if_told(self, parts: Assembly) -> None:
+    def _join_if_configured(self, parts: Assembly) -> None:
         """Ask to join, if the configuration says so. A node that has its data but no vote yet asks again, because a
         new leader does not know about it."""
-        config, data = self._around.config, self._around.data
+        config, data = self._env.config, self._env.data
         named_by: float = inf
 
         def is_member() -> bool:
@@ -191,9 +191,9 @@ class NodeRuntime:
             self._spawn(joiner.run(), "joining")
 
     async def _listen(self, parts: Assembly, socket: Path) -> None:
-        await parts.server.start(socket, self._around.data.prepare_socket)
+        await parts.server.start(socket, self._env.data.prepare_socket)
 
-    async def _see_replay_committed(self, parts: Assembly) -> None:
+    async def _wait_for_replay_commit(self, parts: Assembly) -> None:
         """Wait until storage has committed the replayed entries, so that a full disk is noticed before clients are
         served."""
         committed = asyncio.ensure_future(parts.committer.visible(parts.machine.applied.index))
@@ -210,11 +210,11 @@ class NodeRuntime:
         self._failure = self._cause = None
         self._failed.clear()
         self._read_only = True
-        await self._start(FullEngine)
+        await self._start(DiskFullEngine)
 
     async def _start_transports(self) -> None:
-        registry = self._around.registry
-        for selected in self._around.config.transports:
+        registry = self._env.registry
+        for selected in self._env.config.transports:
             plugin = registry.transport(selected.name)
             if plugin.load:
                 factory = registry.load(plugin)
@@ -229,12 +229,12 @@ class NodeRuntime:
     async def _settle(self) -> None:
         """Wait until the node is ready, has failed, or has had no leader for so long that it must be waiting for
         other members."""
-        patience = self._around.clock.monotonic() + PATIENCE_S
+        deadline = self._env.clock.monotonic() + LEADER_WAIT_S
         while not (self.ready or self._read_only or self._failure is not None):
-            if self._around.clock.monotonic() >= patience:
+            if self._env.clock.monotonic() >= deadline:
                 self._logger.info("waiting", reasons=self.parts.status.reasons())
                 return
-            await self._around.clock.sleep(0.005)
+            await self._env.clock.sleep(0.005)
 
     # ---------------------------------------------------------------- run
 
@@ -322,7 +322,7 @@ class NodeRuntime:
         while tasks := [task for task in self._tasks if task is not me and not task.done()]:
             for task in tasks:
                 task.cancel()
-            await asyncio.wait(tasks, timeout=CANCEL_AGAIN_S)
+            await asyncio.wait(tasks, timeout=CANCEL_INTERVAL_S)
 
     # ---------------------------------------------------------------- faults
 
@@ -330,13 +330,13 @@ class NodeRuntime:
         if self._failure is None:
             if isinstance(error, StreamNeeded):
                 with suppress(OSError):  # on an error, an operator must move the directory away first
-                    self._around.data.mark_unrestored()
+                    self._env.data.mark_unrestored()
                 reason += f". {RESTORE_HERE}"
             self._failure, self._cause = reason, error
             self._logger.error("the node cannot go on", reason=reason)
             self._failed.set()
 
-    def _whose(self, error: BaseException, name: str) -> str:
+    def _describe_fault(self, error: BaseException, name: str) -> str:
         parts = self._parts
         blames = () if parts is None else (parts.storage_blame, parts.consensus_blame)
         return next((blame.line(error, name) for blame in blames if blame.touches(error)), repr(error))
@@ -354,7 +354,7 @@ class NodeRuntime:
             self._tasks.discard(task)
             if not task.cancelled() and (error := task.exception()) is not None:
                 self._logger.error("a task failed", task=name, exc_info=error)
-                self._fatal(f"{name} failed: {self._whose(error, name)}", error)
+                self._fatal(f"{name} failed: {self._describe_fault(error, name)}", error)
 
         task.add_done_callback(ended)
         return task
@@ -363,26 +363,26 @@ class NodeRuntime:
 
     async def _poll(self) -> None:
         while True:
-            self.parts.standstill.check()
+            self.parts.pause_detector.check()
             self.parts.ticker.poll()
-            await self._around.clock.sleep(POLL_S)
+            await self._env.clock.sleep(POLL_INTERVAL_S)
 
-    async def _keep_house(self) -> None:
-        maintained = self._around.clock.monotonic()
+    async def _housekeeping(self) -> None:
+        maintained = self._env.clock.monotonic()
         while True:
             parts = self.parts
             parts.note_space()
             parts.genesis.poll()
             parts.advertiser.poll()
-            parts.names.poll()
+            parts.users.poll()
             if self._read_only and self._has_room(parts):
                 self._fatal("there is space again: starting anew to replay the log")
-            if parts.maintenance_due or self._around.clock.monotonic() - maintained >= MAINTAIN_S:
-                maintained = self._around.clock.monotonic()
+            if parts.maintenance_due or self._env.clock.monotonic() - maintained >= MAINTAIN_S:
+                maintained = self._env.clock.monotonic()
                 await parts.maintain()
-            await self._around.clock.sleep(HOUSEKEEPING_S)
+            await self._env.clock.sleep(HOUSEKEEPING_S)
 
     def _has_room(self, parts: Assembly) -> bool:
         """Return whether a restart may succeed now. It may need a new log segment, whatever the space threshold
         is."""
-        return not parts.space.low and parts.space.free_bytes >= self._around.config.log.segment_bytes
+        return not parts.space.low and parts.space.free_bytes >= self._env.config.log.segment_bytes

@@ -63,20 +63,20 @@ from raftkv_server.ipc.messages import (
     pack,
 )
 from raftkv_server.node.reads.barrier import ReadBarrier
-from raftkv_server.node.reads.watched import Watched
+from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.batches import Batch
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.reads.ranges import Range
-from raftkv_server.reads.revision_notifier import RevisionNews
-from raftkv_server.reads.stretches import Stretch, Stretches
+from raftkv_server.reads.revision_notifier import RevisionNotifier
+from raftkv_server.reads.spans import RevisionSpan, RevisionSpans
 
 __all__ = ["NodeServer", "Services"]
 
 HELLO_S: Final = 5.0
 """A connection must send its hello within this time."""
 
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """Interval at which the node checks that the socket file still exists."""
 
 CLOSE_S: Final = 1.0
@@ -90,9 +90,9 @@ OUTCOMES_AT_ONCE: Final = 4
 further entries. Fewer share a write with other messages of the same loop iteration, unless nothing else is
 waiting."""
 
-STRETCHES_PER_MESSAGE: Final = 1_000
+SPANS_PER_MESSAGE: Final = 1_000
 
-STREAM_WINDOW_BYTES: Final = 4 << 20
+SNAPSHOT_WINDOW_BYTES: Final = 4 << 20
 """How many bytes a stream may initially be ahead of its receiver."""
 
 
@@ -104,10 +104,10 @@ class Services:
     admission: Admission
     proposer: Proposer
     barrier: ReadBarrier
-    news: RevisionNews
-    watched: Watched
+    notifier: RevisionNotifier
+    watched: WatchRegistry
     calls: Calls
-    begin_stream: Callable[[], Awaitable[Snapshot]]
+    begin_snapshot: Callable[[], Awaitable[Snapshot]]
     worker_gone: Callable[[], None]
     logger: Any
 
@@ -145,7 +145,7 @@ class NodeServer:
     async def _keep_reachable(self, path: Path, prepare: Callable[[], Path]) -> None:
         """Listen again when the socket file has been removed. Existing connections are not affected."""
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
             try:
                 if path.is_socket():  # noqa: ASYNC240 - one system call
                     continue
@@ -198,7 +198,7 @@ class NodeServer:
             connection.push_news()
         return True
 
-    def stand(self, standing: Standing) -> None:
+    def publish_standing(self, standing: Standing) -> None:
         """Publish the standing: at once if term or history changed, otherwise with each worker's next frame."""
         before = self.standing
         if standing != before:
@@ -248,7 +248,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         """The worker was sent all watched changes up to this revision."""
         self._held_revision: int | None = None
         """The revision of the newest report of changes that waits until the worker reads again."""
-        self._held_stretches = Stretches()
+        self._held_spans = RevisionSpans()
         self._pending = 0
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._streams: dict[int, _Window] = {}
@@ -372,14 +372,14 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self._unsubscribe()
             self._unsubscribe = None
         if message.on:
-            self._unsubscribe = self._services.news.subscribe(lambda _revision: self.push_news())
+            self._unsubscribe = self._services.notifier.subscribe(lambda _revision: self.push_news())
             self.push_news()
 
     def push_news(self) -> None:
         """Send the current revision. A worker that does not read gets only the newest one later."""
         self._news_due = self.greeted and not self.writable
         if self.greeted and self.writable:
-            self.send(News(self._services.news.revision))
+            self.send(News(self._services.notifier.revision))
 
     def _watch(self, message: Watch) -> None:
         self._services.watched.subscribe(self, message.begin, message.end, message.is_early, message.wants_progress)
@@ -393,23 +393,23 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
     def _send_held_changes(self) -> None:
         revision, self._held_revision = self._held_revision, None
         if revision is not None:
-            self._send_changes(revision, self._held_stretches.take(revision))
+            self._send_changes(revision, self._held_spans.take(revision))
 
-    def _send_changes(self, revision: int, stretches: list[Stretch]) -> None:
+    def _send_changes(self, revision: int, spans: list[RevisionSpan]) -> None:
         """Send a report in messages that fit into a frame. Only the last one names the new revision."""
-        for first in range(0, len(stretches) or 1, STRETCHES_PER_MESSAGE):
-            if first + STRETCHES_PER_MESSAGE >= len(stretches):
+        for first in range(0, len(spans) or 1, SPANS_PER_MESSAGE):
+            if first + SPANS_PER_MESSAGE >= len(spans):
                 self._reported = revision
-            self.send(Changed(self._reported, stretches[first : first + STRETCHES_PER_MESSAGE]))
+            self.send(Changed(self._reported, spans[first : first + SPANS_PER_MESSAGE]))
 
-    def changed(self, revision: int, stretches: Sequence[Stretch]) -> None:
+    def changed(self, revision: int, spans: Sequence[RevisionSpan]) -> None:
         """Implement `Watcher`. A worker that does not read gets all its changes later, in one report."""
         if self.writable:
-            self._send_changes(revision, [*stretches])
+            self._send_changes(revision, [*spans])
             return
         self._held_revision = revision
-        for stretch in stretches:
-            self._held_stretches.add(stretch)
+        for span in spans:
+            self._held_spans.add(span)
 
     def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
         """Implement `Watcher`. A worker that does not read gets no early pages, and waits for the next commit."""
@@ -464,7 +464,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
 
     async def _stream(self, stream_id: int) -> None:
         window = self._streams[stream_id] = _Window()
-        stream = await self._services.begin_stream()
+        stream = await self._services.begin_snapshot()
         try:
             self.send(Result(stream_id, pack((*stream.label, stream.length_bytes))))
             async for chunk in stream.chunks():
@@ -479,7 +479,7 @@ class _Window:
     """Flow control for a stream: the bytes it may send before its receiver grants more."""
 
     def __init__(self) -> None:
-        self._bytes = STREAM_WINDOW_BYTES
+        self._bytes = SNAPSHOT_WINDOW_BYTES
         self._more = asyncio.Event()
 
     def allow(self, size: int) -> None:

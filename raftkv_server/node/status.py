@@ -16,9 +16,9 @@ from raftkv_core.interfaces.consensus import Consensus
 from raftkv_server.cli.build_info import installed_commit
 from raftkv_server.fsm.apply import SEALED
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.reads.catching_up import CatchingUp
+from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.storage.digest_check import DigestCheck
-from raftkv_server.node.storage.space import SpaceWatch
+from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.process.python_build import this_python
 
 __all__ = ["NodeStatus"]
@@ -31,17 +31,17 @@ class NodeStatus:
     config: Config
     machine: StateMachine
     engine: Consensus
-    space: SpaceWatch
+    space: SpaceMonitor
     digest_check: DigestCheck
     capabilities: Sequence[str]
     insecure_listeners: Sequence[str]
     warnings: Sequence[str]
     """Risks of the configuration."""
-    figures: Mapping[str, Callable[[], Mapping[str, int | float]]]
-    """Figures by part of the node."""
+    metrics: Mapping[str, Callable[[], Mapping[str, int | float]]]
+    """Metrics by part of the node."""
     replaying: Callable[[], bool]
     """Whether the engine is still starting."""
-    catching_up: CatchingUp
+    lag_monitor: LagMonitor
     why_not_joined: Callable[[], str] = lambda: ""
     """Returns why a member refuses to let this node join, or ""."""
 
@@ -60,7 +60,7 @@ class NodeStatus:
         elif status.leader is None:
             why = self._why_no_member() or status.reason
             reasons.append(f"no leader is known (this node is {status.role}){': ' if why else ''}{why}")
-        elif behind := self.catching_up.reason():
+        elif behind := self.lag_monitor.reason():
             reasons.append(behind)
         if not self.machine.history_id:
             reasons.append("the store has no history yet")
@@ -110,8 +110,8 @@ class NodeStatus:
             "applied_index": machine.applied.index,
             "visible_index": machine.visible.index,
             "durable_index": machine.durable.index,
-            "lag": self.catching_up.lag,
-            "behind_s": self.catching_up.behind_s,
+            "lag": self.lag_monitor.lag,
+            "behind_s": self.lag_monitor.behind_s,
             "revision": machine.revision,
             "compacted_revision": machine.compacted,
             "digest": f"{machine.digest:016x}",
@@ -140,6 +140,6 @@ class NodeStatus:
             "uptime_s": round(time.monotonic() - self._began, 3),
             "figures": {
                 "consensus": status.figures,
-                **{part: dict(figures()) for part, figures in self.figures.items()},
+                **{part: dict(metrics()) for part, metrics in self.metrics.items()},
             },
         }

@@ -16,15 +16,15 @@ from raftkv_server._util.pause_detector import PauseDetector
 from raftkv_server.fsm.storage import reads
 from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.reads.barrier import ReadBarrier
-from raftkv_server.node.reads.watched import Watched
-from raftkv_server.node.users import NamesWatch
+from raftkv_server.node.reads.watch_registry import WatchRegistry
+from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.advertising import Advertiser
 from raftkv_server.node.writes.batches import FutureSink
 from raftkv_server.reads.feed import Feed
 from raftkv_server.reads.leader import Monitor
-from raftkv_server.reads.reading import Reading
-from raftkv_server.reads.revision_notifier import RevisionNews
+from raftkv_server.reads.revision_notifier import RevisionNotifier
+from raftkv_server.reads.scheduler import ReadScheduler
 from raftkv_server.reads.store import ReadingStore
 
 __all__ = ["LocalStore"]
@@ -36,7 +36,7 @@ ROWS_BYTES: Final = 1 << 20
 """Size limit for records read for several readers at once."""
 
 
-class StorageSnapshots:
+class StorageViews:
     """Opens read transactions on the node's own storage, which always shows the newest store."""
 
     def __init__(self, storage: Storage) -> None:
@@ -61,21 +61,23 @@ class LocalStore(ReadingStore):
         *,
         storage: Storage,
         barrier: ReadBarrier,
-        news: RevisionNews,
-        watched: Watched,
+        notifier: RevisionNotifier,
+        watched: WatchRegistry,
         admission: Admission,
         engine: Consensus,
         status: Callable[[], dict[str, Any]],
         standing: Callable[[], Standing],
         advertiser: Advertiser,
         backup: Callable[[], Awaitable[Snapshot]],
-        standstill: PauseDetector,
-        names: NamesWatch,
+        pause_detector: PauseDetector,
+        users: UserPublisher,
         audit: AuditLog,
         timeout_s: float,
     ) -> None:
-        self._feed = Feed(lambda *subscription: watched.subscribe(self._feed, *subscription), news.hurry)
-        super().__init__(Reading(StorageSnapshots(storage), barrier.reach, news), self._feed, timeout_s=timeout_s)
+        self._feed = Feed(lambda *subscription: watched.subscribe(self._feed, *subscription), notifier.hurry)
+        super().__init__(
+            ReadScheduler(StorageViews(storage), barrier.reach, notifier), self._feed, timeout_s=timeout_s
+        )
         self._loop = asyncio.get_running_loop()
         self._admission = admission
         self._engine = engine
@@ -83,10 +85,10 @@ class LocalStore(ReadingStore):
         self.standing = standing
         self._advertiser = advertiser
         self._backup = backup
-        self.names = names.names
-        self.names_unconfirmed = names.unconfirmed
+        self.names = users.names
+        self.names_unconfirmed = users.unconfirmed
         self._audit = audit
-        self._standstill = standstill
+        self._pause_detector = pause_detector
         self._leader_monitor = Monitor()
         self._transports: dict[str, Mapping[str, float]] = {}
         """The figures that each transport reported."""
@@ -103,11 +105,11 @@ class LocalStore(ReadingStore):
         return info, rows
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        now = self._standstill.check()
-        if now < self._standstill.distrusted_until:
-            raise self._standstill.refusal()
+        now = self._pause_detector.check()
+        if now < self._pause_detector.distrusted_until:
+            raise self._pause_detector.refusal()
         sink = FutureSink(self._loop)
-        self._admission.propose(sink, 0, [command], now + self._patience(timeout_s))
+        self._admission.propose(sink, 0, [command], now + self._resolve_timeout(timeout_s))
         return await sink.future
 
     async def status(self) -> dict[str, Any]:
@@ -137,14 +139,14 @@ class LocalStore(ReadingStore):
 
     async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:
         self._admission.refuse_if_sealed()  # the members must not change between the seal and the migration
-        await self._engine.add_member(member, self._patience(timeout_s))
+        await self._engine.add_member(member, self._resolve_timeout(timeout_s))
 
     async def remove_member(self, node_id: str, *, timeout_s: float | None = None) -> None:
         self._admission.refuse_if_sealed()
-        await self._engine.remove_member(node_id, self._patience(timeout_s))
+        await self._engine.remove_member(node_id, self._resolve_timeout(timeout_s))
 
     async def transfer_leadership(self, node_id: str | None, *, timeout_s: float | None = None) -> None:
-        await self._engine.transfer_leadership(node_id, self._patience(timeout_s))
+        await self._engine.transfer_leadership(node_id, self._resolve_timeout(timeout_s))
 
     async def close(self) -> None:
         self._feed.close()

@@ -17,11 +17,11 @@ from raftkv_core.interfaces.transport import NamesNews
 from raftkv_core.values import Outcome
 from raftkv_server.fsm.state import StateMachine
 
-__all__ = ["NamesWatch"]
+__all__ = ["UserPublisher"]
 
-ASKED_S: Final = 1.0
+LONG_POLL_S: Final = 1.0
 """How long a worker's request waits for a change. Its answer also extends the worker's trust."""
-LOOK_S: Final = 0.05
+POLL_INTERVAL_S: Final = 0.05
 """The same wait while the node cannot confirm its names, so that workers admit them soon after it can."""
 CONFIRM_S: Final = 0.005
 """Interval at which a change looks for confirmations."""
@@ -32,7 +32,7 @@ RECONNECT_S: Final = 1.5
 TIMEOUT_S: Final = 5.0
 
 
-class NamesWatch:
+class UserPublisher:
     """Call `poll` after entries that changed more than keys, and about once a second."""
 
     def __init__(
@@ -58,7 +58,7 @@ class NamesWatch:
         self._complete_at = now() + RECONNECT_S if machine.history_id else -inf
         self._workers: dict[int, tuple[int, float]] = {}
         """The number of the change that each worker enforces, and when it said so."""
-        self._number = machine.names.number
+        self._number = machine.users.number
         self._asking: set[asyncio.Future[None]] = set()
         self._is_reporting = False
 
@@ -67,19 +67,19 @@ class NamesWatch:
         if follower:
             self._workers[follower] = known, self._now()
             self.poll()
-        if known == self._machine.names.number:
+        if known == self._machine.users.number:
             is_trusted = self._trusted_until() > self._now()
             asking: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._asking.add(asking)
             try:
-                await asyncio.wait([asking], timeout=ASKED_S if is_trusted or not known else LOOK_S)
+                await asyncio.wait([asking], timeout=LONG_POLL_S if is_trusted or not known else POLL_INTERVAL_S)
             except asyncio.CancelledError:  # the worker has ended
                 self._workers.pop(follower, None)
                 raise
             finally:
                 self._asking.discard(asking)
-        names = self._machine.names
-        return NamesNews(names.number, b"" if known == names.number else names.row, self._trusted_until())
+        users = self._machine.users
+        return NamesNews(users.number, b"" if known == users.number else users.row, self._trusted_until())
 
     def answer_now(self) -> None:
         """Answer the workers that wait for a change."""
@@ -96,7 +96,7 @@ class NamesWatch:
         """Implement `Store.names_unconfirmed`."""
         deadline = self._now() + timeout_s
         while True:
-            seen = {**self._machine.names_seen, self._node_id: self._enforced()}
+            seen = {**self._machine.users_seen, self._node_id: self._enforced()}
             missing = sorted(member for member in {self._node_id, *self._members()} if seen.get(member, 0) < number)
             if not missing or self._now() >= deadline:
                 return missing
@@ -107,20 +107,22 @@ class NamesWatch:
         now = self._now()
         if now < self._complete_at:
             return 0
-        self._workers = {worker: said for worker, said in self._workers.items() if now - said[1] < FORGET_S}
-        return min([self._machine.names.number, *(known for known, _at in self._workers.values())])
+        self._workers = {
+            worker: reported for worker, reported in self._workers.items() if now - reported[1] < FORGET_S
+        }
+        return min([self._machine.users.number, *(known for known, _at in self._workers.values())])
 
     def poll(self) -> None:
         machine = self._machine
-        number = machine.names.number
+        number = machine.users.number
         if not number:
             return
         if number != self._number:
             self._number = number
             self.answer_now()
-        if self._is_reporting or machine.names_seen.get(self._node_id, 0) >= number or not machine.takes_commands:
+        if self._is_reporting or machine.users_seen.get(self._node_id, 0) >= number or not machine.accepts_commands:
             return
-        if (enforced := self._enforced()) > machine.names_seen.get(self._node_id, 0) and len(self._members()) > 1:
+        if (enforced := self._enforced()) > machine.users_seen.get(self._node_id, 0) and len(self._members()) > 1:
             self._is_reporting = True
             self._propose(commands.names_seen(self._node_id, enforced), TIMEOUT_S).add_done_callback(self._reported)
 

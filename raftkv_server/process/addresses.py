@@ -16,13 +16,13 @@ from raftkv_core.addresses import Address
 from raftkv_core.config import Config
 from raftkv_core.config.checks import capabilities, listeners
 from raftkv_core.registry import Registry
-from raftkv_server.process.launch import Say
+from raftkv_server.process.launch import LogFunction
 from raftkv_server.process.signals import Signals
 
 __all__ = ["Bound", "bind_error", "bound", "wait_for_addresses"]
 
-LOOK_S: Final = 0.5
-SAY_S: Final = 10.0
+CHECK_INTERVAL_S: Final = 0.5
+LOG_INTERVAL_S: Final = 10.0
 
 
 class Bound(NamedTuple):
@@ -58,16 +58,16 @@ def bind_error(address: Address) -> OSError | None:
     return None
 
 
-def wait_for_addresses(config: Config, registry: Registry, say: Say) -> bool:
+def wait_for_addresses(config: Config, registry: Registry, log: LogFunction) -> bool:
     """Wait until this machine has all addresses. Return False if a signal asked to stop first."""
-    say_at = 0.0
+    log_at = 0.0
     with Signals() as signals:
         while (missing := next(_missing(config, registry), None)) and not signals.stops:
             now = time.monotonic()
-            if now >= say_at:
-                say("warning", "waiting for an address that this machine does not have", address=missing)
-                say_at = now + SAY_S
-            signals.wait(until=now + LOOK_S)
+            if now >= log_at:
+                log("warning", "waiting for an address that this machine does not have", address=missing)
+                log_at = now + LOG_INTERVAL_S
+            signals.wait(until=now + CHECK_INTERVAL_S)
         return not signals.stops
 
 

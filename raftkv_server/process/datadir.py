@@ -366,8 +366,8 @@ class DataDirectory(Layout):
         write_file(self.identity_file, _document(self.identity))
 
 
-def _document(said: msgspec.Struct) -> bytes:
-    return msgspec.json.format(msgspec.json.encode(said), indent=2) + b"\n"
+def _document(content: msgspec.Struct) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(content), indent=2) + b"\n"
 
 
 def _remove(mark: Path) -> None:

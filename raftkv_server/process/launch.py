@@ -20,7 +20,7 @@ from raftkv_core.registry.files import FILES
 from raftkv_server.process.datadir import LOCK_FD, DirectoryLock, Layout
 from raftkv_server.process.join_credentials import check_join_files
 
-__all__ = ["RESOLVED", "Launch", "Say", "prepare"]
+__all__ = ["RESOLVED", "Launch", "LogFunction", "prepare"]
 
 NODE_LABEL: Final = "raftkv_core.node"
 """An argument that the node ignores. Scripts and test kits of earlier releases find its process by this word."""
@@ -29,7 +29,7 @@ RESOLVED: Final = "RAFTKV_RESOLVED"
 """Environment variable of a transport's processes: the path of the resolved configuration."""
 
 
-class Say(Protocol):
+class LogFunction(Protocol):
     """Writes one log line."""
 
     def __call__(self, level: str, event: str, **fields: object) -> None: ...

@@ -15,12 +15,12 @@ import msgspec
 
 from raftkv_core.config import LoggingSettings
 
-__all__ = ["Lines", "quoted"]
+__all__ = ["LineLogger", "quoted"]
 
 _LEVELS: Final = ("debug", "info", "warning", "error")
 
 
-class Lines:
+class LineLogger:
     """Writes one line per event, in the configured format, by default to standard error."""
 
     def __init__(self, settings: LoggingSettings, to: IO[str] | None = None, **bound: object) -> None:

@@ -1,6 +1,6 @@
 """Keeps a process running when nobody reads its output: a full pipe or a stopped terminal would block it.
 
-    keep_writing(partial(say, "warning"))       # once, first thing; then print and log to sys.stderr as usual
+    make_nonblocking(partial(log, "warning"))       # once, first thing; then print and log to sys.stderr as usual
 
 A thread writes the output. If too much is waiting, further lines are dropped and counted, and the count is logged
 once somebody reads again. Regular files are written directly: they never block, and then hold the last lines of a
@@ -21,35 +21,35 @@ from queue import SimpleQueue
 from threading import Event, Thread
 from typing import Final, Literal
 
-__all__ = ["Unread", "keep_writing"]
+__all__ = ["NonblockingWriter", "make_nonblocking"]
 
-PIECES_MOST: Final = 4096
+PIECES_MAX: Final = 4096
 """Maximum number of pieces that wait to be written; a log line is one piece."""
 END_S: Final = 1.0
 """Seconds to write the last lines when the process ends."""
 
 
-def keep_writing(tell: Callable[..., object], stream: Literal["stderr", "stdout"] = "stderr") -> None:
-    """Replace that stream of `sys`, unless another object has already replaced it. `tell(event, lines=7)` logs how
+def make_nonblocking(log: Callable[..., object], stream: Literal["stderr", "stdout"] = "stderr") -> None:
+    """Replace that stream of `sys`, unless another object has already replaced it. `log(event, lines=7)` logs how
     many lines were dropped."""
     own = getattr(sys, f"__{stream}__")
     if own is not None and getattr(sys, stream) is own and not stat.S_ISREG(os.fstat(own.fileno()).st_mode):
-        setattr(sys, stream, Unread(own.fileno(), tell))
+        setattr(sys, stream, NonblockingWriter(own.fileno(), log))
 
 
-class Unread(io.TextIOBase):
+class NonblockingWriter(io.TextIOBase):
     """Writes to a descriptor in a separate thread, also in processes that this one forks."""
 
-    def __init__(self, number: int, tell: Callable[..., object]) -> None:
+    def __init__(self, number: int, log: Callable[..., object]) -> None:
         self._number = number
-        self._tell = tell
+        self._log = log
         self._begin()
         os.register_at_fork(after_in_child=self._begin)
         atexit.register(self._finish)
 
     def _begin(self) -> None:
         self._waiting: SimpleQueue[str | Event] = SimpleQueue()
-        self._dropped = self._told = 0
+        self._dropped = self._reported = 0
         """Total numbers of lines."""
         self._thread: Thread | None = None
 
@@ -60,12 +60,12 @@ class Unread(io.TextIOBase):
             written.wait(END_S)
 
     def write(self, text: str) -> int:
-        if self._waiting.qsize() >= PIECES_MOST:
+        if self._waiting.qsize() >= PIECES_MAX:
             self._dropped += text.count("\n")
             return len(text)
         self._waiting.put(text)
         if self._thread is None:
-            self._thread = Thread(target=self._write_on, name="output", daemon=True)
+            self._thread = Thread(target=self._write_loop, name="output", daemon=True)
             self._thread.start()
         return len(text)
 
@@ -78,15 +78,15 @@ class Unread(io.TextIOBase):
     def writable(self) -> bool:
         return True
 
-    def _write_on(self) -> None:
+    def _write_loop(self) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # signals belong to the main thread
         while True:
             piece = self._waiting.get()
             if isinstance(piece, str):
                 self._write_out(piece.encode(errors="backslashreplace"))
-            if self._dropped > self._told and (isinstance(piece, Event) or self._waiting.empty()):
-                lines, self._told = self._dropped - self._told, self._dropped
-                self._tell("lines of the log were dropped, as nobody read them", lines=lines)
+            if self._dropped > self._reported and (isinstance(piece, Event) or self._waiting.empty()):
+                lines, self._reported = self._dropped - self._reported, self._dropped
+                self._log("lines of the log were dropped, as nobody read them", lines=lines)
                 if isinstance(piece, Event):
                     self._waiting.put(piece)  # after that line
             elif isinstance(piece, Event):

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from raftkv_core._util.schema import MASK, is_secret
 from raftkv_server.process.log_format import quoted
-from raftkv_server.process.nonblocking_stderr import keep_writing
+from raftkv_server.process.nonblocking_stderr import make_nonblocking
 
 if TYPE_CHECKING:
     from raftkv_core.config import LoggingSettings
@@ -75,7 +75,7 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
 
 def keep_logging() -> None:
     """Keep this process running when nobody reads its logs. Call it before `configure_logging`."""
-    keep_writing(lambda event, **fields: get_logger("raftkv.log").warning(event, **fields))
+    make_nonblocking(lambda event, **fields: get_logger("raftkv.log").warning(event, **fields))
 
 
 def get_logger(name: str, **bound: object) -> Any:

@@ -11,12 +11,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-__all__ = ["LOOK_S", "Stall"]
+__all__ = ["CHECK_INTERVAL_S", "StallDetector"]
 
-LOOK_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 
 
-class Stall:
+class StallDetector:
     """Measures for how long one process has been blocked by its disk, from periodic checks."""
 
     def __init__(self) -> None:

@@ -7,7 +7,7 @@ watch   A dead node is restarted, after a longer delay each time; transports kee
         fails before it was ever ready, everything stops.
 stop    First the transports, so that no new requests arrive, then the node.
 
-`Supervised` never blocks and has no thread. Its owner calls `step` when one of the `descriptors` is readable or
+`NodeSupervisor` never blocks and has no thread. Its owner calls `step` when one of the `descriptors` is readable or
 `wake_at` has passed, so one loop can drive several nodes (`raftkv up` does). This module imports no plugin and no
 event loop.
 """
@@ -24,11 +24,11 @@ from enum import Enum
 from typing import Final
 
 from raftkv_server.process.children import READY_FD, WAIT_FD, Child
-from raftkv_server.process.launch import Launch, Say
+from raftkv_server.process.launch import Launch, LogFunction
 from raftkv_server.process.signals import Signals
-from raftkv_server.process.stalls import LOOK_S, Stall
+from raftkv_server.process.stalls import CHECK_INTERVAL_S, StallDetector
 
-__all__ = ["Patience", "State", "Supervised", "run"]
+__all__ = ["NodeSupervisor", "Phase", "Timeouts", "run"]
 
 EXIT_FAILED: Final = 1
 REFUSALS: Final = frozenset({2, 3, 6})
@@ -36,7 +36,7 @@ REFUSALS: Final = frozenset({2, 3, 6})
 (`raftkv_core.errors`)."""
 
 
-class State(Enum):
+class Phase(Enum):
     STARTING = "starting"
     """The node has not been ready yet; no transport serves."""
     RUNNING = "running"
@@ -50,18 +50,18 @@ class State(Enum):
 
 
 @dataclass(frozen=True)
-class Patience:
+class Timeouts:
     """Delays and limits in seconds."""
 
     node_stop: float = 15.0
     restart_first: float = 0.1
-    restart_most: float = 10.0
-    """A node that never gets ready is restarted after delays that double from `restart_first` to `restart_most`. So
-    is a transport that runs for less than `restart_most`."""
+    restart_max: float = 10.0
+    """A node that never gets ready is restarted after delays that double from `restart_first` to `restart_max`. So
+    is a transport that runs for less than `restart_max`."""
 
     def next_delay(self, last: float) -> float:
         """Return the delay after one of `last` seconds; 0 means that there was none."""
-        return min(max(self.restart_first, 2 * last), self.restart_most)
+        return min(max(self.restart_first, 2 * last), self.restart_max)
 
     still_starting: float = 10.0
     """Time between log lines about a node that is not ready yet."""
@@ -77,23 +77,23 @@ class _Transport:
     """Time of the last start, or of the next one."""
     delay: float = 0.0
     """Delay before the last restart."""
-    stood: bool = False
+    has_served: bool = False
     """The transport has served before, so its failure may be temporary. For example, its port is only free after the
     last process of its predecessor has ended."""
 
 
 @dataclass
-class Supervised:
+class NodeSupervisor:
     """One node and its transports."""
 
     launch: Launch
-    say: Say
+    log: LogFunction
     restart: bool = True
     """Restart a dead node; otherwise its end stops everything."""
-    patience: Patience = field(default_factory=Patience)
+    timeouts: Timeouts = field(default_factory=Timeouts)
     clock: Callable[[], float] = time.monotonic
 
-    state: State = field(default=State.STARTING, init=False)
+    state: Phase = field(default=Phase.STARTING, init=False)
     exit_code: int = field(default=0, init=False)
     """The exit status for the whole; final when `state` is ENDED."""
     _node: Child | None = field(default=None, init=False)
@@ -104,8 +104,8 @@ class Supervised:
     _restart_delay: float = field(default=0.0, init=False)
     _wake_at: float | None = field(default=None, init=False)
     """Time of the next action in the current state: a restart, a deadline or a log line."""
-    _stall: Stall = field(default_factory=Stall, init=False)
-    _look_at: float | None = field(default=None, init=False)
+    _stall: StallDetector = field(default_factory=StallDetector, init=False)
+    _check_at: float | None = field(default=None, init=False)
     """Time of the next check for a node that is blocked by its disk."""
 
     @property
@@ -127,29 +127,29 @@ class Supervised:
     def wake_at(self) -> float | None:
         """When to call `step` even without an event."""
         restarts = [each.start_at for each in self._transports if self._serves and each.child is None]
-        return min((at for at in (self._wake_at, self._look_at, *restarts) if at is not None), default=None)
+        return min((at for at in (self._wake_at, self._check_at, *restarts) if at is not None), default=None)
 
     def start(self) -> None:
         """Start everything. May be called again after everything has ended."""
-        self.state, self.exit_code = State.STARTING, 0
+        self.state, self.exit_code = Phase.STARTING, 0
         self._start_node()
         self._transports = [_Transport(name, command) for name, command in self.launch.transports]
         self._let_transports_import()
 
     def step(self) -> None:
         """Process events since the last call, and act on them."""
-        self._look_at_node()
-        self._look_at_ready_pipe()
-        self._look_at_transports()
-        self._look_at_disk()
+        self._check_node()
+        self._check_ready_pipe()
+        self._check_transports()
+        self._check_disk()
         if self._wake_at is not None and self.clock() >= self._wake_at:
             self._wake_at = None
-            self._on_time()
-        self._go_on_stopping()
+            self._on_deadline()
+        self._continue_stop()
 
     def stop(self) -> None:
         """Begin an orderly stop; keep calling `step` until ENDED. Further calls do nothing."""
-        if self.state not in (State.DRAINING, State.STOPPING, State.ENDED):
+        if self.state not in (Phase.DRAINING, Phase.STOPPING, Phase.ENDED):
             self._drain()
 
     def force(self) -> None:
@@ -173,9 +173,9 @@ class Supervised:
             )
         finally:
             os.close(write)
-        self._wake_at = self.clock() + self.patience.still_starting
+        self._wake_at = self.clock() + self.timeouts.still_starting
 
-    def _look_at_ready_pipe(self) -> None:
+    def _check_ready_pipe(self) -> None:
         if self._ready_pipe is None:
             return
         try:
@@ -183,50 +183,50 @@ class Supervised:
         except BlockingIOError:
             return
         self._close_ready_pipe()
-        if not line or self.state not in (State.STARTING, State.RESTARTING):
-            return  # it ended, which `_look_at_node` handles, or it is being stopped
+        if not line or self.state not in (Phase.STARTING, Phase.RESTARTING):
+            return  # it ended, which `_check_node` handles, or it is being stopped
         self._restart_delay = 0.0
         self._wake_at = None
-        self.say("info", "node ready", pid=self.node_pid)
-        first = self.state is State.STARTING
-        self.state = State.RUNNING
+        self.log("info", "node ready", pid=self.node_pid)
+        first = self.state is Phase.STARTING
+        self.state = Phase.RUNNING
         if first:
             self._start_transports()
 
-    def _look_at_node(self) -> None:
+    def _check_node(self) -> None:
         code = None if self._node is None else self._node.poll()
         if code is None:
             return
-        self._look_at_ready_pipe()  # it may have become ready just before it ended
+        self._check_ready_pipe()  # it may have become ready just before it ended
         self._node = None
         self._close_ready_pipe()
-        if self.state in (State.DRAINING, State.STOPPING):
+        if self.state in (Phase.DRAINING, Phase.STOPPING):
             if code not in (0, -signal.SIGTERM):  # SIGTERM may arrive before the node has a handler
                 self._fail_with(EXIT_FAILED, "node did not stop cleanly", ended=_ending(code))
         elif code in REFUSALS:
             self._fail_with(code, "node ended, and would again", ended=_ending(code))
-        elif self.state is State.STARTING or not self.restart:
+        elif self.state is Phase.STARTING or not self.restart:
             self._fail_with(code if code > 0 else EXIT_FAILED, "node ended", ended=_ending(code))
         else:
             self._plan_restart(_ending(code))
 
-    def _look_at_disk(self) -> None:
+    def _check_disk(self) -> None:
         """Kill a node that is blocked by its disk. A node that can still run notices by itself and exits."""
         now = self.clock()
         if self._node is None or not self.launch.stall_s:
-            self._look_at = None
-        elif self._look_at is None or now >= self._look_at:
-            self._look_at = now + LOOK_S
+            self._check_at = None
+        elif self._check_at is None or now >= self._check_at:
+            self._check_at = now + CHECK_INTERVAL_S
             if self._stall.seconds(self._node.pid, now) > self.launch.stall_s:
-                self.say("error", "the node's disk does not answer, so it ends", pid=self._node.pid)
+                self.log("error", "the node's disk does not answer, so it ends", pid=self._node.pid)
                 self._node.kill()  # takes effect when the disk wait ends
-                self._look_at = now + self.launch.stall_s
+                self._check_at = now + self.launch.stall_s
 
     def _plan_restart(self, ended: str) -> None:
-        self._restart_delay = self.patience.next_delay(self._restart_delay)
+        self._restart_delay = self.timeouts.next_delay(self._restart_delay)
         self._wake_at = self.clock() + self._restart_delay
-        self.state = State.RESTARTING
-        self.say("error", "node ended, starting it again", ended=ended, delay_s=self._restart_delay)
+        self.state = Phase.RESTARTING
+        self.log("error", "node ended, starting it again", ended=ended, delay_s=self._restart_delay)
 
     def _restart_node(self) -> None:
         try:
@@ -279,19 +279,19 @@ class Supervised:
         except OSError as error:
             self._lose_transport(transport, EXIT_FAILED, str(error))
         else:
-            self.say("info", "transport started", transport=transport.name, pid=transport.child.pid)
+            self.log("info", "transport started", transport=transport.name, pid=transport.child.pid)
 
-    def _look_at_transports(self) -> None:
+    def _check_transports(self) -> None:
         """Restart dead transports. While the node starts, do nothing: its own error may explain why a transport
         ended."""
-        for transport in list(self._transports) if self.state is not State.STARTING else ():
+        for transport in list(self._transports) if self.state is not Phase.STARTING else ():
             if transport.child is None:
                 if self._serves and self.clock() >= transport.start_at:
                     self._start_transport(transport)
             elif (code := transport.child.poll()) is not None:
                 transport.child = None
                 if self._serves:
-                    transport.stood = transport.stood or code < 0 or self._lived_long(transport)
+                    transport.has_served = transport.has_served or code < 0 or self._lived_long(transport)
                     self._lose_transport(transport, code, _ending(code))
                 else:
                     self._transports.remove(transport)
@@ -299,20 +299,20 @@ class Supervised:
     @property
     def _serves(self) -> bool:
         """Whether transports should run."""
-        return self.state in (State.RUNNING, State.RESTARTING)
+        return self.state in (Phase.RUNNING, Phase.RESTARTING)
 
     def _lived_long(self, transport: _Transport) -> bool:
-        return self.clock() - transport.start_at >= self.patience.restart_most
+        return self.clock() - transport.start_at >= self.timeouts.restart_max
 
     def _lose_transport(self, transport: _Transport, code: int, ended: str) -> None:
-        if not (self.restart and transport.stood):
+        if not (self.restart and transport.has_served):
             self._transports.remove(transport)
             status = code if code in REFUSALS else EXIT_FAILED
             self._fail_with(status, "transport ended, so everything ends", transport=transport.name, ended=ended)
             return
-        transport.delay = self.patience.next_delay(0.0 if self._lived_long(transport) else transport.delay)
+        transport.delay = self.timeouts.next_delay(0.0 if self._lived_long(transport) else transport.delay)
         transport.start_at = self.clock() + transport.delay
-        self.say(
+        self.log(
             "error",
             "transport ended, starting it again",
             transport=transport.name,
@@ -325,42 +325,42 @@ class Supervised:
     def _fail_with(self, code: int, event: str, **fields: object) -> None:
         """Stop everything. The first failure determines the exit status."""
         self.exit_code = self.exit_code or code
-        self.say("error", event, **fields)
+        self.log("error", event, **fields)
         self.stop()
 
     def _drain(self) -> None:
-        self.state = State.DRAINING
+        self.state = Phase.DRAINING
         self._wake_at = self.clock() + self.launch.transport_stop_s
         self._transports = [transport for transport in self._transports if transport.child is not None]
         for child in self._transport_children:
             child.terminate()
         self._end_waiting()
 
-    def _go_on_stopping(self) -> None:
-        if self.state is State.DRAINING and not self._transports:
-            self.state = State.STOPPING
-            self._wake_at = self.clock() + self.patience.node_stop
+    def _continue_stop(self) -> None:
+        if self.state is Phase.DRAINING and not self._transports:
+            self.state = Phase.STOPPING
+            self._wake_at = self.clock() + self.timeouts.node_stop
             if self._node is not None:
                 self._node.terminate()
-        if self.state is State.STOPPING and self._node is None:
-            self.state = State.ENDED
+        if self.state is Phase.STOPPING and self._node is None:
+            self.state = Phase.ENDED
             self._wake_at = None
 
-    def _on_time(self) -> None:
+    def _on_deadline(self) -> None:
         """Act on a deadline of the current state."""
-        if self.state is State.DRAINING:
+        if self.state is Phase.DRAINING:
             for transport in self._transports:
-                self.say("warning", "transport did not stop in time, killing it", transport=transport.name)
+                self.log("warning", "transport did not stop in time, killing it", transport=transport.name)
             for child in self._transport_children:
                 child.kill()
-        elif self.state is State.STOPPING and self._node is not None:
-            self.say("warning", "node did not stop in time, killing it", pid=self._node.pid)
+        elif self.state is Phase.STOPPING and self._node is not None:
+            self.log("warning", "node did not stop in time, killing it", pid=self._node.pid)
             self._node.kill()
         elif self._node is None:
             self._restart_node()
         elif self._ready_pipe is not None:
-            self.say("info", "node is still starting", pid=self._node.pid)
-            self._wake_at = self.clock() + self.patience.still_starting
+            self.log("info", "node is still starting", pid=self._node.pid)
+            self._wake_at = self.clock() + self.timeouts.still_starting
 
 
 def _ending(code: int) -> str:
@@ -373,27 +373,27 @@ def _ending(code: int) -> str:
         return f"signal {-code}"
 
 
-def run(supervised: Supervised) -> int:
+def run(supervisor: NodeSupervisor) -> int:
     """Run one node until everything has ended, as `raftkv serve` does; return the exit status.
 
     The first SIGTERM or SIGINT stops in order, the second one at once.
     """
     with Signals() as signals:
-        supervised.start()
+        supervisor.start()
         handled = 0
-        while supervised.state is not State.ENDED:
-            signals.wait(supervised.descriptors, until=supervised.wake_at)
+        while supervisor.state is not Phase.ENDED:
+            signals.wait(supervisor.descriptors, until=supervisor.wake_at)
             if signals.stops > handled:
                 if signals.stops == 1:
-                    supervised.say("info", "stopping")
-                    supervised.stop()
+                    supervisor.log("info", "stopping")
+                    supervisor.stop()
                 else:
-                    supervised.say("warning", "stopping at once")
-                    supervised.force()
+                    supervisor.log("warning", "stopping at once")
+                    supervisor.force()
                 handled = signals.stops
-            supervised.step()
-            _reap_adopted(supervised.pids)
-    return supervised.exit_code
+            supervisor.step()
+            _reap_adopted(supervisor.pids)
+    return supervisor.exit_code
 
 
 def _reap_adopted(own: Collection[int]) -> None:

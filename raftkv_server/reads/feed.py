@@ -6,7 +6,7 @@ of the same range get the same page object, so a transport can encode it once. A
 has caught up, and again if it fell too far behind the feed. Early watches also take pages that the node sends ahead
 of storage (`node.reads.watch_fast_path`), and the feed does not read those changes for them again.
 
-    feed = Feed(subscribe, news.hurry)
+    feed = Feed(subscribe, notifier.hurry)
     feed.changes = store.changes
     async for page in feed.follow(after, b"jobs/", b"jobs0", is_patient=True, heartbeat_s=15.0): ...
 """
@@ -23,8 +23,8 @@ from raftkv_core.values import Change, ChangesPage
 from raftkv_server.reads.pacing import Pacer
 from raftkv_server.reads.position import WatchPosition
 from raftkv_server.reads.ranges import Range, Ranges
-from raftkv_server.reads.revision_notifier import RevisionNews
-from raftkv_server.reads.stretches import Stretch, Stretches
+from raftkv_server.reads.revision_notifier import RevisionNotifier
+from raftkv_server.reads.spans import RevisionSpan, RevisionSpans
 
 __all__ = ["Feed", "bytes_of"]
 
@@ -72,8 +72,8 @@ class _Subscription:
 
 
 class Feed:
-    """Delivers changes to watches; see the module docstring. It is a `Watcher` of the node's `Watched`, directly or
-    through the node socket."""
+    """Delivers changes to watches; see the module docstring. It is a `Watcher` of the node's `WatchRegistry`,
+    directly or through the node socket."""
 
     changes: ReadChanges
     """Reads changes. Set by the store that owns the feed."""
@@ -84,8 +84,8 @@ class Feed:
         hurry: Callable[[], None],
         check: Callable[[], object] = lambda: None,
     ) -> None:
-        """`subscribe(begin, end, is_early, wants_progress)` calls `Watched.subscribe`, which confirms each call with
-        `watching`. `hurry` asks for a storage commit, when a watch did not get an early page. `check` raises
+        """`subscribe(begin, end, is_early, wants_progress)` calls `WatchRegistry.subscribe`, which confirms each call
+        with `watching`. `hurry` asks for a storage commit, when a watch did not get an early page. `check` raises
         Unavailable while the node cannot be reached."""
         self._subscribe = subscribe
         self._hurry = hurry
@@ -95,22 +95,22 @@ class Feed:
         """Finds the keys of `_subscriptions` that contain a key."""
         self._begin: list[Range] = []
         self._end: list[Range] = []
-        self._questions: list[asyncio.Future[int]] = []
+        self._progress_requests: list[asyncio.Future[int]] = []
         """Calls of `progress` that the node has not been asked for yet."""
         self._asked: deque[tuple[list[Range], list[asyncio.Future[int]]]] = deque()
         """Calls of `subscribe` without a confirmation, in order."""
         self._connections = 0
         self._is_early = False
         """This process has had an early watch, so new subscriptions ask for early pages."""
-        self._told = 0
+        self._reported = 0
         """The node has reported all watched changes up to this revision."""
-        self._delivered = RevisionNews(check=check)
+        self._delivered = RevisionNotifier(check=check)
         """The feed has delivered all changes up to its revision."""
         self._ahead = 0
         """The revision of the newest early page."""
-        self._due = Stretches()
+        self._due = RevisionSpans()
         self._reading: asyncio.Task[None] | None = None
-        self._handed_bytes = 0
+        self._delivered_bytes = 0
         self._untaken: dict[WatchPosition, None] = {}
         """Watches with undelivered pages, roughly ordered by the age of their first page."""
 
@@ -151,10 +151,10 @@ class Feed:
     async def progress(self) -> int:
         """Implement `Store.progress`."""
         self._check()
-        question: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._tell_soon()
-        self._questions.append(question)
-        revision = await question
+        request: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._send_soon()
+        self._progress_requests.append(request)
+        revision = await request
         await self._delivered.reached(revision)
         return revision
 
@@ -170,9 +170,9 @@ class Feed:
         if (subscription := self._subscriptions.get(wanted)) is None:
             subscription = self._subscriptions[wanted] = _Subscription()
             self._ranges.add(wanted)
-            self._tell_soon()
+            self._send_soon()
             self._begin.append(wanted)
-        since = self._told if subscription.is_confirmed else None
+        since = self._reported if subscription.is_confirmed else None
         watch = WatchPosition(after, since, is_patient=is_patient, is_early=is_early)
         subscription.watches[watch] = None
         self._hurry_for(watch)
@@ -193,13 +193,13 @@ class Feed:
         if subscription.is_confirmed:
             del self._subscriptions[wanted]
             self._ranges.remove(wanted)
-            self._tell_soon()
+            self._send_soon()
             self._end.append(wanted)
         else:  # otherwise a confirmation of this subscription could be taken for one of the next
             asyncio.get_running_loop().call_later(LINGER_S, self._forget, wanted)
 
     def _take(self, watch: WatchPosition) -> ChangesPage:
-        _handed_bytes, page = watch.pages.popleft()
+        _delivered_bytes, page = watch.pages.popleft()
         del self._untaken[watch]
         if watch.pages:
             self._untaken[watch] = None
@@ -216,17 +216,17 @@ class Feed:
 
     # ---------------------------------------------------------------- the node
 
-    def _tell_soon(self) -> None:
+    def _send_soon(self) -> None:
         """Send the subscriptions and questions at the end of this event loop iteration, together with others."""
-        if not self._begin and not self._end and not self._questions:
-            asyncio.get_running_loop().call_soon(self._tell)
+        if not self._begin and not self._end and not self._progress_requests:
+            asyncio.get_running_loop().call_soon(self._send_subscriptions)
 
-    def _tell(self) -> None:
+    def _send_subscriptions(self) -> None:
         begin, self._begin = self._begin, []
         end, self._end = self._end, []
-        questions, self._questions = self._questions, []
-        self._asked.append((begin, questions))
-        self._subscribe(begin, end, self._is_early, bool(questions))
+        progress_requests, self._progress_requests = self._progress_requests, []
+        self._asked.append((begin, progress_requests))
+        self._subscribe(begin, end, self._is_early, bool(progress_requests))
 
     def connected(self) -> None:
         """Subscribe all ranges again, at a node that does not know them yet."""
@@ -241,7 +241,7 @@ class Feed:
             self._subscribe([*self._subscriptions], [], self._is_early, False)
 
     def watching(self, revision: int, applied: int) -> None:
-        ranges, questions = self._asked.popleft()
+        ranges, progress_requests = self._asked.popleft()
         unreported = []
         for wanted in ranges:
             subscription = self._subscriptions[wanted]
@@ -249,20 +249,20 @@ class Feed:
             if subscription.last is None:
                 subscription.last = revision
             else:  # it was subscribed on an earlier connection
-                unreported.append(Stretch(wanted, self._told, revision))
+                unreported.append(RevisionSpan(wanted, self._reported, revision))
             for watch in subscription.watches:
                 if watch.since is None:
                     watch.since = revision
                     watch.wake()
         self.changed(revision, unreported)
-        for question in questions:
-            if not question.done():
-                question.set_result(applied)
+        for request in progress_requests:
+            if not request.done():
+                request.set_result(applied)
 
-    def changed(self, revision: int, stretches: Sequence[Stretch]) -> None:
-        self._told = revision
-        for stretch in stretches:
-            self._due.add(stretch)
+    def changed(self, revision: int, spans: Sequence[RevisionSpan]) -> None:
+        self._reported = revision
+        for span in spans:
+            self._due.add(span)
         if self._reading is not None:
             return
         if self._due:  # also changes that could not be read while the node was down
@@ -272,24 +272,24 @@ class Feed:
 
     def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
         self._ahead = page.revision
-        self._handed_bytes += sum(map(bytes_of, page.changes))
+        self._delivered_bytes += sum(map(bytes_of, page.changes))
         follows_on = after <= self._delivered.revision
         for watch in self._watches_of(wanted):
             if watch.is_early and watch.is_live and (follows_on or not watch.needs(after)):
                 self._queue(watch, page)
             else:
                 self._hurry_for(watch)
-        self._let_go()
+        self._drop_slow_watches()
 
     def _hurry_for(self, watch: WatchPosition) -> None:
         """Ask for a commit if the watch may lack an early page, because the node does not hurry with those."""
-        if self._ahead > max(watch.after, self._told):
+        if self._ahead > max(watch.after, self._reported):
             self._hurry()
 
     def fail(self, error: Exception, *, also_patient: bool = True) -> None:
         """End all waits with the error."""
-        waiters: list[asyncio.Future[int] | asyncio.Future[bool] | None] = [*self._questions]
-        waiters += [question for _ranges, questions in self._asked for question in questions]
+        waiters: list[asyncio.Future[int] | asyncio.Future[bool] | None] = [*self._progress_requests]
+        waiters += [request for _ranges, progress_requests in self._asked for request in progress_requests]
         waiters += [watch.waiter for watch in self._all() if also_patient or not watch.is_patient]
         for waiter in waiters:
             if waiter is not None and not waiter.done():
@@ -304,28 +304,28 @@ class Feed:
 
     async def _read(self) -> None:
         try:
-            while stretches := self._due.take(revision := self._told):
+            while spans := self._due.take(revision := self._reported):
                 connections = self._connections
                 try:
-                    await self._hand_on(stretches, revision)
+                    await self._deliver(spans, revision)
                 except Unavailable:  # the node cannot be reached: these changes are read once it is back
-                    for stretch in stretches:
-                        self._due.add(stretch)
+                    for span in spans:
+                        self._due.add(span)
                     return
                 if connections == self._connections:  # a restarted node may be behind, and report more up to there
                     self._delivered.announce(revision)
-            self._delivered.announce(self._told)
+            self._delivered.announce(self._reported)
         finally:
             self._reading = None
 
-    async def _hand_on(self, stretches: Sequence[Stretch], revision: int) -> None:
+    async def _deliver(self, spans: Sequence[RevisionSpan], revision: int) -> None:
         """Deliver the changes of the stretches, which end at `revision` or before. Raises Unavailable."""
         pacer, needed = Pacer(), []
-        for stretch in stretches:
-            if any(watch.needs(stretch.last) for watch in self._watches_of(stretch.wanted)):
-                needed.append(stretch)
+        for span in spans:
+            if any(watch.needs(span.last) for watch in self._watches_of(span.wanted)):
+                needed.append(span)
             else:
-                self._note_change(stretch.wanted, stretch.last)
+                self._note_change(span.wanted, span.last)
             if pacer.is_due(3):
                 await asyncio.sleep(0)
         if not needed:
@@ -340,13 +340,13 @@ class Feed:
             except Exception as error:  # noqa: BLE001 - each watch will meet the error itself and report it
                 self._check()
                 page = ChangesPage([], (error.compacted or revision) if isinstance(error, Compacted) else revision)
-                await self._pass_over(needed, after, page.revision, pacer)
+                await self._skip(needed, after, page.revision, pacer)
             if page.revision <= after:  # storage is being replaced
                 await asyncio.sleep(RETRY_INTERVAL_S)
                 continue
             reached = min(page.revision, revision)  # above `revision`, other ranges may have changed
             if not await self._distribute(page.changes, ranges, reached, pacer):
-                await self._pass_over(needed, after, reached, pacer)
+                await self._skip(needed, after, reached, pacer)
             after = reached
 
     async def _distribute(self, changes: Sequence[Change], ranges: set[Range], revision: int, pacer: Pacer) -> bool:
@@ -367,7 +367,7 @@ class Feed:
                 return False
             if pacer.is_due(2 + len(holding)):
                 await asyncio.sleep(0)
-        self._handed_bytes += size
+        self._delivered_bytes += size
         for wanted, some in found.items():
             page, last = ChangesPage(some, revision), some[-1].revision
             self._note_change(wanted, last)
@@ -377,13 +377,13 @@ class Feed:
                     if pacer.is_due(WAKE_COST):
                         await asyncio.sleep(0)
         await asyncio.sleep(0)  # prompt watches take their pages
-        self._let_go()
+        self._drop_slow_watches()
         return True
 
-    async def _pass_over(self, stretches: Sequence[Stretch], after: int, revision: int, pacer: Pacer) -> None:
+    async def _skip(self, spans: Sequence[RevisionSpan], after: int, revision: int, pacer: Pacer) -> None:
         """Skip the revisions above `after` up to `revision`. Watches that need a change among them read for
         themselves; for the others nothing changes."""
-        for wanted, before, last in stretches:
+        for wanted, before, last in spans:
             low, high = max(before, after), min(last, revision)
             if low < high:
                 self._note_change(wanted, high)
@@ -399,16 +399,16 @@ class Feed:
             subscription.last = max(subscription.last, revision)
 
     def _queue(self, watch: WatchPosition, page: ChangesPage) -> None:
-        watch.pages.append((self._handed_bytes, page))
+        watch.pages.append((self._delivered_bytes, page))
         watch.queued = page.revision
         self._untaken[watch] = None
         watch.wake()
 
-    def _let_go(self) -> None:
+    def _drop_slow_watches(self) -> None:
         """Drop the pages of watches that are too far behind."""
         while self._untaken:
             watch = next(iter(self._untaken))
-            if self._handed_bytes - watch.pages[0][0] <= HELD_BYTES:
+            if self._delivered_bytes - watch.pages[0][0] <= HELD_BYTES:
                 return
             self._miss(watch, watch.after)
 
@@ -417,7 +417,7 @@ class Feed:
         nothing up to `quiet_until`."""
         if watch.is_live:
             watch.after = max(watch.after, watch.pages[0][1].changes[0].revision - 1 if watch.pages else quiet_until)
-        watch.since = max(watch.since or 0, self._told)
+        watch.since = max(watch.since or 0, self._reported)
         watch.pages.clear()
         watch.queued = 0
         self._untaken.pop(watch, None)

@@ -48,12 +48,12 @@ class WatchPosition:
         waiter = self.waiter = self._loop.create_future()
         self._due = self._loop.time() + timeout_s
         if self._timer is None:
-            self._timer = self._loop.call_at(self._due, self._ring, self._due)
+            self._timer = self._loop.call_at(self._due, self._on_timer, self._due)
         return waiter
 
-    def _ring(self, due: float) -> None:
+    def _on_timer(self, due: float) -> None:
         if self._due > due:
-            self._timer = self._loop.call_at(self._due, self._ring, self._due)
+            self._timer = self._loop.call_at(self._due, self._on_timer, self._due)
         else:
             self._timer = None
             self.wake(has_news=False)

@@ -11,13 +11,13 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ["RevisionNews"]
+__all__ = ["RevisionNotifier"]
 
 LINGER_S: Final = 1.0
 """Delay before `watched` ends, for clients that read one revision after another."""
 
 
-class RevisionNews:
+class RevisionNotifier:
     """The newest revision that storage is known to show, and the listeners waiting for newer ones."""
 
     def __init__(

@@ -36,14 +36,14 @@ class SlowReads:
     """Runs read functions until they finish, time out or lose their caller."""
 
     def __init__(self, hold: Hold) -> None:
-        """`hold` is that of `Snapshots`."""
+        """`hold` is that of `ReadViews`."""
         self._loop = asyncio.get_running_loop()
         self._hold = hold
         self._pages = ThreadPoolExecutor(PAGE_THREADS, thread_name_prefix="raftkv-read")
         self._ranges = ThreadPoolExecutor(RANGE_THREADS, thread_name_prefix="raftkv-range")
         self._range_reads = 0
         """Reads that run in the thread for ranges, or wait for it."""
-        self._under_way: dict[asyncio.Task[Any], _Work] = {}
+        self._in_flight: dict[asyncio.Task[Any], _Work] = {}
 
     async def run(
         self,
@@ -61,7 +61,7 @@ class SlowReads:
         work = _Work()
         in_threads = partial(self._work, work, function, index)
         task = self._loop.create_task(self._whole_range(work, in_threads) if whole_range else in_threads(self._pages))
-        self._under_way[task] = work
+        self._in_flight[task] = work
         task.add_done_callback(self._ended)
         try:
             await asyncio.wait({task}, timeout=None if deadline is None else max(0.0, deadline - self._loop.time()))
@@ -77,14 +77,14 @@ class SlowReads:
 
     async def close(self) -> None:
         """Stop all running reads. Their callers get Unavailable."""
-        for work in self._under_way.values():
+        for work in self._in_flight.values():
             work.is_wanted = False
-        await asyncio.gather(*self._under_way, return_exceptions=True)
+        await asyncio.gather(*self._in_flight, return_exceptions=True)
         for threads in (self._pages, self._ranges):
             await self._loop.run_in_executor(None, threads.shutdown)
 
     def _ended(self, task: asyncio.Task[Any]) -> None:
-        del self._under_way[task]
+        del self._in_flight[task]
         if not task.cancelled():
             task.exception()  # marks the exception as retrieved, in case the caller is gone
 
@@ -116,7 +116,7 @@ class SlowReads:
                     state = read_state(txn)
                     if state.index < index:
                         raise behind(index, state.index)
-                    return function(_Watched(txn, work)), state
+                    return function(_CancellableTransaction(txn, work)), state
 
             return await self._loop.run_in_executor(threads, in_thread)
 
@@ -145,7 +145,7 @@ class _Work:
             raise _TooLong
 
 
-class _Watched(ReadTransaction):
+class _CancellableTransaction(ReadTransaction):
     """A transaction that ends the read once its result is no longer wanted."""
 
     def __init__(self, txn: ReadTransaction, work: _Work) -> None:

@@ -20,7 +20,7 @@ from raftkv_core.values import Outcome
 from raftkv_server.fsm.keys.query import Query
 from raftkv_server.fsm.storage import reads
 from raftkv_server.reads.feed import Feed
-from raftkv_server.reads.reading import Reading
+from raftkv_server.reads.scheduler import ReadScheduler
 
 __all__ = ["ReadingStore"]
 
@@ -29,9 +29,9 @@ QUICK_ROWS: Final = 128
 
 
 class ReadingStore:
-    """Implements the reading half of a `Store` with `Reading`."""
+    """Implements the reading half of a `Store` with `ReadScheduler`."""
 
-    def __init__(self, reading: Reading, feed: Feed, *, timeout_s: float) -> None:
+    def __init__(self, reading: ReadScheduler, feed: Feed, *, timeout_s: float) -> None:
         """`timeout_s` applies to requests without their own timeout."""
         self._reading = reading
         self._feed = feed
@@ -57,7 +57,7 @@ class ReadingStore:
                 record, state = self._reading.now(newest)
             else:
                 record, state = self._reading.at_once(newest, level) or await self._reading.after_barrier(
-                    newest, level, self._patience(timeout_s)
+                    newest, level, self._resolve_timeout(timeout_s)
                 )
             return record, ReadInfo(level, state.revision, state.index)
         return await self._reading.run(
@@ -65,7 +65,7 @@ class ReadingStore:
             level=level,
             min_revision=min_revision,
             max_lag_s=max_lag_s,
-            timeout_s=self._patience(timeout_s),
+            timeout_s=self._resolve_timeout(timeout_s),
             slow=revision is not None,
         )
 
@@ -78,7 +78,7 @@ class ReadingStore:
             lambda txn: [reads.get(txn, key, None) for key in keys],
             level=level,
             min_revision=None,
-            timeout_s=self._patience(timeout_s),
+            timeout_s=self._resolve_timeout(timeout_s),
             slow=len(keys) > QUICK_ROWS,
         )
 
@@ -107,7 +107,7 @@ class ReadingStore:
             level=level,
             min_revision=min_revision,
             max_lag_s=max_lag_s,
-            timeout_s=self._patience(timeout_s),
+            timeout_s=self._resolve_timeout(timeout_s),
             slow=revision is not None or counts or limit > QUICK_ROWS,
             whole_range=counts,
         )
@@ -115,7 +115,7 @@ class ReadingStore:
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         query, loop = Query(command), asyncio.get_running_loop()
-        timeout_s = self._patience(timeout_s)
+        timeout_s = self._resolve_timeout(timeout_s)
         deadline = loop.time() + timeout_s
         quick, info = await self._reading.run(
             lambda txn: query.answer_if_quick(txn, QUICK_ROWS),
@@ -162,7 +162,7 @@ class ReadingStore:
             lambda txn: reads.leases(txn, first, limit, keys=keys, owner=owner),
             level=level,
             min_revision=None,
-            timeout_s=self._patience(timeout_s),
+            timeout_s=self._resolve_timeout(timeout_s),
             slow=keys or limit > QUICK_ROWS or owner is not None,
             whole_range=owner is not None and not keys,
         )
@@ -201,7 +201,7 @@ class ReadingStore:
     ) -> AsyncIterator[ChangesPage]:
         return self._feed.follow(after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s, is_early=is_early)
 
-    def _patience(self, timeout_s: float | None) -> float:
+    def _resolve_timeout(self, timeout_s: float | None) -> float:
         return self._timeout_s if timeout_s is None else timeout_s
 
 

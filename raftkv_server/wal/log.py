@@ -35,7 +35,7 @@ __all__ = ["CACHE_BYTES", "SEGMENT_BYTES", "STALL_S", "DurableLog"]
 SEGMENT_BYTES: Final = 64 << 20
 CACHE_BYTES: Final = 16 << 20
 STALL_S: Final = 30.0
-LOOK_AGAIN_S: Final = 1.0
+STALL_RECHECK_S: Final = 1.0
 
 
 class DurableLog(Contents):
@@ -88,7 +88,7 @@ class DurableLog(Contents):
             files=recovered.files,
             pointer=pointer,
             executor=executor,
-            report=self._heard,
+            report=self._on_report,
             sync=sync,
             random_bytes=random_bytes,
         )
@@ -97,7 +97,7 @@ class DurableLog(Contents):
         """The newest durable ticket."""
         self._moved_at = 0.0
         """When the disk last answered, or was first asked, while an answer is pending."""
-        self._looked_again = False
+        self._rechecked = False
         self._timer: Timer | None = None
         self._waiters: deque[tuple[int, Callable[[], None], asyncio.Future[None] | None]] = deque()
         """(ticket, callback for when it is durable, future that fails if that will never happen)."""
@@ -268,9 +268,9 @@ class DurableLog(Contents):
         if self._flushed == self._writer.ticket:
             self._moved_at = self._executor.time()
         if self._timer is None and self._ended is None:
-            self._timer = self._executor.call_later(self._stall_s, self._look)
+            self._timer = self._executor.call_later(self._stall_s, self._check_stall)
 
-    def _heard(self, report: Report) -> None:
+    def _on_report(self, report: Report) -> None:
         """Handle the writer's reports, on the event loop. After a failure all reports are ignored, even successes."""
         if self._ended is not None:
             return
@@ -284,13 +284,13 @@ class DurableLog(Contents):
             self._sync_s_last = report.seconds
             self._sync_s_max = max(self._sync_s_max, report.seconds)
             self._sync_s_total += report.seconds
-            if report.epoch == self._writer.epoch:
+            if report.reset_count == self._writer.reset_count:
                 self._enter(report)
         else:
             self._resets -= 1
-            if report.epoch == self._writer.epoch:
+            if report.reset_count == self._writer.reset_count:
                 self._frames.open_segment(report.segment, report.base)
-        self._looked_again = False
+        self._rechecked = False
         self._flushed = max(self._flushed, report.flushed)
         if self._flushed < self._writer.ticket:
             self._moved_at = self._executor.time()
@@ -298,18 +298,18 @@ class DurableLog(Contents):
         while self._waiters and self._waiters[0][0] <= self._flushed:
             self._waiters.popleft()[1]()
 
-    def _look(self) -> None:
+    def _check_stall(self) -> None:
         """Fail the log if the disk has not answered for too long."""
         self._timer = None
         if self._flushed == self._writer.ticket:
             return
         left = self._stall_s - self.waiting_s
-        if left < -LOOK_AGAIN_S and not self._looked_again:
+        if left < -STALL_RECHECK_S and not self._rechecked:
             # This process may have been suspended, so that it has not read the answer yet.
-            self._looked_again = True
-            left = LOOK_AGAIN_S
+            self._rechecked = True
+            left = STALL_RECHECK_S
         if left > 0:
-            self._timer = self._executor.call_later(left, self._look)
+            self._timer = self._executor.call_later(left, self._check_stall)
         else:
             self._fail(f"the log's disk has not answered for {self.waiting_s:.1f} s")
 

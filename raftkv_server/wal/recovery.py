@@ -83,7 +83,7 @@ def _recover(
     reader = _Reader(beyond[0])
     while beyond and reader.read(beyond[0]):
         del beyond[0]
-    strays = _strays(reader, beyond)
+    strays = _find_strays(reader, beyond)
     retired = [segment for segment in opened if segment.number < pointer.first]
     files = SegmentFiles(disk, directory, segment_bytes, retired)
     for stray in strays:
@@ -212,7 +212,7 @@ class _Stray(NamedTuple):
     offset: int
 
 
-def _strays(reader: _Reader, beyond: list[Segment]) -> list[_Stray]:
+def _find_strays(reader: _Reader, beyond: list[Segment]) -> list[_Stray]:
     """Find all frame headers beyond the log's end. Raises LogDamaged if they prove that the log was damaged there."""
     end = reader.segments[-1]
     found = []

@@ -33,7 +33,7 @@ GROUP_BYTES_MAX: Final = 1 << 20
 class Written(NamedTuple):
     """Reports that a group is on disk, in one frame, which cut the log at `first`."""
 
-    epoch: int
+    reset_count: int
     """Number of resets. Reports from before a reset do not apply to the new log."""
     seen: int
     """The newest ticket whose effect is in this group or an earlier one."""
@@ -52,7 +52,7 @@ class Written(NamedTuple):
 class ResetDone(NamedTuple):
     """Reports that a new log has begun at `base`, in `segment`."""
 
-    epoch: int
+    reset_count: int
     flushed: int
     base: Position
     segment: Segment
@@ -110,7 +110,7 @@ class Writer:
         """Protects the fields below. Held for microseconds."""
         self.ticket = 0
         """The newest ticket. Only the event loop changes it."""
-        self.epoch = 0
+        self.reset_count = 0
         self._first = last.index + 1
         """Index at which the next group begins, and cuts the log."""
         self._prior_term = last.term
@@ -151,10 +151,10 @@ class Writer:
         """Begin a new log, and drop all unwritten entries. Later entries go to the new log."""
         with self._lock:
             self.ticket += 1
-            self.epoch += 1
+            self.reset_count += 1
             self._first, self._prior_term = base.index + 1, base.term
             self._entries, self._state, self._changed = [], None, False
-            self._orders.append(partial(self._reset, self.epoch, self.ticket, base, state, history_id))
+            self._orders.append(partial(self._reset, self.reset_count, self.ticket, base, state, history_id))
             self.wake()
 
     def wake(self) -> None:
@@ -210,7 +210,7 @@ class Writer:
         with self._lock:
             if self._orders or not self._changed:
                 return False
-            epoch, ticket, first, prior_term = self.epoch, self.ticket, self._first, self._prior_term
+            reset_count, ticket, first, prior_term = self.reset_count, self.ticket, self._first, self._prior_term
             entries, state = self._entries, self._state
             self._entries = _beyond_group(entries) if len(entries) > 1 else []
             self._state = None
@@ -229,7 +229,7 @@ class Writer:
         segment, offset = at.segments[-1], at.offset
         self._write_frame(frame, sync=sync)
         written = Written(
-            epoch,
+            reset_count,
             seen=ticket,
             flushed=0 if split else ticket,
             first=first,
@@ -273,7 +273,7 @@ class Writer:
             raise
         self._retire_before(first)
 
-    def _reset(self, epoch: int, ticket: int, base: Position, state: Ballot, history_id: bytes | None) -> None:
+    def _reset(self, reset_count: int, ticket: int, base: Position, state: Ballot, history_id: bytes | None) -> None:
         at = self._at
         log_id = self._random_bytes(ID_BYTES)
         segment = self._open_next(log_id)
@@ -283,7 +283,7 @@ class Writer:
         # The new log replaces the old one here. Before this, its segment was an unused one of the old log.
         self._pointer.update(log_id=log_id, history_id=history_id, first=segment.number)
         self._retire_before(segment)
-        self._executor.call_soon(partial(self._report, ResetDone(epoch, ticket, base, segment)))
+        self._executor.call_soon(partial(self._report, ResetDone(reset_count, ticket, base, segment)))
 
     def _retire_before(self, first: Segment) -> None:
         place = self._at.segments.index(first)

@@ -38,7 +38,7 @@ import structlog
 from raftkv_core.commands import Outcome
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import ConsensusContext, Entry, Identity, Member, Position
-from raftkv_server.node.storage.checks import check_core_log, check_log_is_there
+from raftkv_server.node.storage.checks import check_core_log, check_log_exists
 from raftkv_server.wal import DurableLog
 from raftkv_server.wal.disk import Disk
 from raftkv_testing.simulation.clock import SimulatedClock
@@ -261,7 +261,7 @@ def open_beside(
     Raises DataDirectoryError if log and store do not belong together.
     """
     if not begins:
-        check_log_is_there(disk, directory, stored.position)
+        check_log_exists(disk, directory, stored.position)
     log = open_log(directory)
     if begins or not check_core_log(log, directory, stored.position, stored.history_id):
         log.reset(stored.position, stored.history_id)

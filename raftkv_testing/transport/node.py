@@ -14,10 +14,10 @@ import structlog
 
 from raftkv_core.errors import RequestError
 from raftkv_server.ipc.calls import Calls
-from raftkv_server.node.reads.watched import Watched
+from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.server import NodeServer, Services
 from raftkv_server.node.writes.batches import Batch, Sink
-from raftkv_server.reads.revision_notifier import RevisionNews
+from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_testing.machine_store import MachineStore
 
 __all__ = ["StandInNode"]
@@ -68,28 +68,28 @@ class StandInNode:
 
     def __init__(self, store: MachineStore) -> None:
         admission = cast(Any, _Admission(store, self._die))
-        news = RevisionNews(store.revision)
-        watched = Watched(store.revision, lambda: store.revision, lambda: None)
+        notifier = RevisionNotifier(store.revision)
+        watched = WatchRegistry(store.revision, lambda: store.revision, lambda: None)
         self._server = NodeServer(
             Services(
                 node_id="node1",
                 admission=admission,
                 proposer=admission,
                 barrier=cast(Any, _Barrier(store)),
-                news=news,
+                notifier=notifier,
                 watched=watched,
                 calls=Calls(store),
-                begin_stream=store.backup,
+                begin_snapshot=store.backup,
                 worker_gone=lambda: None,
                 logger=structlog.wrap_logger(None, processors=[_drop]),
             )
         )
         self._server.show(store.index, 1, 1)
         store.on_moved.append(lambda: self._server.show(store.index, 1, 1))
-        self._server.stand(store.standing())
-        store.on_moved.append(lambda: self._server.stand(store.standing()))
+        self._server.publish_standing(store.standing())
+        store.on_moved.append(lambda: self._server.publish_standing(store.standing()))
         store.on_moved.append(lambda: self._server.publish_leader_state(store.leader_monitor().state))
-        store.on_moved.append(lambda: news.announce(store.revision))
+        store.on_moved.append(lambda: notifier.announce(store.revision))
         store.on_moved.append(lambda: watched.shown(store.revision, is_other_store=True))  # changed keys are unknown
         self._before_death = 0
         self.start = self._server.start

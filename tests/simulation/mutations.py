@@ -33,7 +33,7 @@ from raftkv_core.errors import NotApplied
 from raftkv_core.interfaces.consensus import EntryKind, Position
 from raftkv_server._util import pause_detector as standstill
 from raftkv_server.fsm import leases
-from raftkv_server.fsm.idempotency import Remembered
+from raftkv_server.fsm.idempotency import IdempotencyTable
 from raftkv_server.fsm.snapshots.snapshot import read_header
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
@@ -41,12 +41,12 @@ from raftkv_server.fsm.storage.meta import STATE_KEY
 from raftkv_server.locks import claims
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.machine import NodeMachine
-from raftkv_server.node.reads.watched import Watched
+from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.writes.leader_tasks import Ticker
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.reads.feed import Feed
-from raftkv_server.reads.stretches import Stretch
+from raftkv_server.reads.spans import RevisionSpan
 from tests.simulation.watchers import Planted
 from tests.simulation.world import HOLDERS, WATCHERS, WRITERS
 
@@ -376,12 +376,12 @@ def _() -> Patches:
 
 @bug("differing-digests", "a node's digests are not what its data makes them", seeds=5, digest_every=8)
 def _() -> Patches:
-    say = DigestCheck._say
+    say = DigestCheck._propose_check
 
     def beside(check: Any, index: int, digests: tuple[int, int]) -> None:
         say(check, index, (digests[0] ^ (check._node_id == "node2"), digests[1]))
 
-    return [(DigestCheck, "_say", beside)]
+    return [(DigestCheck, "_propose_check", beside)]
 
 
 # -------------------------------------------------------------------- commands
@@ -389,7 +389,7 @@ def _() -> Patches:
 
 @bug("no-dedupe", "a command that comes again is carried out again", seeds=20)
 def _() -> Patches:
-    return [(Remembered, "answer", lambda _remembered, _key, _data, _settings, **_options: None)]
+    return [(IdempotencyTable, "answer", lambda _remembered, _key, _data, _settings, **_options: None)]
 
 
 @bug(
@@ -438,14 +438,14 @@ def _() -> Patches:
     "seen-through", "what a stream hides is taken for lost", seeds=5, **{**LOST_WRITES, "faults": ("hidden_writes",)}
 )
 def _() -> Patches:
-    judge = Proposer._judge
+    judge = Proposer._detect_lost
 
     def judging(proposer: Any) -> None:
         restored, proposer._restored_index = proposer._restored_index, 0
         judge(proposer)
         proposer._restored_index = restored
 
-    return [(Proposer, "_judge", judging)]
+    return [(Proposer, "_detect_lost", judging)]
 
 
 # -------------------------------------------------------------------- leases, locks and counters
@@ -467,7 +467,7 @@ def _() -> Patches:
     ended = Ticker._ended
 
     def keeping(ticker: Any, term: int, outcome: Any) -> None:
-        counted_s, named_ms = ticker._counted_s, ticker._under_way_ms
+        counted_s, named_ms = ticker._counted_s, ticker._in_flight_ms
         ended(ticker, term, outcome)
         if term == ticker._term and not ticker._is_lost and ticker._machine.tick_allowed_ms is not None:
             ticker._counted_s = counted_s + named_ms / 1_000
@@ -507,7 +507,7 @@ def _() -> Patches:
 def _() -> Patches:
     changed = Feed.changed
 
-    def newest(feed: Feed, revision: int, stretches: Sequence[Stretch]) -> None:
+    def newest(feed: Feed, revision: int, stretches: Sequence[RevisionSpan]) -> None:
         last = {stretch.wanted: stretch._replace(after=stretch.last - 1) for stretch in stretches}
         changed(feed, revision, [*last.values()])
 
@@ -516,12 +516,12 @@ def _() -> Patches:
 
 @bug("counted-again", "an addition that comes again is counted again", seeds=5, **HOLDERS)
 def _() -> Patches:
-    answer = Remembered.answer
+    answer = IdempotencyTable.answer
 
     def forgetting(remembered: Any, key: bytes, data: bytes, settings: Any, **options: Any) -> Any:
         return None if data[1] == Op.ADD else answer(remembered, key, data, settings, **options)
 
-    return [(Remembered, "answer", forgetting)]
+    return [(IdempotencyTable, "answer", forgetting)]
 
 
 # -------------------------------------------------------------------- writes that were given up
@@ -556,15 +556,15 @@ def _() -> Patches:
 @bug("deadly-event", "a fault in reading an early event ends the node", seeds=5, **STORE_WATCHERS)
 def _() -> Patches:
     """The fault is a put, a compaction and a delete in one batch."""
-    changed = Watched.changed
+    changed = WatchRegistry.changed
 
-    def unguarded(watched: Watched, after: int, changed_since: Any, read: Any) -> None:
+    def unguarded(watched: WatchRegistry, after: int, changed_since: Any, read: Any) -> None:
         for revision in {revision for revision, _key in changed_since(after)}:
             with suppress(Planted):
                 read(revision, 0)
         changed(watched, after, changed_since, read)
 
-    return [(Watched, "changed", unguarded), (reads, "_replaced_later", lambda *_change: None)]
+    return [(WatchRegistry, "changed", unguarded), (reads, "_replaced_later", lambda *_change: None)]
 
 
 @bug("quiet-cancelled", "a compaction that overtakes one watch ends the quiet ones too", seeds=5, **STORE_WATCHERS)
@@ -573,7 +573,7 @@ def _() -> Patches:
         for watch in feed._all():
             feed._miss(watch, watch.after)
 
-    return [(Feed, "_pass_over", all_miss)]
+    return [(Feed, "_skip", all_miss)]
 
 
 @bug("missed-delete", "a watch from exactly the compacted revision gets only its puts", seeds=5, **WATCHERS)

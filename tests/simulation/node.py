@@ -15,8 +15,8 @@ from raftkv_core.hookspecs import NoSettings, StoragePlugin
 from raftkv_core.interfaces.consensus import Member, Position
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.registry import Registry
-from raftkv_server.fsm.snapshots.snapshot import StreamSource
-from raftkv_server.node.assembly import Assembly, Surroundings
+from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
+from raftkv_server.node.assembly import Assembly, NodeEnvironment
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.datadir import FORMAT, DataDirectory, DirectoryIdentity
 from raftkv_testing.processes import Process
@@ -88,7 +88,7 @@ class MemoryStream:
 
     def __init__(self, txn: ReadTransaction) -> None:
         self._txn = txn
-        self._source = StreamSource(txn)
+        self._source = SnapshotSource(txn)
         self.label = self._source.label
         self.length_bytes = self._source.length_bytes
 
@@ -293,9 +293,9 @@ class Life:
         finally:
             host.ended(self)
 
-    def _surroundings(self) -> Surroundings:
+    def _surroundings(self) -> NodeEnvironment:
         host, world = self.host, self._world
-        return Surroundings(
+        return NodeEnvironment(
             config=host.config,
             registry=host.registry,
             data=HostData(host.identity, world.referee.complain),
@@ -308,7 +308,7 @@ class Life:
             thread=self._thread,
             log_executor=lambda: self.executor,
             log_reserve_bytes=0,
-            begin_stream=MemoryStream.begin,
+            begin_snapshot=MemoryStream.begin,
             free_bytes=lambda _directory: 1 << 40,
         )
 
@@ -333,7 +333,7 @@ class Life:
 class WholeNode(NodeRuntime):
     """The node's real runtime in simulated surroundings, observed by the referee."""
 
-    def __init__(self, around: Surroundings, life: Life) -> None:
+    def __init__(self, around: NodeEnvironment, life: Life) -> None:
         super().__init__(around.config, around.registry, around.data, logger=around.logger)
         self._around = around
         self._life = life

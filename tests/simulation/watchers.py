@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv_core.errors import Compacted, RequestError
 from raftkv_core.values import Change, Position, Record
-from raftkv_server.fsm.state import Applied
+from raftkv_server.fsm.state import AppliedEntry
 from raftkv_server.reads.ranges import Range
 from tests.simulation.changes import BUSY, QUIET, Changer, Model
 from tests.simulation.node import Died
@@ -71,7 +71,7 @@ class Watchers:
         machine, proposer, choice = parts.machine, parts.proposer, self.world.fork()
         answer, reload, read = proposer.applied, machine.reload, machine.change
 
-        def applied(results: Sequence[Applied], position: Position) -> None:
+        def applied(results: Sequence[AppliedEntry], position: Position) -> None:
             for index, result in enumerate(results, position.index - len(results) + 1):
                 if result.outcomes:
                     self.model.executed(index, self.world.referee.data_of(index), result.outcomes, machine.compacted)

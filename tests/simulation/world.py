@@ -20,7 +20,7 @@ from raftkv_server.fsm import apply, state
 from raftkv_server.fsm.keys import wide
 from raftkv_server.locks import claims
 from raftkv_server.node import assembly, runtime
-from raftkv_server.node.reads import watched
+from raftkv_server.node.reads import watch_registry
 from raftkv_server.node.storage import committer
 from raftkv_testing.processes import own_tasks
 from raftkv_testing.simulation.context import seeded
@@ -325,11 +325,11 @@ def small(world: World) -> Iterator[None]:
         (guard, "FLIGHT_BYTES", plan.flight_bytes),
         (assembly, "TRIM_EVERY_ENTRIES", TRIM_EVERY_ENTRIES),
         (committer, "SYNC_EVERY_LOG_BYTES", SYNC_EVERY_LOG_BYTES),
-        (runtime, "POLL_S", plan.poll_s),
+        (runtime, "POLL_INTERVAL_S", plan.poll_s),
         (state, "DIGEST_EVERY_INDEXES", plan.digest_every),
         (wide, "STEP_ROWS", plan.step_rows),
         (apply, "PAUSE_ROWS", plan.pause_rows),
-        (watched, "_logger", world.watchers),
+        (watch_registry, "_logger", world.watchers),
         (claims, "secrets", SimpleNamespace(randbits=plan.choice.getrandbits)),
         (claims, "time", SimpleNamespace(time=asyncio.get_running_loop().time)),
         (attempts, "os", SimpleNamespace(urandom=plan.choice.randbytes)),

@@ -60,7 +60,7 @@ def test_a_crash_leaves_what_can_be_finished(
         raise SystemExit
 
     where, name = {
-        "history": (recovery, "_begin_history"),
+        "history": (recovery, "_begin_epoch"),
         "folders": (DataDirectory, "clear_engine"),
         "cluster": (PySyncObjConsensus, "bootstrap"),
         "end": (DataDirectory, "end_recovery"),

@@ -184,7 +184,7 @@ def test_silence_is_broken_while_others_change(serve: Callable[..., Any]) -> Non
 
 def test_changes_far_apart_are_found(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """A page is only empty at the end, although a read covers a part of the history."""
-    monkeypatch.setattr(reads, "_LOOKED_AT", 3)
+    monkeypatch.setattr(reads, "_EXAMINED_MAX", 3)
     served.call(lambda: served.store.set_up(**{f"b{number}": b"" for number in range(10)}, a=b"1", c=b"2"))
     page = served.get("/v1/changes?after=0&prefix=a&limit=3").json()
     assert [change["revision"] for change in page["changes"]] == [11]

@@ -31,8 +31,8 @@ from raftkv_server.cli.offline.parts import OfflineParts, begin_engine, change_s
 from raftkv_server.cli.progress import progress
 from raftkv_server.fsm.snapshots.epochs import continue_after_seal
 from raftkv_server.fsm.storage.meta import read_meta
-from raftkv_server.fsm.storage.recount import miscounts
-from raftkv_server.node.assembly import Surroundings
+from raftkv_server.fsm.storage.recount import find_miscounts
+from raftkv_server.node.assembly import NodeEnvironment
 from raftkv_server.process.datadir import DataDirectory, Layout, Migration, read_identity, read_migration
 
 __all__ = ["SealedNode", "migrate"]
@@ -85,7 +85,7 @@ def migrate(
             )
         if migration is None:
             with progress("verifying the data"):
-                found = asyncio.run(_look(old, registry, data, logger))
+                found = asyncio.run(_inspect(old, registry, data, logger))
             if found is None:
                 if identity.consensus == to:
                     return False
@@ -94,26 +94,26 @@ def migrate(
             confirm(found)
             data.begin_migration(migration)
         with progress("changing the engine"):
-            change_store(new, registry, data, partial(_go_on, migration.history_id))
+            change_store(new, registry, data, partial(_continue_epoch, migration.history_id))
             data.clear_engine()
             members = [Member(*member) for member in migration.members]
-            asyncio.run(begin_engine(Surroundings(new, registry, data, logger), members, begins_log=True))
+            asyncio.run(begin_engine(NodeEnvironment(new, registry, data, logger), members, begins_log=True))
         data.end_migration(migration)
         logger.info("the engine was changed", engine=to, history_id=migration.history_id)
     return True
 
 
-async def _look(config: Config, registry: Registry, data: DataDirectory, logger: Any) -> SealedNode | None:
+async def _inspect(config: Config, registry: Registry, data: DataDirectory, logger: Any) -> SealedNode | None:
     """Return the node's data, or None if it is not sealed."""
     if data.faulty:
         raise DataDirectoryError(f"the engine cannot be changed here: {data.faulty}; {_REPLACE}")
-    opened = OfflineParts(Surroundings(config, registry, data, logger))
+    opened = OfflineParts(NodeEnvironment(config, registry, data, logger))
     try:
         machine = opened.parts.machine
         if not machine.is_sealed:
             return None
         with opened.parts.storage.read() as txn:
-            wrong = list(miscounts(txn))
+            wrong = list(find_miscounts(txn))
         if wrong:
             raise DataDirectoryError(
                 f"the engine cannot be changed here: the store contradicts itself ({'; '.join(wrong)}); {_REPLACE}"
@@ -174,7 +174,7 @@ def _plan(found: SealedNode, new: Config, to: str, registry: Registry) -> Migrat
     return Migration(to=to, history_id=found.next_history_id, members=tuple(sorted(members)))
 
 
-def _go_on(history_id: str, txn: WriteTransaction) -> None:
+def _continue_epoch(history_id: str, txn: WriteTransaction) -> None:
     """Start the new history, unless an earlier attempt has done so."""
     if read_meta(txn).identity.history_id.hex() != history_id:
         continue_after_seal(txn)

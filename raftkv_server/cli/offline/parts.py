@@ -12,7 +12,7 @@ from raftkv_core.errors import DataDirectoryError
 from raftkv_core.interfaces.consensus import Member, Position
 from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_core.registry import Registry
-from raftkv_server.node.assembly import Assembly, Surroundings
+from raftkv_server.node.assembly import Assembly, NodeEnvironment
 from raftkv_server.node.storage.snapshot_file import make_storage
 from raftkv_server.process.datadir import DataDirectory
 
@@ -25,26 +25,26 @@ def change_store(
     config: Config, registry: Registry, data: DataDirectory, change: Callable[[WriteTransaction], None]
 ) -> None:
     """Let `change` write to the store before any engine opens it. The change is durable on return."""
-    storage, keeper = make_storage(config, registry, data)
+    storage, snapshot_file = make_storage(config, registry, data)
     try:
-        if keeper is not None:
-            keeper.load()
+        if snapshot_file is not None:
+            snapshot_file.load()
         with storage.write() as txn:
             change(txn)
             txn.commit()
         storage.sync()
-        if keeper is not None:
-            keeper.write()
+        if snapshot_file is not None:
+            snapshot_file.write()
     finally:
         storage.close()
 
 
-async def begin_engine(around: Surroundings, members: Sequence[Member], *, begins_log: bool = False) -> None:
+async def begin_engine(env: NodeEnvironment, members: Sequence[Member], *, begins_log: bool = False) -> None:
     """Bootstrap the engine at the store's position if `begins_log` (see `Assembly`), else with a new history.
 
     Raises DataDirectoryError.
     """
-    opened = OfflineParts(around, begins_log=begins_log)
+    opened = OfflineParts(env, begins_log=begins_log)
     try:
         base = opened.parts.machine.applied if begins_log else Position(0, 0)
         await opened.parts.engine.bootstrap(members, base)
@@ -57,11 +57,11 @@ async def begin_engine(around: Surroundings, members: Sequence[Member], *, begin
 class OfflineParts:
     """The parts of a node without its start. `failure` holds the first fatal error."""
 
-    def __init__(self, around: Surroundings, *, begins_log: bool = False) -> None:
+    def __init__(self, env: NodeEnvironment, *, begins_log: bool = False) -> None:
         """`begins_log`: see `Assembly`."""
         self.failure = ""
         self._tasks: set[asyncio.Task[None]] = set()
-        self.parts = Assembly(around, fatal=self._fatal, spawn=self._spawn, begins_log=begins_log)
+        self.parts = Assembly(env, fatal=self._fatal, spawn=self._spawn, begins_log=begins_log)
 
     def _fatal(self, reason: str, error: BaseException | None = None) -> None:  # noqa: ARG002
         self.failure = self.failure or reason

@@ -24,9 +24,9 @@ from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_core.registry import Registry
 from raftkv_server.cli.offline.parts import OfflineParts, begin_engine, change_store
 from raftkv_server.cli.progress import progress
-from raftkv_server.fsm.snapshots.epochs import begin_new_history
+from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
 from raftkv_server.fsm.storage.meta import read_meta
-from raftkv_server.node.assembly import Assembly, Surroundings
+from raftkv_server.node.assembly import Assembly, NodeEnvironment
 from raftkv_server.node.storage.revisions import check_revisions
 from raftkv_server.process.datadir import DataDirectory
 
@@ -69,20 +69,20 @@ def recover(
             "node, or restore a backup"
         )
     with DataDirectory.open(config, recovering=True) as data:
-        around = Surroundings(config, registry, data, logger)
+        env = NodeEnvironment(config, registry, data, logger)
         survivor: Survivor | None = None
         if not data.recovery_file.exists():
             _check_trusted(data)
-            survivor = asyncio.run(_apply_log(around, confirm))
+            survivor = asyncio.run(_apply_log(env, confirm))
             _check_trusted(data)  # applying the log may have revealed a difference
             check_revisions(survivor.revision, min_revision=min_revision, short=short)
             data.begin_recovery()
         logger.warning("a new cluster is made of what this node has; what only others had is lost")
         with progress("beginning a new history"):
-            change_store(config, registry, data, partial(_begin_history, min_revision or 0, short=short))
+            change_store(config, registry, data, partial(_begin_epoch, min_revision or 0, short=short))
             data.clear_engine()
             node = config.node
-            asyncio.run(begin_engine(around, [Member(node.id, node.raft_advertise or node.raft_bind)]))
+            asyncio.run(begin_engine(env, [Member(node.id, node.raft_advertise or node.raft_bind)]))
         data.end_recovery()
         logger.warning("this node is the only member now; start it, and let others join with empty directories")
         return survivor
@@ -102,23 +102,22 @@ def _check(opened: OfflineParts) -> None:
         raise DataDirectoryError(f"this node cannot be recovered, and nothing was changed: {opened.failure}")
 
 
-async def _apply_log(around: Surroundings, confirm: Callable[[Survivor], None]) -> Survivor:
+async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None]) -> Survivor:
     with progress("reading the data"):
-        opened = OfflineParts(around)
+        opened = OfflineParts(env)
     done = False
     try:
         parts = opened.parts
         log = await parts.surviving_log()
         if log is None:
             raise ConfigError(
-                f"consensus {around.config.consensus.name!r} does not expose its log, so this node cannot be "
-                "recovered"
+                f"consensus {env.config.consensus.name!r} does not expose its log, so this node cannot be recovered"
             )
         if not parts.machine.history_id and not log.begun:
             raise DataDirectoryError(
-                f"{around.data.path} holds no cluster data; there is nothing to recover. Start it as a new node"
+                f"{env.data.path} holds no cluster data; there is nothing to recover. Start it as a new node"
             )
-        confirm(_survivor(around, parts, log.last))
+        confirm(_survivor(env, parts, log.last))
         with progress("applying the log") as say:
             async for entries in log.read(parts.machine.applied.index + 1):
                 parts.node_machine.apply(entries[0].index - 1, entries)
@@ -133,16 +132,16 @@ async def _apply_log(around: Surroundings, confirm: Callable[[Survivor], None]) 
             await parts.committer.make_durable(parts.machine.applied.index)
         _check(opened)
         done = True
-        return _survivor(around, parts, log.last)
+        return _survivor(env, parts, log.last)
     finally:
         await opened.close(durable=done)
 
 
-def _survivor(around: Surroundings, parts: Assembly, last: Position) -> Survivor:
+def _survivor(env: NodeEnvironment, parts: Assembly, last: Position) -> Survivor:
     machine = parts.machine
     return Survivor(
-        around.config.node.id,
-        around.config.cluster.name,
+        env.config.node.id,
+        env.config.cluster.name,
         machine.history_id.hex(),
         machine.revision,
         machine.state.keys,
@@ -151,6 +150,6 @@ def _survivor(around: Surroundings, parts: Assembly, last: Position) -> Survivor
     )
 
 
-def _begin_history(min_revision: int, txn: WriteTransaction, *, short: bool) -> None:
+def _begin_epoch(min_revision: int, txn: WriteTransaction, *, short: bool) -> None:
     if read_meta(txn).identity.history_id:
-        begin_new_history(txn, min_revision, short=short)
+        begin_new_epoch(txn, min_revision, short=short)

@@ -24,20 +24,20 @@ from raftkv_core.errors import DataDirectoryError
 from raftkv_core.registry import Registry
 from raftkv_server.cli.errors import report
 from raftkv_server.cli.lazy import installed_plugins, names_of
-from raftkv_server.cli.up import ports as _up_ports
-from raftkv_server.cli.up.layout import HTTP_PORT, Node, Wanted, consensus_engines, lay_out, wipe
-from raftkv_server.cli.up.member import Member
+from raftkv_server.cli.up import ports
+from raftkv_server.cli.up.layout import HTTP_PORT, ClusterOptions, Node, consensus_engines, lay_out, wipe
+from raftkv_server.cli.up.member import LocalMember
 from raftkv_server.cli.up.metrics import compare
 from raftkv_server.cli.up.view import Plain, Row, Table, open_view
 from raftkv_server.process.datadir import DirectoryLock, Layout
-from raftkv_server.process.nonblocking_stderr import keep_writing
+from raftkv_server.process.nonblocking_stderr import make_nonblocking
 from raftkv_server.process.python_build import this_python
 from raftkv_server.process.signals import Signals
 from raftkv_server.process.temporary import temporary_places
 
-__all__ = ["app", "introduction", "to_paste"]
+__all__ = ["app", "example_commands", "introduction"]
 
-_ASKED: Final = (
+_CLIENT_LISTENERS: Final = (
     ("http", "RAFTKV_URL", f"http://127.0.0.1:{HTTP_PORT}"),
     ("management", "RAFTKV_MANAGEMENT_URL", "http://127.0.0.1:6000"),
 )
@@ -117,15 +117,15 @@ def up(
     alone.
     """
     registry = installed_plugins()
-    wanted = Wanted(
+    wanted = ClusterOptions(
         nodes, storage, consensus, http_port, management_port, restored=restore is not None, etcd_port=etcd_port
     )
     if not any(data_dir.glob("node*")):
-        _rehearse(wanted, registry, data_dir)
+        _dry_run(wanted, registry, data_dir)
     with ExitStack() as held:
         held.enter_context(closing(DirectoryLock.acquire(Layout(data_dir))))
         if fresh:
-            _rehearse(wanted, registry, data_dir)
+            _dry_run(wanted, registry, data_dir)
             if restore is not None:
                 from raftkv_server.node.storage.backup import check_backup  # noqa: PLC0415  (slow to import, and seldom needed)
 
@@ -135,8 +135,8 @@ def up(
         if restore is not None:
             _fill(laid_out, restore, registry, data_dir)
         again = len(laid_out) > 1 if restart is None else restart
-        members = [held.enter_context(closing(Member(node, registry, restart=again))) for node in laid_out]
-        _up_ports.check(laid_out, registry)
+        members = [held.enter_context(closing(LocalMember(node, registry, restart=again))) for node in laid_out]
+        ports.check(laid_out, registry)
         status = _run(members, introduction(members, wanted, data_dir, registry))
     raise typer.Exit(status)
 
@@ -176,15 +176,17 @@ def _fill(nodes: Sequence[Node], backup: Path, registry: Registry, data_dir: Pat
         raise
 
 
-def _rehearse(wanted: Wanted, registry: Registry, data_dir: Path) -> None:
+def _dry_run(wanted: ClusterOptions, registry: Registry, data_dir: Path) -> None:
     """Try a new cluster's configuration in a temporary folder first, so that a refused one changes nothing here."""
     with TemporaryDirectory(prefix="raftkv-", dir=next(iter(temporary_places(data_dir)), None)) as elsewhere:
         laid_out = lay_out(Path(elsewhere), wanted, registry, os.environ)
-        _up_ports.check(laid_out, registry)
+        ports.check(laid_out, registry)
         check_machine(laid_out[0].config, registry, prepare=True)  # the others differ only in their addresses
 
 
-def introduction(members: Sequence[Member], wanted: Wanted, data_dir: Path, registry: Registry) -> list[str]:
+def introduction(
+    members: Sequence[LocalMember], wanted: ClusterOptions, data_dir: Path, registry: Registry
+) -> list[str]:
     """Return the lines to print before the nodes start."""
     config = members[0].node.config
     count = "1 node" if len(members) == 1 else f"{len(members)} nodes"
@@ -194,8 +196,8 @@ def introduction(members: Sequence[Member], wanted: Wanted, data_dir: Path, regi
     ]
     if wanted.nodes is None and wanted.consensus is None and len(members) == 1:
         lines.append(_why_one(members[0], registry))
-    if wanted.http_port is None and (told := _up_ports.moved(members[0].node, registry)):
-        lines.append(told)
+    if wanted.http_port is None and (summary := ports.moved(members[0].node, registry)):
+        lines.append(summary)
     if not config.transports:
         lines.append(
             "No transport is usable, so only the node socket is served; `raftkv plugins` shows why http is missing."
@@ -205,7 +207,7 @@ def introduction(members: Sequence[Member], wanted: Wanted, data_dir: Path, regi
     return lines + [f"{member.node.name}: {warning}" for member in members for warning in member.node.warnings]
 
 
-def _why_one(member: Member, registry: Registry) -> str:
+def _why_one(member: LocalMember, registry: Registry) -> str:
     """Explain why there is one node and not three."""
     if not (replicated := consensus_engines(registry)):
         return "One node, because no consensus engine that replicates is installed."
@@ -217,9 +219,9 @@ def _why_one(member: Member, registry: Registry) -> str:
     )
 
 
-def _run(members: Sequence[Member], introduction: Sequence[str]) -> int:
+def _run(members: Sequence[LocalMember], introduction: Sequence[str]) -> int:
     """Run all nodes until they have ended; return the exit status."""
-    keep_writing(lambda event, lines: typer.echo(f"{lines} {event}"), "stdout")
+    make_nonblocking(lambda event, lines: typer.echo(f"{lines} {event}"), "stdout")
     with Signals() as signals:
         for member in members:
             member.start()
@@ -234,7 +236,7 @@ def _run(members: Sequence[Member], introduction: Sequence[str]) -> int:
                 view.close()
 
 
-def _watch(members: Sequence[Member], view: Plain | Table, signals: Signals) -> int:
+def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals) -> int:
     hints: list[str] = []
     while True:
         now, stops = time.monotonic(), signals.stops
@@ -247,7 +249,7 @@ def _watch(members: Sequence[Member], view: Plain | Table, signals: Signals) -> 
         rows = [member.row(now) for member in members]
         answering = [member for member, row in zip(members, rows, strict=True) if row.applied is not None]
         rows = compare(rows, {member.node.name: member.samples.digests for member in answering})
-        hints = hints or to_paste(rows)
+        hints = hints or example_commands(rows)
         with suppress(OSError):  # nodes need a clean stop even if the output goes to a full disk
             view.show(rows, hints)
             for member in members:
@@ -263,7 +265,7 @@ def _watch(members: Sequence[Member], view: Plain | Table, signals: Signals) -> 
         )
 
 
-def to_paste(rows: Sequence[Row]) -> list[str]:
+def example_commands(rows: Sequence[Row]) -> list[str]:
     """Return commands to try once all nodes have started: a write to one node, and a read from another if there is
     one. If the nodes use other URLs than the defaults, `export` lines come first."""
     if any(row.state in {"starting", "waiting", "catching up"} for row in rows):
@@ -273,7 +275,7 @@ def to_paste(rows: Sequence[Row]) -> list[str]:
         return []
     elsewhere = [
         f"  export {variable}={','.join(node[what] for node in nodes if what in node)}"
-        for what, variable, usual in _ASKED
+        for what, variable, usual in _CLIENT_LISTENERS
         if nodes[0].get(what, usual) != usual
     ]
     write, read = nodes[0]["http"], nodes[:2][-1]["http"]

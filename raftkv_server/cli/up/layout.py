@@ -33,7 +33,7 @@ from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.registry import Registry
 from raftkv_server.process.datadir import DirectoryLock, Layout
 
-__all__ = ["HTTP_PORT", "Node", "Wanted", "consensus_engines", "lay_out", "wipe"]
+__all__ = ["HTTP_PORT", "ClusterOptions", "Node", "consensus_engines", "lay_out", "wipe"]
 
 HTTP_PORT: Final = 8080
 _RAFT: Final = NodeSettings().raft_bind
@@ -56,7 +56,7 @@ and `--etcd-port` rewrite this file, to change addresses."""
 
 
 @dataclass(frozen=True)
-class Wanted:
+class ClusterOptions:
     """The options of the command line. None keeps the existing cluster's value, or takes the default for a new
     one."""
 
@@ -105,7 +105,7 @@ def consensus_engines(registry: Registry) -> list[str]:
     ]
 
 
-def lay_out(root: Path, wanted: Wanted, registry: Registry, environ: Mapping[str, str]) -> list[Node]:
+def lay_out(root: Path, wanted: ClusterOptions, registry: Registry, environ: Mapping[str, str]) -> list[Node]:
     """Return the nodes of the cluster in `root`, creating it if necessary. The caller holds the lock of `root`."""
     directories = _node_directories(root)
     conflict = _conflict(directories, wanted) if directories else ""
@@ -170,7 +170,7 @@ def _node_directories(root: Path) -> list[Path]:
 # creating a cluster
 
 
-def _begin(root: Path, wanted: Wanted, registry: Registry) -> list[Path]:
+def _begin(root: Path, wanted: ClusterOptions, registry: Registry) -> list[Path]:
     count, consensus = _size(wanted, registry)
     names = [f"node{number}" for number in range(1, count + 1)]
     shared: dict[str, Any] = {
@@ -198,11 +198,11 @@ def _begin(root: Path, wanted: Wanted, registry: Registry) -> list[Path]:
     return [root / name for name in names]
 
 
-def _transports(used: Sequence[str], wanted: Wanted) -> list[str]:
+def _transports(used: Sequence[str], wanted: ClusterOptions) -> list[str]:
     return [*used, "etcd"] if wanted.etcd_port is not None and "etcd" not in used else [*used]
 
 
-def _size(wanted: Wanted, registry: Registry) -> tuple[int, str]:
+def _size(wanted: ClusterOptions, registry: Registry) -> tuple[int, str]:
     """Return the number of nodes and their consensus engine."""
     replicated = consensus_engines(registry)
     if wanted.consensus is not None:
@@ -230,7 +230,7 @@ def _text(directory: Path, count: int, values: Mapping[str, Any], registry: Regi
 # an existing cluster
 
 
-def _conflict(directories: list[Path], wanted: Wanted) -> str:
+def _conflict(directories: list[Path], wanted: ClusterOptions) -> str:
     """Return an error message if the options ask for a different cluster than the existing one, or ""."""
     first = _values(directories[-1])  # after a restore, the first node's file lists only that node
     root, members = directories[0].parent, list(first.get("cluster.members", ())) or [first.get("node.id")]
@@ -260,7 +260,7 @@ def _conflict(directories: list[Path], wanted: Wanted) -> str:
     return ""
 
 
-def _move_ports(directories: list[Path], wanted: Wanted, registry: Registry) -> None:
+def _move_ports(directories: list[Path], wanted: ClusterOptions, registry: Registry) -> None:
     """Rewrite the configuration files whose ports differ from the requested ones."""
     if wanted.http_port is None and wanted.management_port is None and wanted.etcd_port is None:
         return
@@ -274,7 +274,7 @@ def _move_ports(directories: list[Path], wanted: Wanted, registry: Registry) -> 
             write_file(directory / _CONFIG, text.encode())
 
 
-def _is_asked_for(key: str, wanted: Wanted) -> bool:
+def _is_asked_for(key: str, wanted: ClusterOptions) -> bool:
     """Return whether an option moves this address of an existing cluster."""
     if key == _ETCD or wanted.http_port is not None:
         return True
@@ -310,7 +310,7 @@ def _load(directory: Path, registry: Registry, environ: Mapping[str, str]) -> No
 # addresses
 
 
-def _addresses(values: Mapping[str, Any], wanted: Wanted, number: int, registry: Registry) -> dict[str, Any]:
+def _addresses(values: Mapping[str, Any], wanted: ClusterOptions, number: int, registry: Registry) -> dict[str, Any]:
     """Return every address in a node's file, moved from its default. `number` counts nodes from 0.
 
     `values` is the node's file; its members may be a plain list of names.

@@ -14,13 +14,13 @@ from raftkv_server.cli.up.view import Row
 from raftkv_server.process.addresses import bound
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.launch import prepare
-from raftkv_server.process.log_format import Lines
-from raftkv_server.process.supervisor import REFUSALS, State, Supervised
+from raftkv_server.process.log_format import LineLogger
+from raftkv_server.process.supervisor import REFUSALS, NodeSupervisor, Phase
 
 if TYPE_CHECKING:
     from raftkv_server.cli.up.status import StatusProbe
 
-__all__ = ["Member"]
+__all__ = ["LocalMember"]
 
 ANSWER_S: Final = 3.0
 """Seconds after which a node's last answer is considered out of date."""
@@ -33,15 +33,15 @@ LOG_BYTES_MAX: Final = 8 << 20
 LAST_LINES: Final = 5
 
 _WORDS: Final = {
-    State.STARTING: "starting",
-    State.RESTARTING: "restarting",
-    State.DRAINING: "stopping",
-    State.STOPPING: "stopping",
-    State.ENDED: "stopped",
+    Phase.STARTING: "starting",
+    Phase.RESTARTING: "restarting",
+    Phase.DRAINING: "stopping",
+    Phase.STOPPING: "stopping",
+    Phase.ENDED: "stopped",
 }
 
 
-class Member:
+class LocalMember:
     """Holds the data directory's lock from construction until `close`."""
 
     def __init__(self, node: Node, registry: Registry, *, restart: bool) -> None:
@@ -52,14 +52,14 @@ class Member:
         self.urls: Final = [(each.what, url(node.config, each)) for each in self._bound]
         self._log = _open_log(node.log_file)
         self._launch = prepare(node.config, registry, output=self._log.buffer)
-        self._supervised = Supervised(
-            self._launch, Lines(node.config.logging, self._log, node=node.name), restart=restart
+        self._supervisor = NodeSupervisor(
+            self._launch, LineLogger(node.config.logging, self._log, node=node.name), restart=restart
         )
         self._probe: StatusProbe | None = None
         """Set while the node runs."""
         self._status: dict[str, Any] | None = None
         """The latest answer."""
-        self._heard_at = 0.0
+        self._answered_at = 0.0
         """Time of the latest answer, or of the node's start before the first one."""
         self.samples: Final = Samples()
         self._listening = False
@@ -76,75 +76,75 @@ class Member:
         self._listening = False
         self._ended_at = None
         self.down = False
-        self._supervised.start()
+        self._supervisor.start()
 
     def stop(self) -> None:
         self._stopping = True
-        self._supervised.stop()
+        self._supervisor.stop()
 
     def force(self) -> None:
         self._stopping = True
-        self._supervised.force()
+        self._supervisor.force()
 
     @property
     def ended(self) -> bool:
         """Whether all of the node's processes have ended and it will not be restarted."""
-        return self._ended_at is not None and not self._comes_back
+        return self._ended_at is not None and not self._will_restart
 
     @property
-    def _comes_back(self) -> bool:
+    def _will_restart(self) -> bool:
         """Whether it is restarted after it ends. A node that refused its configuration or data would refuse again."""
         return self._restart and not self._stopping and self.exit_code not in REFUSALS
 
     @property
     def exit_code(self) -> int:
-        return self._supervised.exit_code
+        return self._supervisor.exit_code
 
     @property
     def descriptors(self) -> list[int]:
-        return [*self._supervised.descriptors, *([] if self._probe is None else [self._probe.descriptor])]
+        return [*self._supervisor.descriptors, *([] if self._probe is None else [self._probe.descriptor])]
 
     @property
     def wake_at(self) -> float | None:
         """When to call `step` even without an event."""
         if self._ended_at is not None:
-            return self._ended_at + RESTART_S if self._comes_back else None
-        asks = self._supervised.state is State.RUNNING
-        times = [self._supervised.wake_at, self._ask_at if asks else None]
+            return self._ended_at + RESTART_S if self._will_restart else None
+        asks = self._supervisor.state is Phase.RUNNING
+        times = [self._supervisor.wake_at, self._ask_at if asks else None]
         return min((time for time in times if time is not None), default=None)
 
     def step(self, now: float) -> None:
         """Process events since the last call, and restart or poll the node when due."""
         if self._ended_at is not None:
-            if self._comes_back and now >= self._ended_at + RESTART_S:
+            if self._will_restart and now >= self._ended_at + RESTART_S:
                 self.start()
             return
-        supervised = self._supervised
-        supervised.step()
-        if supervised.exit_code and not self._stopping:
+        supervisor = self._supervisor
+        supervisor.step()
+        if supervisor.exit_code and not self._stopping:
             self.down = True
-        if supervised.state is State.RUNNING:
-            self._look(now)
+        if supervisor.state is Phase.RUNNING:
+            self._poll(now)
         else:
             self._forget()
-        if supervised.state is State.ENDED:
+        if supervisor.state is Phase.ENDED:
             self._ended_at = now
             if self.down and not self._stopping:
                 self.failures += _last_lines(self.node)
 
-    def _look(self, now: float) -> None:
+    def _poll(self, now: float) -> None:
         if self._probe is None:
             from raftkv_server.cli.up.status import StatusProbe  # noqa: PLC0415  (slow, and by now the nodes run)
 
             self._probe = StatusProbe(Layout(self.node.config.node.data_dir), self.node.name)
-            self._heard_at = now
+            self._answered_at = now
         if now >= self._ask_at:
             self._listening = self._listening or all(accepts(each.address) for each in self._bound)
             self._probe.ask()
             ready = self._listening and (self._status or {}).get("ready")
             self._ask_at = next_round(now) if ready else now + STARTING_S
         if (answer := self._probe.step()) is not None:
-            self._status, self._heard_at = answer, now
+            self._status, self._answered_at = answer, now
             self.samples.take(answer, now)
 
     def _forget(self) -> None:
@@ -156,27 +156,27 @@ class Member:
 
     def row(self, now: float) -> Row:
         """The node's row in the table, without the comparison to other nodes."""
-        silent = now - self._heard_at > ANSWER_S
+        silent = now - self._answered_at > ANSWER_S
         status = None if silent else self._status
         state, detail = self._state(status, silent=silent)
-        row = Row(self.node.name, state, detail, urls=self.urls, pid=self._supervised.node_pid)
+        row = Row(self.node.name, state, detail, urls=self.urls, pid=self._supervisor.node_pid)
         if status is None:
             return row
-        said = {name: status[name] for name in ("role", "term", "revision", "lag")}
-        return replace(row, applied=status["applied_index"], writes_s=self.samples.writes_s, **said)
+        fields = {name: status[name] for name in ("role", "term", "revision", "lag")}
+        return replace(row, applied=status["applied_index"], writes_s=self.samples.writes_s, **fields)
 
     def _state(self, status: dict[str, Any] | None, *, silent: bool) -> tuple[str, str]:
         if self.down:
             return "down", ""
-        if self._supervised.state is not State.RUNNING:
-            return _WORDS[self._supervised.state], ""
+        if self._supervisor.state is not Phase.RUNNING:
+            return _WORDS[self._supervisor.state], ""
         if status is None or not self._listening:
             return "not answering" if silent else "starting", ""
         if status["ready"]:
             return "ready", ""
         reason = str(status["reasons"][0])
-        what, _, figures = reason.partition(": ")
-        return (what, figures) if what == "catching up" else ("waiting", reason)
+        what, _, detail = reason.partition(": ")
+        return (what, detail) if what == "catching up" else ("waiting", reason)
 
     def close(self) -> None:
         """Release the lock and the log. Call it after everything has ended."""

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from raftkv_server.cli.up.view import Row
 
-__all__ = ["ROUND_S", "Samples", "compare", "next_round"]
+__all__ = ["POLL_INTERVAL_S", "Samples", "compare", "next_round"]
 
-ROUND_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """Seconds between polls."""
 _DIGESTS_KEPT: Final = 60
 """Nodes under load rarely report the same index, so a minute of digests is kept to find one in common."""
@@ -26,7 +26,7 @@ Place = tuple[str, int]
 
 def next_round(now: float) -> float:
     """Return the time of the next poll, the same for all nodes."""
-    return (math.floor(now / ROUND_S) + 1) * ROUND_S
+    return (math.floor(now / POLL_INTERVAL_S) + 1) * POLL_INTERVAL_S
 
 
 class Samples:
@@ -51,7 +51,7 @@ class Samples:
         while len(self.digests) > _DIGESTS_KEPT:
             del self.digests[next(iter(self.digests))]
         began, revision = self._since = self._since or (now, status["revision"])
-        if now - began >= ROUND_S / 2:
+        if now - began >= POLL_INTERVAL_S / 2:
             self.writes_s = max(0, status["revision"] - revision) / (now - began)
             self._since = (now, status["revision"])
 
@@ -71,6 +71,6 @@ def _agreement(own: dict[Place, str], of_all: Collection[dict[Place, str]]) -> s
     for place in reversed(own):
         there = Counter(digests[place] for digests in of_all if place in digests)
         if there.total() > 1:
-            most, count = there.most_common(1)[0]
-            return "same" if own[place] == most and count > 1 else "DIFFERS"
+            commonest, count = there.most_common(1)[0]
+            return "same" if own[place] == commonest and count > 1 else "DIFFERS"
     return ""

@@ -22,7 +22,7 @@ __all__ = ["StatusProbe"]
 
 ANSWER_S: Final = 60.0
 """Long, because a suspended node answers once it resumes, and the end of a node is noticed anyway."""
-TURNS: Final = 10
+ITERATIONS: Final = 10
 """Turns of the loop per `step`: more than an answer needs to reach its waiter."""
 
 _STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decoder(dict[str, Any])
@@ -46,7 +46,7 @@ class StatusProbe:
 
     def step(self) -> dict[str, Any] | None:
         """Send and receive without blocking. Return the status if a new one has arrived."""
-        self._loop.run_until_complete(_turns())
+        self._loop.run_until_complete(_iterate())
         if self._asking is None or not self._asking.done():
             return None
         asked, self._asking = self._asking, None
@@ -67,6 +67,6 @@ async def _client(layout: Layout, node_id: str) -> NodeClient:
     return client
 
 
-async def _turns() -> None:
-    for _turn in range(TURNS):
+async def _iterate() -> None:
+    for _ in range(ITERATIONS):
         await asyncio.sleep(0)

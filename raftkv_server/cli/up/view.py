@@ -14,7 +14,7 @@ __all__ = ["Plain", "Row", "Table", "columns_of", "open_view"]
 _GAP: Final = 2
 """Spaces after each column of the table."""
 _STYLES: Final = {"ready": "green", "down": "red", "not answering": "red", "DIFFERS": "bold red", "stopped": "dim"}
-_SAID_MOST: Final = 20
+_MESSAGES_MAX: Final = 20
 """Messages to print again after the terminal's width has changed."""
 
 
@@ -71,10 +71,10 @@ class Plain:
         for row in rows:
             alarm = row.digest if row.digest != "same" else ""
             role = row.role if len(rows) > 1 and row.state == "ready" else ""
-            told = (row.state, re.sub(r"\d+", "", row.detail), role, alarm)  # a new figure alone is not a change
-            if self._shown.get(row.name) == told:
+            summary = (row.state, re.sub(r"\d+", "", row.detail), role, alarm)  # a new figure alone is not a change
+            if self._shown.get(row.name) == summary:
                 continue
-            self._shown[row.name] = told
+            self._shown[row.name] = summary
             parts = [f"{row.name}: {row.state}: {row.detail}" if row.detail else f"{row.name}: {row.state}"]
             if role:
                 parts.append(f"{role} of term {row.term}")
@@ -98,7 +98,7 @@ class Table:
     """Redraws the table in place; messages scroll by above it."""
 
     def __init__(self, console: Any) -> None:
-        self._said: deque[str] = deque(maxlen=_SAID_MOST)
+        self._messages: deque[str] = deque(maxlen=_MESSAGES_MAX)
         self._begin(console)
 
     def _begin(self, console: Any) -> None:
@@ -109,7 +109,7 @@ class Table:
         self._width = console.width
 
     def say(self, text: str) -> None:
-        self._said.append(text)
+        self._messages.append(text)
         self._live.console.print(text, markup=False, emoji=False, soft_wrap=True)
 
     def show(self, rows: Sequence[Row], hints: Sequence[str]) -> None:
@@ -138,7 +138,7 @@ class Table:
         self._live.stop()
         console.clear()
         self._begin(console)
-        for text in self._said:
+        for text in self._messages:
             console.print(text, markup=False, emoji=False, soft_wrap=True)
 
     def close(self) -> None:

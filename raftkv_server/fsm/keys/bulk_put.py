@@ -1,6 +1,6 @@
 """Applies transactions of many plain puts, which are used to load data.
 
-`put_together` gives exactly the same bytes as applying one put after another, but does most steps for all keys at
+`bulk_put` gives exactly the same bytes as applying one put after another, but does most steps for all keys at
 once. Only existing keys need individual steps. Every member applies the transaction, so a cluster of three saves half
 of the time three times.
 """
@@ -30,19 +30,19 @@ from raftkv_core.commands.records import (
     row_hash,
 )
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
-from raftkv_server.fsm.keys.puts import POINTER_BYTES, unbury
+from raftkv_server.fsm.keys.puts import POINTER_BYTES, remove_tombstone
 from raftkv_server.fsm.leases import Leases
 from raftkv_server.fsm.storage.buffer import ROW_COST_BYTES, WriteBuffer
 from raftkv_server.fsm.storage.meta import State
 
-__all__ = ["put_together"]
+__all__ = ["bulk_put"]
 
 _MASK: Final = (1 << 64) - 1
 _PLACES: Final = [place.to_bytes(4, "big") for place in range(COMMAND_KEYS_MAX)]
 """The last bytes of record heads and change keys."""
 
 
-def put_together(  # noqa: PLR0917 - a single call for many keys
+def bulk_put(  # noqa: PLR0917 - a single call for many keys
     keys: Sequence[bytes], values: Sequence[bytes], buffer: WriteBuffer, state: State, leases: Leases, tag: bytes
 ) -> bool:
     """Execute the puts of a transaction. The caller advances the revision. Returns False without doing anything if a
@@ -68,7 +68,7 @@ def put_together(  # noqa: PLR0917 - a single call for many keys
         for number, tkey in enumerate(tkeys):
             old = replaced.get(tkey)
             if old is None:
-                mod, sub = unbury(buffer, tkey, state.compacted)
+                mod, sub = remove_tombstone(buffer, tkey, state.compacted)
             else:
                 _form, _flags, create, mod, version, lease, sub = RECORD_HEAD.unpack_from(old)
                 heads[number] = RECORD_HEAD.pack(FORMAT, mark, create, revision, version + 1, 0, number)

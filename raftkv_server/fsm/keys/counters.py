@@ -6,24 +6,24 @@ import re
 from typing import Final
 
 from raftkv_core.values import Status
-from raftkv_server.fsm.storage.buffer import Refusal
+from raftkv_server.fsm.storage.buffer import CommandRefused
 
-__all__ = ["added"]
+__all__ = ["add_decimal"]
 
 _NUMBER: Final = re.compile(rb"-?[0-9]{1,19}")
-_LEAST: Final = -(1 << 63)
-_MOST: Final = (1 << 63) - 1
+_MIN: Final = -(1 << 63)
+_MAX: Final = (1 << 63) - 1
 
 
-def added(key: bytes, value: bytes, delta: int) -> int:
+def add_decimal(key: bytes, value: bytes, delta: int) -> int:
     """Return the sum. Raises Refusal, which names the key, if the value is not a decimal number or if a number needs
     more than 64 bits."""
     total = int(value) + delta if _NUMBER.fullmatch(value) else None
-    if total is not None and _LEAST <= total <= _MOST:
+    if total is not None and _MIN <= total <= _MAX:
         return total
     reason = (
         "holds no decimal number of 64 bits, so nothing can be added"
         if total is None
         else "would need more than 64 bits"
     )
-    raise Refusal(Status.NOT_A_NUMBER, f"{key.decode(errors='backslashreplace')!r} {reason}")
+    raise CommandRefused(Status.NOT_A_NUMBER, f"{key.decode(errors='backslashreplace')!r} {reason}")

@@ -1,8 +1,8 @@
 """Applies runs of plain puts. Nearly all commands are plain puts: they set a key and do nothing else.
 
-`put_run` gives exactly the same bytes as calling `Applier.execute` for each command, but skips steps that a plain put
-never needs. Such a command cannot be refused, so no undo information is kept. Every member applies every write, so a
-cluster of three saves the work three times.
+`apply_put_run` gives exactly the same bytes as calling `Applier.execute` for each command, but skips steps that a
+plain put never needs. Such a command cannot be refused, so no undo information is kept. Every member applies every
+write, so a cluster of three saves the work three times.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from raftkv_core.commands.records import (
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET, SEQUENCED_HEAD
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Outcome, Status, new
-from raftkv_server.fsm.idempotency import Remembered
+from raftkv_server.fsm.idempotency import IdempotencyTable
 from raftkv_server.fsm.leases import Leases
 from raftkv_server.fsm.storage.buffer import ROW_COST_BYTES, Layer, WriteBuffer
 from raftkv_server.fsm.storage.compaction import HistoryBound
 from raftkv_server.fsm.storage.meta import State
-from raftkv_server.fsm.users import Author
+from raftkv_server.fsm.users import Principal
 
-__all__ = ["POINTER_BYTES", "put_run", "unbury"]
+__all__ = ["POINTER_BYTES", "apply_put_run", "remove_tombstone"]
 
 _OK: Final = Status.OK
 _MASK: Final = (1 << 64) - 1
@@ -50,7 +50,7 @@ POINTER_BYTES: Final = ROW_COST_BYTES + CHANGE_KEY.size + POINTER.size
 _hash: Final = xxhash.xxh3_64_intdigest
 
 
-def put_run(  # noqa: PLR0917 - a single call for a run
+def apply_put_run(  # noqa: PLR0917 - a single call for a run
     commands: Sequence[bytes],
     start: int,
     buffer: WriteBuffer,
@@ -58,11 +58,12 @@ def put_run(  # noqa: PLR0917 - a single call for a run
     bound: HistoryBound,
     settings: dict[str, int],
     leases: Leases,
-    remembered: Remembered | None,
-    authors: Mapping[bytes, Author],
+    idempotency: IdempotencyTable | None,
+    principals: Mapping[bytes, Principal],
 ) -> list[Outcome]:
     """Execute the encoded commands from position `start` up to the first that is not a plain put. Returns their
-    outcomes. `remembered` is None if the format does not support turns, and `authors` empty if it has no names."""
+    outcomes. `idempotency` is None if the format does not support turns, and `principals` empty if it has no
+    names."""
     layer = buffer.unordered()
     if layer is None:
         return []
@@ -72,22 +73,22 @@ def put_run(  # noqa: PLR0917 - a single call for a run
     marks: list[int] = []
     for place in range(start, len(commands)):
         data = commands[place]
-        by = None
-        if authors and data[:3] == PRINCIPAL_HEAD and len(data) > PRINCIPAL_OFFSET:
+        principal = None
+        if principals and data[:3] == PRINCIPAL_HEAD and len(data) > PRINCIPAL_OFFSET:
             inner = PRINCIPAL_OFFSET + data[3]
-            if (by := authors.get(data[PRINCIPAL_OFFSET:inner])) is None:
+            if (principal := principals.get(data[PRINCIPAL_OFFSET:inner])) is None:
                 break
             data = data[inner:]
-        if data[:INNER_OFFSET] == SEQUENCED_HEAD and remembered is not None:
-            put = remembered.next_put(data, first + len(keys), settings, by.scope if by else b"")
+        if data[:INNER_OFFSET] == SEQUENCED_HEAD and idempotency is not None:
+            put = idempotency.next_put(data, first + len(keys), settings, principal.scope if principal else b"")
         else:
             put = decode_put(data)
         if put is None:
             break
         key, value = put
         keys.append(key)
-        values.append(by.tag + value if by else value)
-        marks.append(HAS_ATTRIBUTES if by else 0)
+        values.append(principal.tag + value if principal else value)
+        marks.append(HAS_ATTRIBUTES if principal else 0)
     if not keys:
         return []
     _put_keys(keys, values, marks, buffer, layer, state, leases, bound, settings)
@@ -117,7 +118,7 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
         if old is None:
             flags, changed = 0, key
             row = RECORD_HEAD.pack(FORMAT, mark, revision, revision, 1, 0, 0) + value
-            mod, sub = unbury(buffer, tkey, state.compacted)
+            mod, sub = remove_tombstone(buffer, tkey, state.compacted)
             state.keys += 1
             state.live_bytes += len(tkey) + len(row)
         else:
@@ -143,7 +144,7 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
     layer.pending_bytes += pending_bytes
 
 
-def unbury(buffer: WriteBuffer, tkey: bytes, compacted: int) -> tuple[int, int]:
+def remove_tombstone(buffer: WriteBuffer, tkey: bytes, compacted: int) -> tuple[int, int]:
     """Remove a key's tombstone and return the change that it pointed to. A change at or below the compacted revision
     counts as absent, because it may already be trimmed."""
     row = buffer.get("tombstones", tkey)

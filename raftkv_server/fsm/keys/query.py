@@ -20,8 +20,8 @@ from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.values import Outcome, Status
-from raftkv_server.fsm.keys.wide import STEP_ROWS, Wide
-from raftkv_server.fsm.storage.buffer import Refusal, WriteBuffer
+from raftkv_server.fsm.keys.wide import STEP_ROWS, WideExecutor
+from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import read_state
 
 __all__ = ["Query", "only_reads"]
@@ -75,17 +75,17 @@ class Query:
     def _steps(self, txn: ReadTransaction, first_rows: int) -> Iterator[Outcome | None]:
         """Yield None at each pause, the first of which comes after `first_rows`; then the outcome."""
         state = read_state(txn)
-        wide = Wide(WriteBuffer(_Snapshot(txn)), state)
+        wide = WideExecutor(WriteBuffer(_FixedView(txn)), state)
         wide.work = STEP_ROWS - first_rows
         try:
             payload = yield from wide.execute(_Budget(is_wide=self._is_wide), *self._parts)
-        except Refusal as refusal:
+        except CommandRefused as refusal:
             yield Outcome(refusal.status, state.revision, str(refusal))
         else:
             yield Outcome(Status.OK, state.revision, payload)
 
 
-class _Snapshot:
+class _FixedView:
     """Storage that shows one open transaction."""
 
     def __init__(self, txn: ReadTransaction) -> None:
@@ -109,12 +109,12 @@ class _Budget:
         self._keys += 1
         self._bytes += size
         if self._keys > self._keys_max or self._bytes > self._bytes_max:
-            raise Refusal(
+            raise CommandRefused(
                 Status.TOO_LARGE,
                 f"the transaction reads more than {self._keys_max} keys or {self._bytes_max} bytes; take it in parts",
             )
 
-    def carry_out(self, *_write: Any) -> NoReturn:
+    def execute_operation(self, *_write: Any) -> NoReturn:
         raise AssertionError("a query has no writes")
 
-    remove = carry_out
+    remove = execute_operation

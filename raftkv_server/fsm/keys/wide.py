@@ -26,10 +26,10 @@ from raftkv_core.commands.records import (
 from raftkv_core.limits import WIDE_EXAMINED_BYTES_MAX, WIDE_EXAMINED_ROWS_MAX
 from raftkv_core.values import Status
 from raftkv_server.fsm.keys.compare import holds
-from raftkv_server.fsm.storage.buffer import Refusal, WriteBuffer
+from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import State
 
-__all__ = ["ROW_BYTES", "Steps", "Wide"]
+__all__ = ["ROW_BYTES", "Steps", "WideExecutor"]
 
 STEP_ROWS: Final = 500
 """Rows handled between two pauses, which takes a few milliseconds."""
@@ -48,7 +48,7 @@ _Plan = tuple[bool, list[Any]]
 class Keys(Protocol):
     """Changes keys within the current command. Each method may raise Refusal."""
 
-    def carry_out(self, op: int, arguments: Sequence[Any]) -> Any:
+    def execute_operation(self, op: int, arguments: Sequence[Any]) -> Any:
         """Execute an operation on one key and return its payload."""
 
     def touch(self, size: int) -> None:
@@ -58,7 +58,7 @@ class Keys(Protocol):
         """Delete a key that has been counted."""
 
 
-class Wide:
+class WideExecutor:
     """Executes the wide transactions of one store, one at a time."""
 
     def __init__(self, buffer: WriteBuffer, state: State) -> None:
@@ -91,7 +91,7 @@ class Wide:
         self._examined_rows += 1
         self._examined_bytes += len(row)
         if self._examined_rows > WIDE_EXAMINED_ROWS_MAX or self._examined_bytes > WIDE_EXAMINED_BYTES_MAX:
-            raise Refusal(
+            raise CommandRefused(
                 Status.TOO_LARGE,
                 f"the transaction examines more than {WIDE_EXAMINED_ROWS_MAX} records or {WIDE_EXAMINED_BYTES_MAX} "
                 "bytes; use smaller ranges",
@@ -141,7 +141,7 @@ class Wide:
                 key, end, limit = arguments
                 payload = (yield from self._range(keys, key, end, 0, limit or None, False, False))[0]
             else:
-                payload = keys.carry_out(op, arguments)
+                payload = keys.execute_operation(op, arguments)
             payloads.append(payload)
             if self._is_due():
                 yield
@@ -179,9 +179,9 @@ class Wide:
     ) -> Steps[Any]:
         state = self._state
         if revision > state.revision:
-            raise Refusal(Status.FUTURE_REVISION, f"the store is at revision {state.revision}")
+            raise CommandRefused(Status.FUTURE_REVISION, f"the store is at revision {state.revision}")
         if 0 < revision < state.compacted:
-            raise Refusal(Status.COMPACTED, f"the oldest revision that can be read is {state.compacted}")
+            raise CommandRefused(Status.COMPACTED, f"the oldest revision that can be read is {state.compacted}")
         rows: list[list[bytes]] = []
         total = 0
 

@@ -1,6 +1,6 @@
 """Begins a new history on existing data.
 
-`begin_new_history` is for restores and for recovery from a lost majority. It keeps everything that clients stored:
+`begin_new_epoch` is for restores and for recovery from a lost majority. It keeps everything that clients stored:
 keys, leases, settings, idempotency keys (the data contains their writes, so a retry must still find them), and the
 clock by which those expire. It drops everything that belonged to the old history: the position, the history's id, the
 engine's state, the members' reports, and the changes, which are compacted. The next `genesis` starts at a revision
@@ -24,31 +24,31 @@ from raftkv_server.fsm.storage.meta import (
     LABEL_KEY,
     SEAL_KEY,
     STATE_KEY,
-    HistoryIdentity,
+    EpochIdentity,
     read_meta,
 )
 
 __all__ = [
-    "REVISIONS_A_SECOND",
+    "REVISIONS_PER_S",
     "REVISIONS_SKIPPED",
     "SHORT_BASE_MAX",
-    "SHORT_REVISIONS_A_SECOND",
+    "SHORT_REVISIONS_PER_S",
     "base_revision",
-    "begin_new_history",
+    "begin_new_epoch",
     "continue_after_seal",
 ]
 
-REVISIONS_A_SECOND: Final = 1 << 20
+REVISIONS_PER_S: Final = 1 << 20
 """A new history on existing data begins at this revision times the seconds since 1970."""
 REVISIONS_SKIPPED: Final = 1 << 32
 """Distance of the new revisions from those of the data, if the clock is wrong."""
-SHORT_REVISIONS_A_SECOND: Final = 1 << 14
+SHORT_REVISIONS_PER_S: Final = 1 << 14
 """The rate for clients that keep only 14 digits of a number. It reaches `SHORT_BASE_MAX` in the year 2144."""
 SHORT_BASE_MAX: Final = 9 * 10**13
 """Short revisions begin here at the latest, which leaves 10^13 writes with 14 digits."""
 
 
-def base_revision(revision: int, identity: HistoryIdentity, now_s: float) -> int:
+def base_revision(revision: int, identity: EpochIdentity, now_s: float) -> int:
     """Return the base for the `genesis` of a store at `revision`: above all revisions that were ever used.
 
     A store with data but no history was restored, or its cluster was abandoned. The same data may have been restored
@@ -58,13 +58,13 @@ def base_revision(revision: int, identity: HistoryIdentity, now_s: float) -> int
     if not revision:
         return 0
     if identity.base_revision:
-        by_now = min(int(now_s) * SHORT_REVISIONS_A_SECOND, identity.base_revision)
+        by_now = min(int(now_s) * SHORT_REVISIONS_PER_S, identity.base_revision)
     else:
-        by_now = int(now_s) * REVISIONS_A_SECOND
+        by_now = int(now_s) * REVISIONS_PER_S
     return by_now if by_now > revision else revision + REVISIONS_SKIPPED
 
 
-def begin_new_history(txn: WriteTransaction, min_revision: int = 0, *, short: bool = False) -> None:
+def begin_new_epoch(txn: WriteTransaction, min_revision: int = 0, *, short: bool = False) -> None:
     """Rewrite `meta` and drop `members` in `txn`, which the caller commits.
 
     The new history begins above `min_revision`, which must be the same on every member. With `short`, it begins at
@@ -81,7 +81,7 @@ def begin_new_history(txn: WriteTransaction, min_revision: int = 0, *, short: bo
     state.compacted = state.revision = max(state.revision, min_revision)
     txn.put("meta", STATE_KEY, state.encode())
     if short:
-        txn.put("meta", IDENTITY_KEY, HistoryIdentity(base_revision=SHORT_BASE_MAX).encode())
+        txn.put("meta", IDENTITY_KEY, EpochIdentity(base_revision=SHORT_BASE_MAX).encode())
     else:
         txn.delete("meta", IDENTITY_KEY)
     txn.delete("meta", ENGINE_KEY)
@@ -98,7 +98,7 @@ def continue_after_seal(txn: WriteTransaction) -> None:
     state.index, state.term = state.sealed
     state.sealed_index = state.sealed_term = 0
     txn.put("meta", STATE_KEY, state.encode())
-    goes_on = HistoryIdentity(identity.cluster_id, meta.next_history_id, identity.base_revision)
-    txn.put("meta", IDENTITY_KEY, goes_on.encode())
+    continued = EpochIdentity(identity.cluster_id, meta.next_history_id, identity.base_revision)
+    txn.put("meta", IDENTITY_KEY, continued.encode())
     txn.delete("meta", ENGINE_KEY)
     txn.delete("meta", SEAL_KEY)

@@ -1,6 +1,6 @@
 """Labels of backups: when a backup was made, and up to what time it contains all acknowledged writes.
 
-    labelling = Labelling(Label(made_s, complete_s))
+    labelling = LabelWriter(Label(made_s, complete_s))
     file.write(labelling.feed(chunk))       # for each chunk of the node's stream
     file.write(labelling.finish())
 
@@ -22,7 +22,7 @@ from raftkv_core.limits import FORMAT
 from raftkv_server.fsm.snapshots.snapshot import END, HEAD, ROW, read_header
 from raftkv_server.fsm.storage.meta import LABEL_KEY
 
-__all__ = ["LABEL_BYTES_MAX", "Label", "Labelling", "read_label"]
+__all__ = ["LABEL_BYTES_MAX", "Label", "LabelWriter", "read_label"]
 
 LABEL_BYTES_MAX: Final = 256
 """Header and label end before this offset."""
@@ -41,7 +41,7 @@ class Label(NamedTuple):
     """The backup contains every write acknowledged before this time. None if the node could not tell."""
 
 
-class Labelling:
+class LabelWriter:
     """Inserts a label into a stream that passes through."""
 
     def __init__(self, label: Label) -> None:

@@ -45,9 +45,9 @@ from raftkv_server.fsm.storage.meta import Meta, read_meta
 from raftkv_server.fsm.storage.recount import Recount
 from raftkv_server.fsm.users import SCOPE_BYTES_MAX
 
-__all__ = ["Installation", "StreamHeader", "StreamSource", "install", "read_header"]
+__all__ = ["SnapshotHeader", "SnapshotInstaller", "SnapshotSource", "install", "read_header"]
 
-STREAM_FORMAT: Final = 1
+SNAPSHOT_FORMAT: Final = 1
 CHUNK_BYTES: Final = 256 << 10
 BATCH_BYTES: Final = 8 << 20
 """Bytes of rows that `install` writes in one storage transaction."""
@@ -66,7 +66,7 @@ _NO_ID: Final = bytes(16)
 _Rows = list[tuple[bytes, bytes]]
 
 
-class StreamHeader(NamedTuple):
+class SnapshotHeader(NamedTuple):
     cluster_id: bytes
     history_id: bytes
     position: Position
@@ -75,7 +75,7 @@ class StreamHeader(NamedTuple):
     length_bytes: int
 
 
-class StreamSource:
+class SnapshotSource:
     """Produces a stream of the data that `txn` sees. The caller closes the transaction, after the last chunk."""
 
     def __init__(self, txn: ReadTransaction) -> None:
@@ -114,7 +114,7 @@ class StreamSource:
         meta = self._meta
         return HEAD.pack(
             _MAGIC,
-            STREAM_FORMAT,
+            SNAPSHOT_FORMAT,
             0,
             meta.identity.cluster_id or _NO_ID,
             meta.identity.history_id or _NO_ID,
@@ -125,16 +125,16 @@ class StreamSource:
         )
 
 
-def read_header(data: bytes) -> StreamHeader:
+def read_header(data: bytes) -> SnapshotHeader:
     """Read the header from a stream's first bytes. Raises StreamInvalid."""
     if len(data) < HEAD.size or not data.startswith(_MAGIC):
         raise StreamInvalid("this is no RaftKV stream: its first bytes are wrong")
     _magic, form, flags, cluster, history, index, term, revision, compacted, length = HEAD.unpack_from(data)
-    if form != STREAM_FORMAT or flags:
+    if form != SNAPSHOT_FORMAT or flags:
         raise StreamInvalid(
-            f"this stream has format {form}, flags {flags:#x}; this release reads {STREAM_FORMAT}: upgrade raftkv"
+            f"this stream has format {form}, flags {flags:#x}; this release reads {SNAPSHOT_FORMAT}: upgrade raftkv"
         )
-    return StreamHeader(
+    return SnapshotHeader(
         b"" if cluster == _NO_ID else cluster,
         b"" if history == _NO_ID else history,
         Position(index, term),
@@ -151,17 +151,17 @@ def install(
     *,
     with_changes: bool = True,
 ) -> Meta:
-    """Fill an empty store from a complete stream. `Installation` takes one in chunks."""
-    installation = Installation(restore, progress, with_changes=with_changes)
+    """Fill an empty store from a complete stream. `SnapshotInstaller` takes one in chunks."""
+    installer = SnapshotInstaller(restore, progress, with_changes=with_changes)
     try:
         for chunk in chunks:
-            installation.feed(chunk)
-        return installation.finish()
+            installer.feed(chunk)
+        return installer.finish()
     finally:
-        installation.close()
+        installer.close()
 
 
-class Installation:
+class SnapshotInstaller:
     """Fills an empty store from a stream and verifies it. The caller then activates the store, or discards it after
     an error.
 
@@ -170,21 +170,21 @@ class Installation:
 
     Use it in a single thread, because the store's write transaction requires that. It never waits for data: the
     caller feeds each chunk as it arrives. Raises StorageError, and StreamInvalid for any mismatch. Without changes
-    the store is incomplete, and only usable for `begin_new_history`.
+    the store is incomplete, and only usable for `begin_new_epoch`.
     """
 
     def __init__(
         self, restore: Restore, progress: Callable[[int, int], None] | None = None, *, with_changes: bool = True
     ) -> None:
         self._reader = _Reader()
-        self._filler = _Filler(restore, with_changes=with_changes)
+        self._writer = _RowWriter(restore, with_changes=with_changes)
         self._progress = progress
 
     def feed(self, chunk: bytes) -> None:
         """Process the next chunk, of any length."""
         reader = self._reader
         for table, rows in reader.rows(chunk):
-            self._filler.add(table, rows)
+            self._writer.add(table, rows)
         if self._progress is not None and reader.header is not None:
             length = reader.header.length_bytes
             self._progress(min(reader.fed_bytes, length), length)
@@ -192,9 +192,9 @@ class Installation:
     def finish(self) -> Meta:
         """Verify the store after the last chunk. Returns its metadata."""
         header = self._reader.finish()
-        meta = self._filler.finish()
+        meta = self._writer.finish()
         identity = meta.identity
-        said = StreamHeader(
+        stated = SnapshotHeader(
             identity.cluster_id,
             identity.history_id,
             meta.state.position,
@@ -202,20 +202,20 @@ class Installation:
             meta.state.compacted,
             header.length_bytes,
         )
-        if said != header:
+        if stated != header:
             raise StreamInvalid("the stream's header and its data name different histories or positions")
         return meta
 
     def close(self) -> None:
         """Close the open transaction, so that the store can be activated or discarded."""
-        self._filler.close()
+        self._writer.close()
 
 
 class _Reader:
     """Decodes a stream, and checks its lengths and its checksum. An incomplete row waits for the next chunk."""
 
     def __init__(self) -> None:
-        self.header: StreamHeader | None = None
+        self.header: SnapshotHeader | None = None
         self.fed_bytes = 0
         self._rest = b""
         self._taken = 0
@@ -274,7 +274,7 @@ class _Reader:
             raise StreamInvalid("the stream's checksum does not match: it is damaged")
         self._ended = True
 
-    def finish(self) -> StreamHeader:
+    def finish(self) -> SnapshotHeader:
         if self.header is None or not self._ended:
             raise StreamInvalid(f"the stream is cut short after {self.fed_bytes} bytes")
         if self._taken != self.header.length_bytes:
@@ -285,11 +285,11 @@ class _Reader:
         return StreamInvalid(f"the stream is damaged at byte {self._taken + at}: {why}")
 
     def _wrong_length(self) -> StreamInvalid:
-        said = 0 if self.header is None else self.header.length_bytes
-        return StreamInvalid(f"the stream says it has {said} bytes and has another number")
+        stated = 0 if self.header is None else self.header.length_bytes
+        return StreamInvalid(f"the stream says it has {stated} bytes and has another number")
 
 
-class _Filler:
+class _RowWriter:
     """Writes and counts rows, and rebuilds those that follow from them."""
 
     def __init__(self, restore: Restore, *, with_changes: bool) -> None:

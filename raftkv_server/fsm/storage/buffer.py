@@ -20,10 +20,10 @@ from typing import Any, Final, Protocol
 
 from raftkv_core.interfaces.storage import TABLES, ReadTransaction
 from raftkv_core.values import Status
-from raftkv_server.fsm.storage.empty_range_cache import Gaps
+from raftkv_server.fsm.storage.empty_range_cache import EmptyRangeCache
 from raftkv_server.fsm.storage.meta import State
 
-__all__ = ["MISSING", "ROW_COST_BYTES", "Layer", "Refusal", "Rows", "WriteBuffer"]
+__all__ = ["MISSING", "ROW_COST_BYTES", "CommandRefused", "Layer", "Rows", "WriteBuffer"]
 
 Rows = dict[str, dict[bytes, bytes | None]]
 """Rows by table; None marks a deleted row."""
@@ -36,7 +36,7 @@ ROW_COST_BYTES: Final = 150
 PUT_TABLES: Final = frozenset(("kv", "changes", "next", "dedupe"))
 """Tables in which a put of a key leaves rows, including puts with a turn, unless the key was deleted before."""
 
-GAP_ROWS_LEAST: Final = 16
+GAP_ROWS_MIN: Final = 16
 """Shortest run of deleted rows worth remembering."""
 
 
@@ -46,7 +46,7 @@ class Readable(Protocol):
     def read(self) -> ReadTransaction: ...
 
 
-class Refusal(Exception):
+class CommandRefused(Exception):
     """Refuses the current command. Its changes so far are undone (`WriteBuffer.roll_back`)."""
 
     def __init__(self, status: Status, reason: str) -> None:
@@ -104,7 +104,7 @@ class WriteBuffer:
         self._filling = Layer()
         self._committing: Layer | None = None
         self._undo: list[tuple[str, bytes, Any]] = []
-        self._gaps = Gaps()
+        self._gaps = EmptyRangeCache()
         self._gap_starts = self._gaps.starts
 
     @property
@@ -203,14 +203,14 @@ class WriteBuffer:
                 if row is None:
                     deleted += 1
                     continue
-                if deleted >= GAP_ROWS_LEAST:
+                if deleted >= GAP_ROWS_MIN:
                     gaps.add(at, key)
                 yield key, row
                 at, deleted = key + b"\x00", 0
                 if at == known:
                     break
             else:
-                if deleted >= GAP_ROWS_LEAST:
+                if deleted >= GAP_ROWS_MIN:
                     gaps.add(at, end)
                 return
             at = gaps.past(at)
@@ -238,12 +238,12 @@ class WriteBuffer:
     def begin_command(self) -> None:
         self._undo.clear()
 
-    def roll_back(self, most: int = sys.maxsize) -> bool:
-        """Undo the changes since `begin_command`, or the newest `most` of them. Returns whether any are left."""
+    def roll_back(self, limit: int = sys.maxsize) -> bool:
+        """Undo the changes since `begin_command`, or the newest `limit` of them. Returns whether any are left."""
         undo = self._undo
-        if len(undo) > most:
+        if len(undo) > limit:
             self._gaps.clear()  # cheaper than splitting them at each key
-        for _ in range(min(most, len(undo))):
+        for _ in range(min(limit, len(undo))):
             table, key, before = undo.pop()
             self._filling.forget(table, key, before)
             if self._gap_starts and table == "kv":

@@ -32,7 +32,7 @@ __all__ = ["Get", "HistoryBound", "total_before", "trim_rows", "without_forgotte
 
 Get = Callable[[str, bytes], bytes | None]
 
-TRIM_ROWS_LEAST: Final = 2_500
+TRIM_ROWS_MIN: Final = 2_500
 """Least number of rows that a commit removes, if there are as many. If it wrote more than half of that, it removes
 twice as many as it wrote, so that trimming keeps up with writing."""
 
@@ -64,22 +64,22 @@ class HistoryBound:
     def compacted(self, state: State, settings: dict[str, int]) -> int:
         """Return C after a command that left `state`: at least `state.compacted`, and at most the current
         revision."""
-        least = max(state.compacted, state.revision - settings["history_revisions"])
-        bytes_most = settings["history_bytes"]
-        if state.history_total - self.floor <= bytes_most:
-            return least
-        self.floor = total_before(self._get, state, least + 1)
-        if state.history_total - self.floor <= bytes_most:
-            return least
+        lowest = max(state.compacted, state.revision - settings["history_revisions"])
+        bytes_max = settings["history_bytes"]
+        if state.history_total - self.floor <= bytes_max:
+            return lowest
+        self.floor = total_before(self._get, state, lowest + 1)
+        if state.history_total - self.floor <= bytes_max:
+            return lowest
         # The bytes above `low` are too many, those above `high` are not. Most commands push out one or two revisions.
         # So search in growing steps, then bisect the last one.
-        low, step = least, 1
-        while low + step < state.revision and self._kept(state, low + step) > bytes_most:
+        low, step = lowest, 1
+        while low + step < state.revision and self._kept(state, low + step) > bytes_max:
             low, step = low + step, 2 * step
         high = min(low + step, state.revision)
         while high - low > 1:
             middle = (low + high) // 2
-            if self._kept(state, middle) > bytes_most:
+            if self._kept(state, middle) > bytes_max:
                 low = middle
             else:
                 high = middle
@@ -104,17 +104,17 @@ def _without_preimage(row: bytes) -> bytes:
     return encode_change(change.op, change.key, change.prev, change.total_before, None)
 
 
-def trim_rows(txn: WriteTransaction, compacted: int, rows_most: int) -> bool:
+def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
     """Remove changes below `compacted` and turn its own into stubs. Remove the rows that belong to both. Returns
     whether more may be left.
 
     If an older release removed the first change of `compacted`, the others are of no use and are removed too."""
     has_first = txn.get("changes", change_key(compacted, 0)) is not None
     kept = change_key(compacted if has_first else compacted + 1, 0)
-    rows = [*txn.scan("changes", b"", kept, limit=rows_most)]
-    if has_first and len(rows) < rows_most:
+    rows = [*txn.scan("changes", b"", kept, limit=rows_max)]
+    if has_first and len(rows) < rows_max:
         first = change_key(compacted, _count_stubs(txn, compacted))
-        rows += txn.scan("changes", first, change_key(compacted + 1, 0), limit=rows_most - len(rows))
+        rows += txn.scan("changes", first, change_key(compacted + 1, 0), limit=rows_max - len(rows))
     stubs: list[tuple[bytes, bytes]] = []
     tombstones: list[bytes] = []
     for key, row in rows:
@@ -130,7 +130,7 @@ def trim_rows(txn: WriteTransaction, compacted: int, rows_most: int) -> bool:
     txn.put_many("changes", stubs)
     txn.delete_many("next", changes)
     txn.delete_many("tombstones", tombstones)
-    return len(rows) == rows_most
+    return len(rows) == rows_max
 
 
 def _count_stubs(txn: WriteTransaction, revision: int) -> int:

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 
-__all__ = ["Gaps"]
+__all__ = ["EmptyRangeCache"]
 
 
-class Gaps:
+class EmptyRangeCache:
     """Gaps [start, end) in one table that contain no row; disjoint and ascending. This is a cache, so missing gaps do
     no harm."""
 

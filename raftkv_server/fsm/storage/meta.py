@@ -23,14 +23,14 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Position
 
-__all__ = ["HistoryIdentity", "Meta", "State", "read_meta", "read_state", "stored_digest"]
+__all__ = ["EpochIdentity", "Meta", "State", "read_meta", "read_state", "stored_digest"]
 
 STATE_KEY: Final = b"state"
 IDENTITY_KEY: Final = b"identity"
 SETTINGS_KEY: Final = b"settings"
 ENGINE_KEY: Final = b"engine"
 SEAL_KEY: Final = b"seal"
-NAMES_KEY: Final = b"names"
+USERS_KEY: Final = b"names"
 """Exists once a name was made: see `names`."""
 LABEL_KEY: Final = b"backup"
 """Exists only in backups: see `labels`."""
@@ -47,7 +47,7 @@ class State:
     revision: int = 0
     compacted: int = 0
     clock_ms: int = 0
-    tick_most_ms: int = 0
+    tick_max_ms: int = 0
     """The smallest `tick_ms` since the last tick. It limits how far the next tick advances the clock."""
     kv_digest: int = 0
     """Sum of the row hashes in `kv`, modulo 2^64."""
@@ -116,12 +116,12 @@ def _row(missing: set[str]) -> tuple[Struct, list[str]]:
 _ROWS: Final = {2: _row({"form", "lease_grace_ms"}), **dict.fromkeys((3, 4, 5), _row({"form"}))}
 """The layout of the state row in each format."""
 
-_RELEASED_STATE, _RELEASED_FIELDS = _row({"form", "lease_grace_ms", "tick_most_ms", "dedupe_bytes"})
+_FORMAT_1_STATE, _FORMAT_1_FIELDS = _row({"form", "lease_grace_ms", "tick_max_ms", "dedupe_bytes"})
 """The first release's layout, with format 1."""
 
 
 @dataclass(frozen=True, slots=True)
-class HistoryIdentity:
+class EpochIdentity:
     """Identifies the cluster and its unbroken sequence of commands. Ids have 16 bytes, or are b"" before genesis."""
 
     cluster_id: bytes = b""
@@ -134,7 +134,7 @@ class HistoryIdentity:
         return bytes((FORMAT, 0)) + packed
 
     @classmethod
-    def decode(cls, row: bytes) -> HistoryIdentity:
+    def decode(cls, row: bytes) -> EpochIdentity:
         check_head("history's identity", row)
         return cls(*msgpack.unpackb(row[2:]))
 
@@ -153,8 +153,8 @@ def decode_seal(row: bytes) -> bytes:
 def encode_settings(settings: Mapping[str, int]) -> bytes:
     """Encode settings in canonical form: sorted by name, and without later additions that still have their first
     value. So the digest of a store made by the first release stays the same."""
-    said = [(name, value) for name, value in sorted(settings.items()) if SETTINGS_ADDED.get(name) != value]
-    packed: bytes = msgpack.packb(said)
+    stated = [(name, value) for name, value in sorted(settings.items()) if SETTINGS_ADDED.get(name) != value]
+    packed: bytes = msgpack.packb(stated)
     return bytes((FORMAT, 0)) + packed
 
 
@@ -168,7 +168,7 @@ class Meta:
     """The contents of the `meta` table in one snapshot."""
 
     state: State
-    identity: HistoryIdentity
+    identity: EpochIdentity
     settings: dict[str, int]
     engine_state: bytes
     next_history_id: bytes = b""
@@ -196,8 +196,8 @@ def read_state(txn: ReadTransaction) -> State:
     if row is None:
         return State()
     form = row[0]
-    if form == FORMAT and len(row) == _RELEASED_STATE.size:
-        return _released_state(row, txn)
+    if form == FORMAT and len(row) == _FORMAT_1_STATE.size:
+        return _read_format_1_state(row, txn)
     if form not in _ROWS or row[1]:
         raise StorageError(
             f"the store's state has format {form}, flags {row[1]:#x}, unknown to this release: upgrade raftkv"
@@ -213,13 +213,13 @@ def read_state(txn: ReadTransaction) -> State:
     return state
 
 
-def _released_state(row: bytes, txn: ReadTransaction) -> State:
+def _read_format_1_state(row: bytes, txn: ReadTransaction) -> State:
     """Read the state row of the first release. Numbers that it lacks are computed from other rows, and the next
     commit writes them all."""
-    state = State(**dict(zip(_RELEASED_FIELDS, _RELEASED_STATE.unpack(row)[2:], strict=True)))
+    state = State(**dict(zip(_FORMAT_1_FIELDS, _FORMAT_1_STATE.unpack(row)[2:], strict=True)))
     settings = txn.get("meta", SETTINGS_KEY)
     if settings is not None:
-        state.tick_most_ms = decode_settings(settings)["tick_ms"]
+        state.tick_max_ms = decode_settings(settings)["tick_ms"]
     members = sum(ROW_OVERHEAD + len(key) + len(report) for key, report in txn.scan("members"))
     state.dedupe_bytes = state.aux_bytes - members
     return state
@@ -234,7 +234,7 @@ def read_meta(txn: ReadTransaction) -> Meta:
     seal = txn.get("meta", SEAL_KEY)
     return Meta(
         read_state(txn),
-        HistoryIdentity() if identity is None else HistoryIdentity.decode(identity),
+        EpochIdentity() if identity is None else EpochIdentity.decode(identity),
         dict(DEFAULTS) if settings is None else decode_settings(settings),
         b"" if engine is None else engine[2:],
         b"" if seal is None else decode_seal(seal),

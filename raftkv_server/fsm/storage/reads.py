@@ -40,7 +40,7 @@ from raftkv_server.fsm.storage.meta import read_meta, read_state
 
 __all__ = ["change_of", "changes", "get", "has_few_changes", "leases", "newest_rows", "range_rows"]
 
-_LOOKED_AT: Final = 1_000
+_EXAMINED_MAX: Final = 1_000
 """Limit on changes examined for one page, unless `limit` is higher."""
 _PAGE_BYTES: Final = 4 << 20
 """Size of the records after which a page ends."""
@@ -65,7 +65,7 @@ def leases(txn: ReadTransaction, first: int, limit: int, *, keys: bool, owner: s
     found = []
     stored = txn.scan("lease", lease_key(first), lease_key(first + 1) if keys else None)
     rows = ((key, decode_lease(packed)) for key, packed in stored)
-    for key, row in islice((each for each in rows if owner in (None, user_of(each[1].author))), limit):
+    for key, row in islice((each for each in rows if owner in (None, user_of(each[1].principal_id))), limit):
         until_ms = row.due_ms(meta.state, tick_ms) - meta.state.clock_ms - tick_ms if row.expiry_ms else 0
         left_ms = min(row.ttl_ms, max(0, until_ms))
         lease = int.from_bytes(key, "big")
@@ -147,11 +147,11 @@ def changes(
         raise _compacted(after, state.compacted)
     found: list[Change] = []
     covered = after
-    looked_at_most = max(limit, _LOOKED_AT)
+    examined_max = max(limit, _EXAMINED_MAX)
     size = 0
-    for looked_at, (ckey, row) in enumerate(txn.scan("changes", change_key(after + 1, 0))):
+    for examined, (ckey, row) in enumerate(txn.scan("changes", change_key(after + 1, 0))):
         revision, sub = CHANGE_KEY.unpack(ckey)
-        is_full = len(found) >= limit or looked_at >= looked_at_most or size >= _PAGE_BYTES
+        is_full = len(found) >= limit or examined >= examined_max or size >= _PAGE_BYTES
         if is_full and revision != covered:
             return ChangesPage(found, covered)
         covered = revision
@@ -166,7 +166,7 @@ def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> boo
     """Return whether the page after `after` is quick to read: few revisions follow, and none of them is wide."""
     newest = read_state(txn).revision
     return newest - after <= revisions_max and not any(
-        txn.get("changes", change_key(revision, _LOOKED_AT)) for revision in range(max(after, 0) + 1, newest + 1)
+        txn.get("changes", change_key(revision, _EXAMINED_MAX)) for revision in range(max(after, 0) + 1, newest + 1)
     )
 
 

@@ -12,9 +12,9 @@ from typing import Final
 from raftkv_core.commands.records import ROW_OVERHEAD, row_hash, table_key
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_server.fsm.leases import decode_lease
-from raftkv_server.fsm.storage.meta import NAMES_KEY, State, read_state
+from raftkv_server.fsm.storage.meta import USERS_KEY, State, read_state
 
-__all__ = ["Recount", "miscounts"]
+__all__ = ["Recount", "find_miscounts"]
 
 _MASK: Final = (1 << 64) - 1
 
@@ -29,7 +29,7 @@ class Recount:
         """Add rows of `kv`, of `meta`, or of the tables for members, idempotency keys and leases."""
         counted = self._counted
         if table == "meta":
-            counted.local_digest += sum(row_hash(key, row) for key, row in rows if key == NAMES_KEY)
+            counted.local_digest += sum(row_hash(key, row) for key, row in rows if key == USERS_KEY)
             return
         count = size = digest = 0
         begin = len(table_key(b"")) if table == "kv" else 0  # the digest covers the clients' keys, without the prefix
@@ -65,12 +65,12 @@ class Recount:
             "dedupe_bytes",
             "leases",
         ):
-            said, found = getattr(state, name), getattr(self._counted, name) & _MASK
-            if said != found:
-                yield f"the state says {name} is {said}, the rows say {found}"
+            stated, found = getattr(state, name), getattr(self._counted, name) & _MASK
+            if stated != found:
+                yield f"the state says {name} is {stated}, the rows say {found}"
 
 
-def miscounts(txn: ReadTransaction) -> Iterator[str]:
+def find_miscounts(txn: ReadTransaction) -> Iterator[str]:
     """Describe each number and index that does not match the rows, in one sentence. Reads all keys."""
     recount = Recount()
     for table in ("meta", "kv", "members", "dedupe", "lease", "lease_keys"):

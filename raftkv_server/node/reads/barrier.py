@@ -45,7 +45,7 @@ class ReadBarrier:
         self._rounds = 0
         self._readers = 0
 
-    def figures(self) -> dict[str, int | float]:
+    def metrics(self) -> dict[str, int | float]:
         """Return the rounds and the readers served since the start."""
         return {"barriers": self._readers, "barrier_rounds": self._rounds}
 

@@ -1,8 +1,8 @@
 """Builds the pages that watchers get straight from apply, a storage commit earlier than they can read them.
 
-This is only a shortcut: `Watched` reports every change again once storage shows it. Each early page names the last
-change of its range before it, so a watch takes the page only if it lacks nothing, and any page may be left out. Large
-or numerous changes are left out, because workers read those more cheaply than the node can send them.
+This is only a shortcut: `WatchRegistry` reports every change again once storage shows it. Each early page names the
+last change of its range before it, so a watch takes the page only if it lacks nothing, and any page may be left out.
+Large or numerous changes are left out, because workers read those more cheaply than the node can send them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from raftkv_core.values import Change, ChangesPage
 from raftkv_server.reads.feed import bytes_of
 from raftkv_server.reads.ranges import Range
 
-__all__ = ["ReadChange", "early_pages"]
+__all__ = ["ReadChange", "fast_path_pages"]
 
 CHANGES_MAX: Final = 16
 """Nothing is sent for entries that were applied together and made more watched changes."""
@@ -25,7 +25,7 @@ ReadChange = Callable[[int, int], Change]
 """Returns a change that was just applied, given its revision and its number within the revision."""
 
 
-def early_pages(
+def fast_path_pages(
     changes: Sequence[tuple[int, bytes]], places: Mapping[Range, Sequence[int]], read: ReadChange
 ) -> dict[Range, ChangesPage]:
     """Return a page for each range, or none at all if they would be too large.

@@ -20,9 +20,9 @@ from raftkv_core._util.files import sync
 from raftkv_core.config import Config
 from raftkv_core.errors import DataDirectoryError, RequestError, StreamInvalid, Unavailable
 from raftkv_core.registry import Registry
-from raftkv_server.fsm.snapshots.epochs import begin_new_history
-from raftkv_server.fsm.snapshots.labels import LABEL_BYTES_MAX, Label, Labelling, read_label
-from raftkv_server.fsm.snapshots.snapshot import StreamHeader, install, read_header
+from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
+from raftkv_server.fsm.snapshots.labels import LABEL_BYTES_MAX, Label, LabelWriter, read_label
+from raftkv_server.fsm.snapshots.snapshot import SnapshotHeader, install, read_header
 from raftkv_server.fsm.storage.meta import Meta, read_meta
 from raftkv_server.ipc.calls import NoArguments
 from raftkv_server.ipc.client import NodeClient
@@ -47,7 +47,7 @@ _STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decode
 class Backup(NamedTuple):
     """The header and the label of a backup file."""
 
-    header: StreamHeader
+    header: SnapshotHeader
     label: Label | None
     """None if an earlier release made the backup."""
 
@@ -65,19 +65,19 @@ async def backup(config: Config, to: Path, progress: Progress, *, stale: bool = 
     try:
         if not client.connected:
             raise client.unavailable()
-        labelling = Labelling(await _confirm(client, config.node.id, stale=stale))
+        label_writer = LabelWriter(await _confirm(client, config.node.id, stale=stale))
         stream = await client.backup()
         try:
             done = 0
             descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
             with os.fdopen(descriptor, "wb") as file:
                 async for chunk in stream.chunks():
-                    file.write(labelling.feed(chunk))
+                    file.write(label_writer.feed(chunk))
                     done += len(chunk)
                     progress(done, stream.length_bytes)
                 if done != stream.length_bytes:
                     raise Unavailable(f"the node ended the backup after {done} of {stream.length_bytes} bytes; retry")
-                file.write(labelling.finish())
+                file.write(label_writer.finish())
                 file.flush()
                 os.fsync(descriptor)
         finally:
@@ -175,10 +175,10 @@ def _fill(
     min_revision: int,
     short: bool,
 ) -> Meta:
-    storage, keeper = make_storage(config, registry, data)
+    storage, snapshot_file = make_storage(config, registry, data)
     try:
-        if keeper is not None:
-            keeper.load()
+        if snapshot_file is not None:
+            snapshot_file.load()
         with storage.read() as txn:
             if read_meta(txn).state.revision:
                 raise _holds_data(data)
@@ -186,14 +186,14 @@ def _fill(
         try:
             meta = install(chunks_of(source), target, progress, with_changes=False)
             with target.write() as txn:
-                begin_new_history(txn, min_revision, short=short)
+                begin_new_epoch(txn, min_revision, short=short)
                 txn.commit()
         except BaseException:
             target.discard()
             raise
         target.activate()
-        if keeper is not None:
-            keeper.write()
+        if snapshot_file is not None:
+            snapshot_file.write()
     finally:
         storage.close()
     data.unrestored_file.unlink(missing_ok=True)

@@ -29,20 +29,20 @@ from raftkv_core.values import Entry, Position
 from raftkv_server.wal.disk import Disk
 from raftkv_server.wal.pointer import POINTER_NAME
 
-__all__ = ["check_core_log", "check_engine", "check_limits", "check_log", "check_log_is_there", "log_of_the_core"]
+__all__ = ["check_core_log", "check_engine", "check_limits", "check_log", "check_log_exists", "describe_log"]
 
 READ_BYTES: Final = 1 << 20
 
 _REPLACE: Final = "replace this node (a new node id and an empty data directory), or restore a backup"
 
 
-def check_log_is_there(disk: Disk, directory: Path, store: Position) -> None:
+def check_log_exists(disk: Disk, directory: Path, store: Position) -> None:
     """Raise DataDirectoryError if the store has data but there is no log. Call it before creating a log."""
     if store.index and POINTER_NAME not in disk.names(directory):
         raise _lost(f"the log in {directory}", "is missing", store)
 
 
-def log_of_the_core(log: Log) -> SurvivingLog:
+def describe_log(log: Log) -> SurvivingLog:
     """Describe the core's log as an engine describes its own."""
 
     async def read(index: int) -> AsyncIterator[Sequence[Entry]]:
@@ -67,7 +67,7 @@ def check_core_log(log: Log, directory: Path, store: Position, store_history: by
     name = f"the log in {directory}"
     if store_history and not log.history_id:
         raise _lost(name, "has no history", store)
-    check_log(log_of_the_core(log), name, store, store_history)
+    check_log(describe_log(log), name, store, store_history)
     term = log.term_at(store.index)
     if term is None or term < store.term:  # a leader of a newer term has every committed entry
         return False

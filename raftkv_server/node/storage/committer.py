@@ -29,7 +29,7 @@ from raftkv_core.interfaces.storage import Storage
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage.buffer import Layer
 from raftkv_server.node.faults import Blame
-from raftkv_server.node.storage.snapshot_file import StreamFile
+from raftkv_server.node.storage.snapshot_file import SnapshotFile
 
 __all__ = ["Committer"]
 
@@ -39,7 +39,7 @@ SYNC_EVERY_LOG_BYTES: Final = 64 << 20
 WATCHED_PAUSE_S: Final = 0.02
 """Pause between two commits that only watchers wait for."""
 
-KEEP_AGAIN_S: Final = 1.0
+SNAPSHOT_RETRY_INTERVAL_S: Final = 1.0
 """Delay before writing the stream file again after the disk was full, unless a caller waits for it."""
 
 
@@ -56,9 +56,10 @@ class Committer:
         fatal: Callable[[str], None],
         blame: Blame,
         thread: Callable[[str], Executor],
-        keeper: StreamFile | None = None,
+        snapshot_file: SnapshotFile | None = None,
     ) -> None:
-        """`thread(name)` makes an executor with one thread. Pass `keeper` for a storage that is not `durable`."""
+        """`thread(name)` makes an executor with one thread. Pass `snapshot_file` for a storage that is not
+        `durable`."""
         self._loop = asyncio.get_running_loop()
         self._machine = machine
         self._storage = storage
@@ -66,7 +67,7 @@ class Committer:
         self._buffer_bytes = buffer_bytes
         self._fatal = fatal
         self._blame = blame
-        self._keeper = keeper
+        self._snapshot_file = snapshot_file
         self._writer = thread("raftkv-storage")
         self._busy: asyncio.Future[None] | None = None
         """Done when the writer thread becomes idle; None while it is idle."""
@@ -86,10 +87,10 @@ class Committer:
         self._log_bytes = 0
         self.logged_bytes = 0
         """Log bytes of all entries applied so far, including the replay."""
-        self.look_at_bytes = 0
-        """Value of `logged_bytes` at which free space must be measured again. `SpaceWatch` sets it."""
-        self._keeping: asyncio.Task[None] | None = None
-        self._keep_not_before = 0.0
+        self.check_at_bytes = 0
+        """Value of `logged_bytes` at which free space must be measured again. `SpaceMonitor` sets it."""
+        self._snapshot_task: asyncio.Task[None] | None = None
+        self._snapshot_not_before = 0.0
         self._watched = False
         self._is_due_soon = False
         """A watched key has changed since the last commit began."""
@@ -104,7 +105,7 @@ class Committer:
         self._commit_s_total = 0.0
         self._commit_s_max = 0.0
 
-    def figures(self) -> dict[str, int | float]:
+    def metrics(self) -> dict[str, int | float]:
         """Return counters since the start."""
         return {
             "commits": self._commits,
@@ -158,7 +159,7 @@ class Committer:
         if watched:
             self._start_soon()
 
-    def show_soon(self) -> None:
+    def commit_soon(self) -> None:
         """Commit the applied changes soon, because one of them is to a watched key."""
         if self._is_due_soon:
             return
@@ -212,10 +213,10 @@ class Committer:
         elif sync and machine.durable < machine.visible:
             self._run(None, sync)
         else:
-            self._keep_if_due()
+            self._snapshot_if_due()
 
     def _sync_wanted(self) -> bool:
-        if self._keeper is not None:
+        if self._snapshot_file is not None:
             return False
         if self._storage.commits_at_risk is None and self._log_bytes >= SYNC_EVERY_LOG_BYTES:
             return True
@@ -268,7 +269,7 @@ class Committer:
     def _ended(self, durable_before: Position, synced: bool) -> None:
         self._idle()
         self._not_before = self._loop.time() + WATCHED_PAUSE_S
-        if synced and self._keeper is None:
+        if synced and self._snapshot_file is None:
             self._log_bytes = 0
         self._release(self._visible_waiters, self._machine.visible.index)
         self.room = max(0, self._buffer_bytes - self._machine.pending_bytes)
@@ -278,7 +279,7 @@ class Committer:
                 _finish(waiter)
         self.on_visible()
         self._durable_moved(durable_before)
-        self._keep_if_due()
+        self._snapshot_if_due()
         self._next()
 
     def _next(self) -> None:
@@ -329,23 +330,23 @@ class Committer:
 
     # ---------------------------------------------------------------- storages that are not durable
 
-    def _keep_if_due(self) -> None:
-        if self._keeper is None or self._keeping is not None or self._paused or self._halted:
+    def _snapshot_if_due(self) -> None:
+        if self._snapshot_file is None or self._snapshot_task is not None or self._paused or self._halted:
             return
         visible = self._machine.visible.index
         wanted = any(index <= visible for index, _waiter in self._durable_waiters)
-        if not wanted and self._loop.time() < self._keep_not_before:
+        if not wanted and self._loop.time() < self._snapshot_not_before:
             return
-        if (wanted or self._keeper.due(self._log_bytes)) and self._machine.durable < self._machine.visible:
-            self._keeping = self._loop.create_task(self._keep(self._keeper))
+        if (wanted or self._snapshot_file.due(self._log_bytes)) and self._machine.durable < self._machine.visible:
+            self._snapshot_task = self._loop.create_task(self._write_snapshot(self._snapshot_file))
 
-    async def _keep(self, keeper: StreamFile) -> None:
+    async def _write_snapshot(self, snapshot_file: SnapshotFile) -> None:
         bytes_before = self._log_bytes
         durable_before = self._machine.durable
         try:
-            position = await keeper.keep()
+            position = await snapshot_file.keep()
         except StorageFull as error:  # nothing is lost: the log keeps all entries that are not in the file
-            self._keep_not_before = self._loop.time() + KEEP_AGAIN_S
+            self._snapshot_not_before = self._loop.time() + SNAPSHOT_RETRY_INTERVAL_S
             waiters, self._durable_waiters = self._durable_waiters, []
             _refuse([waiter for _index, waiter in waiters], error)
             return
@@ -353,11 +354,11 @@ class Committer:
             self._fail(f"the stream file could not be written: {self._blame.reason(error, 'read')}")
             return
         finally:
-            self._keeping = None
+            self._snapshot_task = None
         self._log_bytes -= bytes_before
         self._machine.mark_durable(position)
         self._durable_moved(durable_before)
-        self._keep_if_due()
+        self._snapshot_if_due()
 
     # ---------------------------------------------------------------- the writer thread, for others
 
@@ -374,8 +375,8 @@ class Committer:
         can pause at a time; others wait. A cancelled call has no effect."""
         await self._hold()
         try:
-            if self._keeping is not None:
-                await asyncio.wait([self._keeping])
+            if self._snapshot_task is not None:
+                await asyncio.wait([self._snapshot_task])
         except asyncio.CancelledError:
             self.resume()
             raise
@@ -398,7 +399,7 @@ class Committer:
         if reloaded:
             self._ended(Position(0, 0), synced=False)
         else:
-            self._keep_if_due()  # for callers that arrived during the pause
+            self._snapshot_if_due()  # for callers that arrived during the pause
             self._next()
 
     async def close(self, *, durable: bool) -> None:
@@ -411,8 +412,8 @@ class Committer:
             self._timer.cancel()
         while self._busy is not None:
             await asyncio.shield(self._busy)
-        if self._keeping is not None:
-            await asyncio.wait([self._keeping])
+        if self._snapshot_task is not None:
+            await asyncio.wait([self._snapshot_task])
         self.halt(self._halted or "the node is stopping")
         await self._loop.run_in_executor(None, self._writer.shutdown)
 

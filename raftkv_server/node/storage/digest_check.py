@@ -65,9 +65,9 @@ class DigestCheck:
         self._mark_faulty = mark_faulty
         self._on_faulty = on_faulty
         self._logger = logger
-        self._said_index = 0
-        self._saying = False
-        self._heard: OrderedDict[int, dict[str, Digests]] = OrderedDict()
+        self._proposed_index = 0
+        self._is_proposing = False
+        self._reports: OrderedDict[int, dict[str, Digests]] = OrderedDict()
         self.faulty = faulty
         """Why this node is faulty; "" if it is not."""
         self.agreed_index = 0
@@ -100,7 +100,7 @@ class DigestCheck:
         """Members that differ, until all have agreed again."""
         return self._found.differing if self._found.index > self.agreed_index else []
 
-    def figures(self) -> dict[str, int]:
+    def metrics(self) -> dict[str, int]:
         return {
             "agreed_index": self.agreed_index,
             "differing": len(self._differing),
@@ -110,41 +110,41 @@ class DigestCheck:
     def poll(self) -> None:
         """Compare newly applied checks, and propose this node's newest digests."""
         for check in self._machine.take_checks():
-            self._hear(check)
+            self._note_check(check)
         index = self._machine.digest_index
-        if index > self._said_index and not self._saying:
-            self._said_index = index
-            if len(self._members()) > 1 and self._machine.takes_commands:
-                self._say(index, self._machine.digests()[index])
+        if index > self._proposed_index and not self._is_proposing:
+            self._proposed_index = index
+            if len(self._members()) > 1 and self._machine.accepts_commands:
+                self._propose_check(index, self._machine.digests()[index])
 
-    def _say(self, index: int, digests: Digests) -> None:
-        self._saying = True
+    def _propose_check(self, index: int, digests: Digests) -> None:
+        self._is_proposing = True
 
         def ended(outcome: asyncio.Future[Outcome]) -> None:
-            self._saying = False
+            self._is_proposing = False
             if not outcome.cancelled():
                 outcome.exception()  # not applied, or unknown: a later check replaces it
                 self.poll()  # newer digests may be ready by now
 
         self._propose(commands.check(self._node_id, index, digests), TIMEOUT_S).add_done_callback(ended)
 
-    def _hear(self, check: Check) -> None:
-        heard = self._heard.setdefault(check.index, {})
-        heard[check.node_id] = check.digests
-        while len(self._heard) > INDEXES_KEPT:
-            self._heard.popitem(last=False)
+    def _note_check(self, check: Check) -> None:
+        reports = self._reports.setdefault(check.index, {})
+        reports[check.node_id] = check.digests
+        while len(self._reports) > INDEXES_KEPT:
+            self._reports.popitem(last=False)
         members = self._members()
-        self._compare(check.index, {member: heard[member] for member in members if member in heard}, len(members))
+        self._compare(check.index, {member: reports[member] for member in members if member in reports}, len(members))
 
-    def _compare(self, index: int, said: Mapping[str, Digests], members: int) -> None:
-        counted = Counter(said.values())
+    def _compare(self, index: int, reported: Mapping[str, Digests], members: int) -> None:
+        counted = Counter(reported.values())
         if len(counted) <= 1:
-            if len(said) == members and index > max(self.agreed_index, self._found.index):
+            if len(reported) == members and index > max(self.agreed_index, self._found.index):
                 self.agreed_index = index
             return
         [(commonest, count)] = counted.most_common(1)
         majority = count > members // 2
-        differing = sorted(member for member, digests in said.items() if not majority or digests != commonest)
+        differing = sorted(member for member, digests in reported.items() if not majority or digests != commonest)
         found = _Difference(index, majority, differing)
         if index <= self.agreed_index or index < self._found.index or found == self._found:
             return
@@ -153,7 +153,9 @@ class DigestCheck:
             "members hold different data after the same entries",
             index=index,
             differing=differing,
-            digests={member: [f"{digest:016x}" for digest in digests] for member, digests in sorted(said.items())},
+            digests={
+                member: [f"{digest:016x}" for digest in digests] for member, digests in sorted(reported.items())
+            },
         )
         if majority and self._node_id in differing and not self.faulty:
             self._become_faulty(index)

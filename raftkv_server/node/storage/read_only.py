@@ -21,13 +21,13 @@ from raftkv_core.interfaces.consensus import (
 )
 from raftkv_core.limits import ENTRY_BYTES_MAX
 
-__all__ = ["FullEngine"]
+__all__ = ["DiskFullEngine"]
 
 _REASON: Final = "no space is left to replay its log; free some"
 _REMEDY: Final = "this node has no space left to replay its log and serves only stale reads; free some space"
 
 
-class FullEngine(Consensus):
+class DiskFullEngine(Consensus):
     """An engine that is stopped from the start."""
 
     entry_bytes_max = ENTRY_BYTES_MAX

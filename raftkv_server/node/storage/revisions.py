@@ -9,19 +9,19 @@ from typing import Final
 
 from raftkv_core.errors import ConfigError
 from raftkv_server.fsm.snapshots.epochs import (
-    REVISIONS_A_SECOND,
+    REVISIONS_PER_S,
     REVISIONS_SKIPPED,
     SHORT_BASE_MAX,
-    SHORT_REVISIONS_A_SECOND,
+    SHORT_REVISIONS_PER_S,
 )
 
 __all__ = ["check_revisions", "moment"]
 
-CLOCKS_APART_S: Final = 10
+CLOCK_SKEW_MAX_S: Final = 10
 """Tolerated difference between clocks. Healthy ones differ by less, and a backup may be restored elsewhere right
 away."""
 
-DATE_MOST_S: Final = 1 << 37
+DATE_MAX_S: Final = 1 << 37
 """Later dates come only from damaged files, and reading the file reports the damage."""
 
 
@@ -41,11 +41,11 @@ def check_revisions(revision: int, made_s: int = 0, *, min_revision: int | None,
     if min_revision is not None:
         return
     now_s = time.time()
-    least_s = max(made_s, revision // (SHORT_REVISIONS_A_SECOND if short else REVISIONS_A_SECOND))
-    if now_s < least_s - CLOCKS_APART_S < DATE_MOST_S:
+    earliest_s = max(made_s, revision // (SHORT_REVISIONS_PER_S if short else REVISIONS_PER_S))
+    if now_s < earliest_s - CLOCK_SKEW_MAX_S < DATE_MAX_S:
         raise ConfigError(
-            f"this machine's clock says {moment(now_s)}, but the data is from {moment(least_s)}: revisions, and thus "
-            "fencing tokens, could be used twice. Correct the clock, or pass `raftkv restore` or `raftkv "
+            f"this machine's clock says {moment(now_s)}, but the data is from {moment(earliest_s)}: revisions, and "
+            "thus fencing tokens, could be used twice. Correct the clock, or pass `raftkv restore` or `raftkv "
             "recover` the highest revision that any cluster with this data has reached, as --min-revision"
         )
 

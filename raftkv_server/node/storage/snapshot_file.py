@@ -20,15 +20,15 @@ from raftkv_core.errors import StorageDamaged, StorageFull, StreamInvalid
 from raftkv_core.interfaces.consensus import Position
 from raftkv_core.interfaces.storage import Storage
 from raftkv_core.registry import Registry
-from raftkv_server.fsm.snapshots.snapshot import StreamSource, install
+from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
 from raftkv_server.node.faults import Blame
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.wal.segments import is_full
 
-__all__ = ["StreamFile", "chunks_of", "make_storage"]
+__all__ = ["SnapshotFile", "chunks_of", "make_storage"]
 
 EVERY_LOG_BYTES: Final = 64 << 20
-GIVES_BACK_BYTES: Final = 16 << 20
+FREED_BYTES_MIN: Final = 16 << 20
 """Space that writing the file must free while space is low: the log and the old file, less the new file."""
 _NAME: Final = "state.stream"
 _READ_BYTES: Final = 1 << 20
@@ -36,7 +36,7 @@ _READ_BYTES: Final = 1 << 20
 
 def make_storage(
     config: Config, registry: Registry, data: DataDirectory, logger: Any = None
-) -> tuple[Storage, StreamFile | None]:
+) -> tuple[Storage, SnapshotFile | None]:
     """Open the configured storage. A storage that is not `durable` comes with a stream file, which is not loaded yet.
 
     Raises StorageError, PluginError or OSError.
@@ -47,13 +47,13 @@ def make_storage(
     make = registry.load(plugin)
     with Blame.of(plugin, registry, logger).refusing("__init__", sure=True):
         storage: Storage = make(data.storage, settings)
-    return storage, None if durable else StreamFile(data.streams, storage)
+    return storage, None if durable else SnapshotFile(data.streams, storage)
 
 
-class StreamFile:
+class SnapshotFile:
     """The node's stream file, which each write replaces as a whole."""
 
-    pressed = False
+    is_space_low = False
     """Space is low: write the file as soon as that frees enough."""
 
     def __init__(self, directory: Path, storage: Storage) -> None:
@@ -80,15 +80,15 @@ class StreamFile:
 
     def due(self, log_bytes: int) -> bool:
         """Return whether to write the file now that the log has grown by `log_bytes` since the last time."""
-        if self.pressed:
-            return log_bytes + self._length_bytes - self.needed_bytes() >= GIVES_BACK_BYTES
+        if self.is_space_low:
+            return log_bytes + self._length_bytes - self.needed_bytes() >= FREED_BYTES_MIN
         return log_bytes >= max(EVERY_LOG_BYTES, self._length_bytes)
 
     def needed_bytes(self) -> int:
         """Return the size of the next file. This much must be free, because the old file is removed only
         afterwards."""
         with self._storage.read() as txn:
-            return StreamSource(txn).length_bytes
+            return SnapshotSource(txn).length_bytes
 
     async def keep(self) -> Position:
         """Call `write` in a thread."""
@@ -101,7 +101,7 @@ class StreamFile:
         Raises StorageFull, leaving the old file intact, or OSError.
         """
         with self._storage.read() as txn:
-            source = StreamSource(txn)
+            source = SnapshotSource(txn)
             try:
                 self._write_temporary(source)
             except OSError as error:
@@ -114,7 +114,7 @@ class StreamFile:
         self._length_bytes = source.length_bytes
         return source.label
 
-    def _write_temporary(self, source: StreamSource) -> None:
+    def _write_temporary(self, source: SnapshotSource) -> None:
         descriptor = os.open(self._temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         with os.fdopen(descriptor, "wb", buffering=0) as file:
             # reserves all of the space, or fails before any write

@@ -24,15 +24,15 @@ from raftkv_core._util.files import free_bytes
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.interfaces.consensus import Position
 from raftkv_core.interfaces.storage import ReadTransaction
-from raftkv_server.fsm.snapshots.snapshot import StreamSource
+from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 
-__all__ = ["OutgoingStream"]
+__all__ = ["SnapshotSender"]
 
 AHEAD_CHUNKS: Final = 8
 SPOOL_CHUNK_BYTES: Final = 256 << 10
 
 
-class OutgoingStream:
+class SnapshotSender:
     """A `Snapshot`. Iterate `chunks` once, and always call `close`."""
 
     def __init__(
@@ -57,20 +57,20 @@ class OutgoingStream:
     @classmethod
     async def begin(
         cls, read: Callable[[], ReadTransaction], spool_directory: Path, pin_max_s: float, keep_free_bytes: int = 0
-    ) -> OutgoingStream:
+    ) -> SnapshotSender:
         """Pin the transaction that `read` opens. If spooling would leave less than `keep_free_bytes` free, the stream
         fails instead. Raises StorageError."""
         loop = asyncio.get_running_loop()
-        stream = cls(loop, spool_directory, pin_max_s, keep_free_bytes)
-        stream._thread = threading.Thread(target=stream._run, args=(read,), name="raftkv-stream", daemon=True)
-        stream._thread.start()
+        sender = cls(loop, spool_directory, pin_max_s, keep_free_bytes)
+        sender._thread = threading.Thread(target=sender._run, args=(read,), name="raftkv-stream", daemon=True)
+        sender._thread.start()
         try:
-            await stream._begun
+            await sender._begun
         except asyncio.CancelledError:  # the caller never gets the stream, so it cannot close it
-            stream._closing.set()
-            stream._slots.release()
+            sender._closing.set()
+            sender._slots.release()
             raise
-        return stream
+        return sender
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Yield `length_bytes` bytes in all. Raises StorageError if the snapshot cannot be read to its end."""
@@ -93,15 +93,15 @@ class OutgoingStream:
             self._pump(read)
         except BaseException as error:  # noqa: BLE001 - the caller on the event loop gets it
             self._error = error
-        self._tell(self._finish)
+        self._call_on_loop(self._finish)
 
     def _pump(self, read: Callable[[], ReadTransaction]) -> None:
         with tempfile.TemporaryFile(dir=self._spool_directory) as spool:
             with read() as txn:
                 unpin_at = time.monotonic() + self._pin_max_s
-                source = StreamSource(txn)
+                source = SnapshotSource(txn)
                 self.label, self.length_bytes = source.label, source.length_bytes
-                self._tell(self._begin)
+                self._call_on_loop(self._begin)
                 left = self.length_bytes
                 for chunk in source.chunks():
                     if not self.spooled and self._wait_for_slot(unpin_at - time.monotonic()):
@@ -136,9 +136,9 @@ class OutgoingStream:
         return got and not self._closing.is_set()
 
     def _put(self, chunk: bytes) -> None:
-        self._tell(self._chunks.put_nowait, chunk)
+        self._call_on_loop(self._chunks.put_nowait, chunk)
 
-    def _tell(self, callback: Callable[..., None], *arguments: bytes) -> None:
+    def _call_on_loop(self, callback: Callable[..., None], *arguments: bytes) -> None:
         try:
             self._loop.call_soon_threadsafe(callback, *arguments)
         except RuntimeError:  # the event loop has ended, and the receiver with it

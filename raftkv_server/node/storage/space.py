@@ -25,17 +25,17 @@ from raftkv_core.interfaces.storage import Storage
 from raftkv_core.limits import COMMAND_BYTES_MAX, FORMATS_REPORTED
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.storage.committer import Committer
-from raftkv_server.node.storage.snapshot_file import StreamFile
+from raftkv_server.node.storage.snapshot_file import SnapshotFile
 from raftkv_server.wal import DurableLog
 
-__all__ = ["Reserves", "SpaceWatch", "buffered", "low_bytes_of", "queued"]
+__all__ = ["Reserves", "SpaceMonitor", "commit_bytes_max", "low_bytes_of", "queue_bytes_max"]
 
 TIMEOUT_S: Final = 10.0
 AWAY_POLLS: Final = 60
 """Successive polls in which a member that is low on space was unreachable, before growth no longer waits for it. A
 restart, which frees no space, takes less. It is not in seconds, because a leader that was suspended has not missed
 anyone."""
-CLAIMS_MORE: Final = 1_000
+EXTRA_LEASES_MAX: Final = 1_000
 """Leases that may be added after growth is first refused. Beyond that, locks can only be released. With their rows
 they take a few MiB, which the reserves can hold."""
 _RECOVERED: Final = 1.125
@@ -44,12 +44,12 @@ keep switching."""
 COMMITS_IN_ROOM: Final = 4
 """Number of largest commits that must still fit when growth is refused. One runs while the next gathers, and a
 copy-on-write storage reuses the pages that a commit frees only two commits later."""
-LOOKS_ON_THE_WAY: Final = 8
+MEASUREMENTS_MIN: Final = 8
 """Least number of measurements of free space while as many bytes as the threshold are written."""
-BUFFER_BYTES_LEAST: Final = 64 << 10
-QUEUE_BYTES_LEAST: Final = COMMAND_BYTES_MAX + (64 << 10)
+BUFFER_BYTES_MIN: Final = 64 << 10
+QUEUE_BYTES_MIN: Final = COMMAND_BYTES_MAX + (64 << 10)
 """Room for the largest command, and small ones besides."""
-LOW_BYTES_LEAST: Final = 8 << 20
+LOW_BYTES_MIN: Final = 8 << 20
 """Least threshold for a store with its own size limit. Below it, two large commands and the pages that commits copy
 would not fit."""
 
@@ -63,34 +63,34 @@ def low_bytes_of(storage: Storage, limits: LimitSettings) -> int:
     limit_bytes = storage.space().limit_bytes
     if not (limit_bytes and limits.space_low_bytes):
         return limits.space_low_bytes
-    most = max(limit_bytes // 4, min(LOW_BYTES_LEAST, limit_bytes // 2))
-    return min(max(limits.space_low_bytes, LOW_BYTES_LEAST), most)
+    upper = max(limit_bytes // 4, min(LOW_BYTES_MIN, limit_bytes // 2))
+    return min(max(limits.space_low_bytes, LOW_BYTES_MIN), upper)
 
 
-def buffered(limits: LimitSettings, low_bytes: int) -> int:
+def commit_bytes_max(limits: LimitSettings, low_bytes: int) -> int:
     """Return the largest size of a storage commit. Deletes are admitted however little space is left, and use more
     until their commit has ended, so all commits in flight must fit into the space left when growth is refused."""
     if not low_bytes:
         return limits.buffer_bytes
-    return min(limits.buffer_bytes, max(BUFFER_BYTES_LEAST, low_bytes // COMMITS_IN_ROOM))
+    return min(limits.buffer_bytes, max(BUFFER_BYTES_MIN, low_bytes // COMMITS_IN_ROOM))
 
 
-def queued(limits: LimitSettings, low_bytes: int, members: int) -> int:
+def queue_bytes_max(limits: LimitSettings, low_bytes: int, members: int) -> int:
     """Return how many bytes of commands may wait for their outcome. They were admitted before growth was refused and
     must still be stored. Each member admits its own, and stores those of all members."""
     if not low_bytes:
         return limits.queue_bytes
-    return min(limits.queue_bytes, max(QUEUE_BYTES_LEAST, low_bytes // (COMMITS_IN_ROOM * members)))
+    return min(limits.queue_bytes, max(QUEUE_BYTES_MIN, low_bytes // (COMMITS_IN_ROOM * members)))
 
 
 class Reserves:
     """The disk space held back by storage and the log for a full disk, and the space that the next stream file will
     need."""
 
-    def __init__(self, storage: Storage, keeper: StreamFile | None, free: Callable[[Path], int]) -> None:
-        """Pass `keeper` for a storage that is kept in a stream file."""
+    def __init__(self, storage: Storage, snapshot_file: SnapshotFile | None, free: Callable[[Path], int]) -> None:
+        """Pass `snapshot_file` for a storage that is kept in a stream file."""
         self._storage = storage
-        self._keeper = keeper
+        self._snapshot_file = snapshot_file
         self._free = free
         self.log: DurableLog | None = None
         """Set once an engine has opened it."""
@@ -105,24 +105,24 @@ class Reserves:
         free = self._free(directory)
         if self.log is not None:
             free -= self.log.reserve_missing_bytes
-            if self._keeper is None and free >= self.log.wanted_bytes:
+            if self._snapshot_file is None and free >= self.log.wanted_bytes:
                 return sys.maxsize
-        if self._keeper is not None:
-            free -= self._keeper.needed_bytes()
+        if self._snapshot_file is not None:
+            free -= self._snapshot_file.needed_bytes()
         return max(0, free)
 
     def follow(self, *, low: bool) -> None:
         """Refill the reserves unless space is low. Existing reserves stay as they are."""
-        if self._keeper is not None:
-            self._keeper.pressed = low
+        if self._snapshot_file is not None:
+            self._snapshot_file.is_space_low = low
         if not low:
             self._storage.restore_reserve()
             if self.log is not None:
                 self.log.restore_reserve()
 
 
-class SpaceWatch:
-    """Call `poll` about once a second, and `look` after entries, as `NodeMachine.on_applied` describes."""
+class SpaceMonitor:
+    """Call `poll` about once a second, and `check` after entries, as `NodeMachine.on_applied` describes."""
 
     def __init__(
         self,
@@ -158,7 +158,7 @@ class SpaceWatch:
         self._committer = committer
         self._measured_at_bytes = 0
         """`committer.logged_bytes` at the last measurement."""
-        self._look_every_bytes = store_low_bytes // LOOKS_ON_THE_WAY or sys.maxsize  # 0: it is never low
+        self._check_every_bytes = store_low_bytes // MEASUREMENTS_MIN or sys.maxsize  # 0: it is never low
         self._reporting = False
         self._compacting = False
         self._leads = False
@@ -169,7 +169,7 @@ class SpaceWatch:
         self.may_refuse = False
         """A member has reported low space, or this one is low: ask `growth_refused` before admitting growth."""
         self._is_low_reported = False
-        self._leases_most = 0
+        self._leases_max = 0
         """Limit on leases while growth is refused."""
         self._live_bytes_max = 0
         self.used_bytes = 0
@@ -177,10 +177,10 @@ class SpaceWatch:
         self._lacking_bytes = 0
         """How much must be freed until space is no longer low, in the place that lacks most."""
 
-    def led(self, leads: bool) -> None:
+    def on_leadership(self, leads: bool) -> None:
         self._leads = leads
         self._missed.clear()
-        self._committer.look_at_bytes = 0
+        self._committer.check_at_bytes = 0
 
     def growth_refused(self) -> str | None:
         """Return why writes that grow the store are refused, with a remedy; None if they are accepted."""
@@ -193,11 +193,11 @@ class SpaceWatch:
             return f"node {node_id} is low on space; {self._remedy()}"
         return None
 
-    def takes_claims(self) -> bool:
+    def accepts_claims(self) -> bool:
         """Return whether leases and locks can still be acquired while growth is refused. They take space only while
         they are held. One lease may have any number of claims, so their bytes have a limit too."""
         state = self._machine.state
-        return state.leases < self._leases_most and state.live_bytes <= self._live_bytes_max
+        return state.leases < self._leases_max and state.live_bytes <= self._live_bytes_max
 
     def _low_members(self) -> list[str]:
         """Current members whose last report says that they are low on space."""
@@ -226,48 +226,48 @@ class SpaceWatch:
             )
         elif was and not self.low:
             self._logger.info("there is enough space again", free_bytes=self.free_bytes)
-        self._sum_up()
+        self._update_limits()
 
-    def _sum_up(self) -> None:
-        """Update `may_refuse`, which is read for each command, and when to `look` again: after the next entry, unless
-        all is well."""
+    def _update_limits(self) -> None:
+        """Update `may_refuse`, which is read for each command, and when to `check` again: after the next entry,
+        unless all is well."""
         machine = self._machine
         if not self._is_low_reported:  # until then, a replay may bring what was added before space ran low
-            self._leases_most = machine.state.leases + CLAIMS_MORE
-            self._live_bytes_max = machine.state.live_bytes + max(self._store_low_bytes, LOW_BYTES_LEAST) // 2
+            self._leases_max = machine.state.leases + EXTRA_LEASES_MAX
+            self._live_bytes_max = machine.state.live_bytes + max(self._store_low_bytes, LOW_BYTES_MIN) // 2
         self._is_low_reported = any(report.low_space for report in machine.members.values())
         self.may_refuse = self.low or self._is_low_reported
-        is_well = machine.takes_commands and not self.may_refuse and not self._reporting
-        self._committer.look_at_bytes = self._measured_at_bytes + self._look_every_bytes if is_well else 0
+        is_well = machine.accepts_commands and not self.may_refuse and not self._reporting
+        self._committer.check_at_bytes = self._measured_at_bytes + self._check_every_bytes if is_well else 0
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Measure and report after applied entries. Between two polls, a fast writer could use up all remaining
         space, and deletes may need more than that. In a new history, requests wait for the first report."""
-        if self._committer.logged_bytes >= self._measured_at_bytes + self._look_every_bytes:
+        if self._committer.logged_bytes >= self._measured_at_bytes + self._check_every_bytes:
             self.measure()
         self.report()
         self.compact()
-        self._sum_up()
+        self._update_limits()
 
     def poll(self) -> None:
         """Measure free space, and report changes through the log."""
         self.measure()
         self._report_away()
-        self.look()
+        self.check()
 
     def report(self) -> None:
         """Propose a report unless the members table already has this node's current state. Called again until it
         has."""
-        if not self._machine.takes_commands:
+        if not self._machine.accepts_commands:
             return
-        said = self._machine.members.get(self._node_id)
-        if self._reporting or (said is not None and said[:2] == (FORMATS_REPORTED, self.low)):
+        reported = self._machine.members.get(self._node_id)
+        if self._reporting or (reported is not None and reported[:2] == (FORMATS_REPORTED, self.low)):
             return
         self._reporting = True
 
         def ended(outcome: asyncio.Future[Outcome]) -> None:
             self._reporting = False
-            _seen(outcome)
+            _succeeded(outcome)
 
         command = commands.report(self._node_id, FORMATS_REPORTED, low_space=self.low)
         self._propose(command, TIMEOUT_S).add_done_callback(ended)
@@ -275,7 +275,7 @@ class SpaceWatch:
     def _report_away(self) -> None:
         """As the leader, withdraw the reports of members that went away while low on space. Otherwise they would
         block growth until they return or are removed."""
-        if not self._leads or not self._machine.takes_commands:
+        if not self._leads or not self._machine.accepts_commands:
             return
         low = self._low_members()
         away = [node_id for node_id in self._away() if node_id in low] if low else []
@@ -284,25 +284,25 @@ class SpaceWatch:
             if polls % AWAY_POLLS == 0:  # repeated in case it fails
                 self._logger.warning("a member that was low on space is away: growth goes on", member=node_id)
                 command = commands.report(node_id, self._machine.members[node_id].formats, low_space=False)
-                self._propose(command, TIMEOUT_S).add_done_callback(_seen)
+                self._propose(command, TIMEOUT_S).add_done_callback(_succeeded)
 
     def compact(self) -> None:
         """As the leader, compact history while growth is refused, because deletes free space only then."""
         machine = self._machine
         if self._compacting or not self._leads or machine.compacted >= machine.revision:
             return
-        if not machine.takes_commands or not self.growth_refused():
+        if not machine.accepts_commands or not self.growth_refused():
             return
         self._compacting = True
 
         def ended(outcome: asyncio.Future[Outcome]) -> None:
             self._compacting = False
-            if _seen(outcome):
+            if _succeeded(outcome):
                 self.compact()  # for keys deleted meanwhile
 
         self._propose(commands.compact(machine.revision), TIMEOUT_S).add_done_callback(ended)
 
 
-def _seen(outcome: asyncio.Future[Outcome]) -> bool:
+def _succeeded(outcome: asyncio.Future[Outcome]) -> bool:
     """Return whether the proposal succeeded. A failure needs no handling, because the next poll proposes it again."""
     return not outcome.cancelled() and outcome.exception() is None

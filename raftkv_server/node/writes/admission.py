@@ -25,11 +25,11 @@ from raftkv_server.fsm.apply import SEALED
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.locks.layout import is_claim
 from raftkv_server.node.storage.digest_check import DigestCheck
-from raftkv_server.node.storage.space import SpaceWatch
+from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.batches import Batch, Sink
 from raftkv_server.node.writes.costly import cost_of
 from raftkv_server.node.writes.proposer import Proposer
-from raftkv_server.node.writes.revokes import Revokes
+from raftkv_server.node.writes.revokes import RevokeGate
 
 __all__ = ["Admission"]
 
@@ -53,18 +53,18 @@ _CLIENTS: Final = frozenset(
 )
 """Operations that clients may propose; only nodes propose the others."""
 
-TURN_PARTS: Final = 8_192
+STEP_PARTS: Final = 8_192
 """Compares and operations that are checked before the event loop gets a turn, which takes about 15 milliseconds."""
 PART_BYTES: Final = 256
 """This many bytes of a command count as one more part: attributes take long to check."""
 
 _PUTS: Final = frozenset((Op.PUT, Op.PUT_LEASED, Op.PUT_KEEPING, Op.ADD))
 _ADD: Final = int(Op.ADD)
-_IN_TURN: Final = int(Op.IN_TURN)
-_BY: Final = int(Op.BY)
-_FORM_OF_NAMES: Final = format_of(Op.BY)
+_SEQUENCED: Final = int(Op.IN_TURN)
+_AS_USER: Final = int(Op.BY)
+_USERS_FORMAT: Final = format_of(Op.BY)
 _INNER_OPERATION: Final = INNER_OFFSET + 1
-_FORM_OF_TURNS: Final = format_of(Op.IN_TURN)
+_SEQUENCES_FORMAT: Final = format_of(Op.IN_TURN)
 
 
 class Admission:
@@ -74,9 +74,9 @@ class Admission:
         self,
         proposer: Proposer,
         machine: StateMachine,
-        space: SpaceWatch,
+        space: SpaceMonitor,
         digest_check: DigestCheck,
-        revokes: Revokes,
+        revokes: RevokeGate,
         *,
         value_bytes: int,
         check_format: Callable[[int], None],
@@ -100,12 +100,14 @@ class Admission:
             return
         try:
             operations = [command[1] for command in commands]
-            if _BY in operations and self._machine.state.form >= _FORM_OF_NAMES:
+            if _AS_USER in operations and self._machine.state.form >= _USERS_FORMAT:
                 operations = [*map(operation_of, commands)]
-            elif _IN_TURN in operations:
-                if self._machine.state.form < _FORM_OF_TURNS and not self._knows_turns():
-                    commands = [command[INNER_OFFSET:] if command[1] == _IN_TURN else command for command in commands]
-                operations = [command[_INNER_OPERATION if command[1] == _IN_TURN else 1] for command in commands]
+            elif _SEQUENCED in operations:
+                if self._machine.state.form < _SEQUENCES_FORMAT and not self._supports_sequences():
+                    commands = [
+                        command[INNER_OFFSET:] if command[1] == _SEQUENCED else command for command in commands
+                    ]
+                operations = [command[_INNER_OPERATION if command[1] == _SEQUENCED else 1] for command in commands]
             puts = operations.count(Op.PUT) == len(commands) and max(map(len, commands)) <= self._value_bytes
         except IndexError:
             puts = False
@@ -119,10 +121,10 @@ class Admission:
         if self._machine.is_sealed:
             raise Refused(SEALED, code="sealed")
 
-    def _knows_turns(self) -> bool:
+    def _supports_sequences(self) -> bool:
         """Return whether every member knows IN_TURN. Without it, the inner commands are proposed as they are."""
         try:
-            self._check_format(_FORM_OF_TURNS)
+            self._check_format(_SEQUENCES_FORMAT)
         except RequestError:
             return False
         return True
@@ -139,12 +141,12 @@ class Admission:
                 weights.clear()
 
         for number, command in enumerate(commands, token):
-            if self._checked_parts >= TURN_PARTS:
+            if self._checked_parts >= STEP_PARTS:
                 end_run(number)
-                self._put_off(partial(self._one_by_one, sink, number, commands[number - token :], deadline))
+                self._defer(partial(self._one_by_one, sink, number, commands[number - token :], deadline))
                 return
             try:
-                author, decoded = self._check(command)
+                principal_id, decoded = self._check(command)
             except RequestError as error:
                 end_run(number)
                 sink.failed(Batch(sink, number, [command], deadline), error)
@@ -159,12 +161,12 @@ class Admission:
             alone = Batch(sink, number, [command], deadline, [weight])
             alone.cost = cost
             if is_revoke:
-                self._revokes.add(alone, decoded[2], author)
+                self._revokes.add(alone, decoded[2], principal_id)
             else:
                 self._proposer.add(alone)
         end_run(token + len(commands))
 
-    def _put_off(self, check: Callable[[], None]) -> None:
+    def _defer(self, check: Callable[[], None]) -> None:
         """Let the event loop run before more commands are checked. Batches that wait then take turns."""
         if not self._unchecked:
             asyncio.get_running_loop().call_soon(self._check_more)
@@ -172,16 +174,16 @@ class Admission:
 
     def _check_more(self) -> None:
         self._checked_parts = 0
-        while self._unchecked and self._checked_parts < TURN_PARTS:
+        while self._unchecked and self._checked_parts < STEP_PARTS:
             self._unchecked[0]()
-            self._unchecked.popleft()  # only now, so that `_put_off` schedules no second call
+            self._unchecked.popleft()  # only now, so that `_defer` schedules no second call
         if self._unchecked:
             asyncio.get_running_loop().call_soon(self._check_more)
 
     def _check(self, command: bytes) -> tuple[bytes, list[Any]]:
         """Return the author and the decoded form of a command that may be proposed now; raise the client's error
         otherwise."""
-        author, command = split_principal(command)
+        principal_id, command = split_principal(command)
         if len(command) > limits.COMMAND_BYTES_MAX:
             raise InvalidRequest(
                 f"the command has {len(command)} bytes; the largest allowed has {limits.COMMAND_BYTES_MAX}",
@@ -189,7 +191,7 @@ class Admission:
             )
         self._checked_parts += len(command) // PART_BYTES
         try:
-            decoded, command, turn, form = decode_sequenced(command)
+            decoded, command, sequence, form = decode_sequenced(command)
         except BadCommand as error:
             raise InvalidRequest(f"malformed command: {error}", code="malformed") from error
         self._checked_parts += count_parts(decoded)
@@ -201,7 +203,7 @@ class Admission:
                 "this command is reserved for nodes; use put, delete, txn, compact or settings",
                 code="internal_command",
             )
-        self._check_format(max(_FORM_OF_NAMES, form) if author else form)
+        self._check_format(max(_USERS_FORMAT, form) if principal_id else form)
         if decoded[1] is None:  # a command with an idempotency key may have been applied before the seal
             self.refuse_if_sealed()
         puts = _puts(decoded)
@@ -212,17 +214,17 @@ class Admission:
                 code="value_too_large",
             )
         key = decoded[1]
-        if author and key is not None and (by := self._machine.names.authors.get(author)):
-            key = by.scope + key
+        if principal_id and key is not None and (principal := self._machine.users.principals.get(principal_id)):
+            key = principal.scope + key
         if (
             (puts or op == Op.LEASE_GRANT)
             and (reason := self._space.growth_refused())
-            and (key is None or not self._machine.remembers(key, turn))
-            and not (all(starmap(is_claim, puts)) and self._space.takes_claims())
+            and (key is None or not self._machine.remembers(key, sequence))
+            and not (all(starmap(is_claim, puts)) and self._space.accepts_claims())
             and (self._machine.state.revision or not _leaves_nothing(decoded))
         ):
             raise NoSpace(f"{reason}, then retry")
-        return author, decoded
+        return principal_id, decoded
 
 
 def _leaves_nothing(decoded: Any) -> bool:

@@ -64,7 +64,7 @@ class Advertiser:
             return
         wanted = {**{name: () for name in report.urls if name not in self._transports}, **self._wanted}
         transport = next((name for name, urls in wanted.items() if report.urls.get(name, ()) != urls), None)
-        if transport is None or not self._machine.takes_commands:
+        if transport is None or not self._machine.accepts_commands:
             return
         try:
             self._check_format(format_of(Op.ADVERTISE))

@@ -96,12 +96,12 @@ class Proposal:
     """The commands of one entry, and the batches they came from."""
 
     __slots__ = (
-        "adrift",
         "again",
         "batches",
         "began",
         "bytes",
         "commands",
+        "in_doubt",
         "position",
         "restored_index",
         "sequence",
@@ -118,7 +118,7 @@ class Proposal:
         """Position that `Consensus.submit` returned."""
         self.restored_index = 0
         """Index of the last installed stream when the engine got the proposal."""
-        self.adrift = False
+        self.in_doubt = False
         """It does not count towards the proposer's window, because it may never be applied."""
         self.again = True
         """Its commands may be proposed again if they were not applied."""

@@ -60,11 +60,11 @@ class CostlyQueue:
         self.lines.setdefault((name, batch.cost.bit_length()), deque()).append(batch)
         batch.cost = min(batch.cost, COST_MAX)
 
-    def take(self, flying_cost: int) -> deque[Batch]:
+    def take(self, in_flight_cost: int) -> deque[Batch]:
         """Remove and return the batches that may join those in flight. A line whose first batch does not fit keeps
         its turn."""
         taken: deque[Batch] = deque()
-        room = COST_MAX - flying_cost
+        room = COST_MAX - in_flight_cost
         while self.lines:
             key, line = next(iter(self.lines.items()))
             if line[0].cost > room:

@@ -18,16 +18,16 @@ from raftkv_core.interfaces.consensus import Clock
 from raftkv_server.fsm.snapshots.epochs import base_revision
 from raftkv_server.fsm.state import StateMachine
 
-__all__ = ["Expirer", "Genesis", "Ticker"]
+__all__ = ["Genesis", "LeaseExpirer", "Ticker"]
 
 TIMEOUT_S: Final = 10.0
-EXPIRED_MOST: Final = 512
+EXPIRIES_MAX: Final = 512
 """Limit on lease expiries in flight. More would delay clients' commands."""
 LARGE_MAX: Final = 16
 """The same limit for leases of 16 keys or more, which take longer to look at and to end."""
-LOOKED_MOST: Final = 8 * EXPIRED_MOST
+FETCHED_MAX: Final = 8 * EXPIRIES_MAX
 """Limit on expired leases fetched at once."""
-INTERVAL_LEAST_MS: Final = 100
+INTERVAL_MIN_MS: Final = 100
 INTERVAL_PART: Final = 0.75
 """Share of `tick_ms` between two ticks; the rest is reserved for getting the tick into the log."""
 LOST_PART: Final = 0.1
@@ -43,7 +43,7 @@ class Genesis:
     def __init__(
         self,
         machine: StateMachine,
-        begin_history: Callable[[bytes, bytes, float], asyncio.Future[Outcome]],
+        begin_epoch: Callable[[bytes, bytes, float], asyncio.Future[Outcome]],
         draw_id: Callable[[], bytes],
         *,
         cluster_id: bytes,
@@ -55,25 +55,25 @@ class Genesis:
         override the defaults."""
         check_settings(settings)
         self._machine = machine
-        self._begin_history = begin_history
+        self._begin_epoch = begin_epoch
         self._draw_id = draw_id
         self._cluster_id = cluster_id
         self._settings = dict(settings)
         self._logger = logger
         self._now_s = now_s
-        self._under_way = False
+        self._in_flight = False
         self._term: int | None = None
 
-    def led(self, term: int | None) -> None:
+    def on_leadership(self, term: int | None) -> None:
         """Note that this node leads in `term`, or does not lead (None)."""
         self._term = term
         self.poll()
 
     def poll(self) -> None:
         """Propose `genesis` if this node leads an empty store and no proposal is in flight."""
-        if self._term is None or self._under_way or self._machine.history_id:
+        if self._term is None or self._in_flight or self._machine.history_id:
             return
-        self._under_way = True
+        self._in_flight = True
         history_id = self._draw_id()
         state = self._machine.state
         command = commands.genesis(
@@ -83,11 +83,11 @@ class Genesis:
             base_revision=base_revision(state.revision, self._machine.identity, self._now_s()),
             base=state.base,
         )
-        self._begin_history(command, history_id, TIMEOUT_S).add_done_callback(self._ended)
+        self._begin_epoch(command, history_id, TIMEOUT_S).add_done_callback(self._ended)
 
     def _ended(self, outcome: asyncio.Future[Outcome]) -> None:
         """A failed proposal is repeated at the next poll. If both are applied, the second is refused."""
-        self._under_way = False
+        self._in_flight = False
         if not outcome.cancelled() and (error := outcome.exception()) is not None:
             self._logger.warning("the first entry was not applied, trying again", error=str(error))
 
@@ -96,7 +96,7 @@ class Ticker:
     """Advances the cluster's clock while anything can expire. Call `poll` several times per interval.
 
     A tick carries the time since the previous one was proposed, by CLOCK_BOOTTIME; the first tick of a term counts
-    from the term's start. Every time to live allows for one extra `tick_ms` (`fsm/storage/side_rows.py`). So a tick's
+    from the term's start. Every time to live allows for one extra `tick_ms` (`fsm/storage/aux_rows.py`). So a tick's
     interval and its way into the log may take that long together; if they take longer, the next tick leaves out the
     excess. The clock therefore never runs ahead of real time, and nothing expires early. It lags only while ticks are
     late by more than a quarter of `tick_ms`.
@@ -120,16 +120,16 @@ class Ticker:
         self._began_s = 0.0
         """Boot time at which that term began."""
         self._proposed_s = 0.0
-        self._way_ms = 0.0
+        self._latency_ms = 0.0
         """How long the last tick took until it was applied."""
         self._counted_s = 0.0
         """This node's boot time up to which time has been counted."""
-        self._under_way_ms: int | None = None
+        self._in_flight_ms: int | None = None
         """The time carried by the tick in flight; None if there is none."""
         self._is_lost = False
         """The outcome of the last tick is unknown: it may still be applied."""
 
-    def led(self, term: int | None) -> None:
+    def on_leadership(self, term: int | None) -> None:
         """Note that this node leads in `term`, or does not lead (None)."""
         self._leads = term is not None
         # Leading the same term again continues it: a tick in flight still counts.
@@ -138,13 +138,13 @@ class Ticker:
             self._began_s = self._counted_s = self._clock.boottime()
             # A tick of an earlier term counts time before this one. It is applied before all ticks of this term, or
             # has no effect.
-            self._under_way_ms = None
+            self._in_flight_ms = None
             self._is_lost = False
 
     def poll(self) -> None:
         """Propose a tick if one is due."""
         machine = self._machine
-        if not self._leads or self._under_way_ms is not None or not machine.takes_commands:
+        if not self._leads or self._in_flight_ms is not None or not machine.accepts_commands:
             return
         now_s = self._clock.boottime()
         if not (machine.state.dedupe_keys or machine.state.leases):
@@ -152,18 +152,18 @@ class Ticker:
             return
         tick_ms = machine.settings["tick_ms"]
         # A tick removes a limited number of expired idempotency keys: tick faster while some are left.
-        interval_ms = INTERVAL_LEAST_MS if machine.has_expired else tick_ms * INTERVAL_PART
-        if self._way_ms < tick_ms:  # otherwise, ticking sooner would only add more late ticks
-            interval_ms = min(interval_ms, tick_ms - self._way_ms)
+        interval_ms = INTERVAL_MIN_MS if machine.has_expired else tick_ms * INTERVAL_PART
+        if self._latency_ms < tick_ms:  # otherwise, ticking sooner would only add more late ticks
+            interval_ms = min(interval_ms, tick_ms - self._latency_ms)
         if machine.state.leases:
             interval_ms = min(interval_ms, (now_s - self._began_s) * 1_000 * LOST_PART)
         waited_ms = int((now_s - self._counted_s) * 1_000)
-        if waited_ms < max(INTERVAL_LEAST_MS, interval_ms):
+        if waited_ms < max(INTERVAL_MIN_MS, interval_ms):
             return
-        self._under_way_ms = min(waited_ms, tick_ms)
+        self._in_flight_ms = min(waited_ms, tick_ms)
         self._proposed_s = now_s
         # A tick without a term advances nothing, but once it is applied, so are all ticks whose outcome was unknown.
-        command = commands.tick(NO_TERM if self._is_lost else self._term, self._under_way_ms)
+        command = commands.tick(NO_TERM if self._is_lost else self._term, self._in_flight_ms)
         self._propose(command, TIMEOUT_S).add_done_callback(partial(self._ended, self._term))
 
     def _ended(self, term: int, outcome: asyncio.Future[Outcome]) -> None:
@@ -171,10 +171,10 @@ class Ticker:
         assert error is None or isinstance(error, RequestError)
         if term != self._term:
             return
-        named_ms, self._under_way_ms = self._under_way_ms, None
+        named_ms, self._in_flight_ms = self._in_flight_ms, None
         assert named_ms is not None
         now_s = self._clock.boottime()
-        self._way_ms = (now_s - self._proposed_s) * 1_000
+        self._latency_ms = (now_s - self._proposed_s) * 1_000
         self._is_lost = outcome.cancelled() or error is not None
         if self._is_lost:
             return
@@ -187,7 +187,7 @@ class Ticker:
         self.poll()  # after a slow tick the next one is due
 
 
-class Expirer:
+class LeaseExpirer:
     """Ends expired leases. Call `poll` after entries that changed more than keys.
 
     Each lease is ended by its own command, which names the expiry time that was seen: a lease renewed in between
@@ -206,30 +206,30 @@ class Expirer:
         self._machine = machine
         self._propose = propose
         self._leads = False
-        self._looked_ms = -1
+        self._searched_ms = -1
         """The cluster clock at the last search for expired leases. No more can expire until it advances."""
         self._due: deque[tuple[int, int]] = deque()
         """Id and expiry time of leases found expired but not yet proposed."""
-        self._under_way: set[int] = set()
+        self._in_flight: set[int] = set()
         self._large: set[int] = set()
         """Those of them that may have many keys."""
 
-    def led(self, leads: bool) -> None:
+    def on_leadership(self, leads: bool) -> None:
         self._leads = leads
-        self._looked_ms = -1
+        self._searched_ms = -1
         self._due.clear()
 
     def poll(self) -> None:
-        machine, under_way = self._machine, self._under_way
-        if not self._leads or not machine.takes_commands or len(under_way) > EXPIRED_MOST // 2:
+        machine, in_flight = self._machine, self._in_flight
+        if not self._leads or not machine.accepts_commands or len(in_flight) > EXPIRIES_MAX // 2:
             return
-        if not self._due and machine.state.clock_ms != self._looked_ms:
-            found = machine.leases.due(LOOKED_MOST)
-            self._looked_ms = machine.state.clock_ms if len(found) < LOOKED_MOST else -1
-            self._due.extend(due for due in found if due[0] not in under_way)
-        while self._due and len(under_way) < EXPIRED_MOST and len(self._large) < LARGE_MAX:
+        if not self._due and machine.state.clock_ms != self._searched_ms:
+            found = machine.leases.due(FETCHED_MAX)
+            self._searched_ms = machine.state.clock_ms if len(found) < FETCHED_MAX else -1
+            self._due.extend(due for due in found if due[0] not in in_flight)
+        while self._due and len(in_flight) < EXPIRIES_MAX and len(self._large) < LARGE_MAX:
             lease, expiry_ms = self._due.popleft()
-            under_way.add(lease)
+            in_flight.add(lease)
             weight = machine.leases.weight(lease)
             if weight >= COMMAND_WEIGHT_MAX:
                 self._large.add(lease)
@@ -248,9 +248,9 @@ class Expirer:
     def _ended(self, lease: int, outcome: asyncio.Future[Outcome]) -> None:
         """Continue with further leases, or with further keys of this one. A failed expiry is retried when the clock
         advances."""
-        self._under_way.discard(lease)
+        self._in_flight.discard(lease)
         self._large.discard(lease)
         if not outcome.cancelled() and outcome.exception() is None:
-            if not self._under_way and not self._due:
-                self._looked_ms = -1
+            if not self._in_flight and not self._due:
+                self._searched_ms = -1
             self.poll()

@@ -16,12 +16,12 @@ applied. If it fails, the error says truthfully what that means:
 - Given to the engine but not applied by the deadline, hidden by an installed stream, or in flight at a stop:
   `unknown`.
 
-Only `_judge` decides that an entry is lost. Engines just report the term in which an entry may enter the log, and its
-position. A leader that dies or is cut off may have replicated the entry, so another leader may still commit it. A
-forwarded entry may sit in a connection indefinitely, and the leader of that term may still accept it. An applied
-entry of a later term settles both cases: terms in a log never decrease, so everything of the earlier term has been
-applied here by then, either as entries, which answers their proposers, or within a stream, which does not list its
-commands. The start of a later term alone settles nothing.
+Only `_detect_lost` decides that an entry is lost. Engines just report the term in which an entry may enter the log,
+and its position. A leader that dies or is cut off may have replicated the entry, so another leader may still commit
+it. A forwarded entry may sit in a connection indefinitely, and the leader of that term may still accept it. An
+applied entry of a later term settles both cases: terms in a log never decrease, so everything of the earlier term has
+been applied here by then, either as entries, which answers their proposers, or within a stream, which does not list
+its commands. The start of a later term alone settles nothing.
 
 No command has its own task, timer or future. A batch costs one object, an entry costs one task if the engine must
 wait for another node, and one timer serves all deadlines.
@@ -53,7 +53,7 @@ from raftkv_core.errors import (
     node_stopping,
 )
 from raftkv_core.interfaces.consensus import Consensus, Position
-from raftkv_server.fsm.state import Applied
+from raftkv_server.fsm.state import AppliedEntry
 from raftkv_server.node.writes.batches import Batch, FutureSink, Proposal, take_entry
 from raftkv_server.node.writes.costly import CostlyQueue
 
@@ -62,24 +62,24 @@ __all__ = ["Proposer"]
 WINDOW_ENTRIES: Final = 8
 """Limit on entries in flight."""
 
-WORTH_PART: Final = 2
+GROUP_RATIO: Final = 2
 """A further entry is sent once the queue has one command for this many in flight. A lower value makes larger groups,
 a higher one shorter waits."""
 
-WORTH_COMMANDS: Final = 32
-WORTH_BYTES: Final = 64 << 10
+GROUP_COMMANDS: Final = 32
+GROUP_BYTES: Final = 64 << 10
 """Or once the queue holds this much: then the cost of an entry is small compared with that of its commands."""
 
-AGAIN_S: Final = 0.05
+RETRY_INTERVAL_S: Final = 0.05
 """Pause before proposing again after an entry was not applied."""
 
-AGAIN_LEAST_S: Final = 0.25
+RETRY_BUDGET_MIN_S: Final = 0.25
 """Least time left for proposing a command again: an engine that finds no leader in time may not know the outcome."""
 
 ANSWER_S: Final = 0.02
 """How long before the deadline the engine must answer; at the deadline the outcome counts as unknown."""
 
-SWEEP_LEAST_S: Final = 0.01
+SWEEP_INTERVAL_MIN_S: Final = 0.01
 """Precision of deadlines."""
 
 LINGER_S: Final = 5.0
@@ -92,7 +92,7 @@ REST_S_MAX: Final = 1.0
 """After a costly entry that took more than `SLOW_S`, the next waits for a part of that time, so that slower members
 do not fall ever further behind."""
 
-_LOOK: Final = "read the key, or retry with an idempotency key"
+_UNKNOWN_REMEDY: Final = "read the key, or retry with an idempotency key"
 """What to do about an unknown outcome."""
 
 
@@ -129,12 +129,12 @@ class Proposer:
         self._resting: asyncio.TimerHandle | None = None
         """Ends the rest between costly entries."""
         self._proposals: dict[int, Proposal] = {}
-        self._adrift = 0
+        self._in_doubt = 0
         """Number of proposals that do not count towards the window."""
-        self._adrift_commands = 0
-        self._flying_commands = 0
+        self._in_doubt_commands = 0
+        self._in_flight_commands = 0
         """Commands of all proposals. The other waiting commands are in the queue."""
-        self._flying_bytes = 0
+        self._in_flight_bytes = 0
         self._sequence = 0
         self._applied = Position(0, 0)
         self._restored_index = 0
@@ -158,7 +158,7 @@ class Proposer:
         """Total time from the engine to apply over all entries: commit latency plus the time to apply."""
         self._entry_s_max = 0.0
 
-    def figures(self) -> dict[str, int | float]:
+    def metrics(self) -> dict[str, int | float]:
         return {
             **self._counts,
             "waiting": self.waiting_commands,
@@ -212,7 +212,7 @@ class Proposer:
         self.add(batch, always=True)
         return sink.future
 
-    def begin_history(self, command: bytes, history_id: bytes, timeout_s: float) -> asyncio.Future[Outcome]:
+    def begin_epoch(self, command: bytes, history_id: bytes, timeout_s: float) -> asyncio.Future[Outcome]:
         """Propose `genesis` ahead of the queue, which cannot move before it is applied."""
         sink = FutureSink(self._loop)
         batch = Batch(sink, 0, [command], self._now() + timeout_s)
@@ -250,17 +250,17 @@ class Proposer:
         self._pump_scheduled = False
         if self._now() >= self._sweep_at:  # the timer is late, for example because the process was suspended
             self._expire()
-        queued = self.waiting_commands - self._flying_commands
+        queued = self.waiting_commands - self._in_flight_commands
         if self._history_id and (
-            WORTH_PART * queued >= self._flying_commands - self._adrift_commands
-            or queued >= WORTH_COMMANDS
-            or self._waiting_bytes - self._flying_bytes >= WORTH_BYTES
+            GROUP_RATIO * queued >= self._in_flight_commands - self._in_doubt_commands
+            or queued >= GROUP_COMMANDS
+            or self._waiting_bytes - self._in_flight_bytes >= GROUP_BYTES
         ):  # otherwise the queue grows until an entry in flight ends
-            while self._queue and len(self._proposals) - self._adrift < self._window:
+            while self._queue and len(self._proposals) - self._in_doubt < self._window:
                 self._launch(self._history_id, take_entry(self._queue, self._header_bytes))
         if self._costly.lines and self._history_id and self._resting is None:
-            flying = [batch for proposal in self._proposals.values() for batch in proposal.batches]
-            taken = self._costly.take(sum(batch.cost for batch in flying))
+            in_flight = [batch for proposal in self._proposals.values() for batch in proposal.batches]
+            taken = self._costly.take(sum(batch.cost for batch in in_flight))
             while taken:  # their cost limits them; a full window would keep them waiting for ever
                 self._launch(self._history_id, take_entry(taken, self._header_bytes))
 
@@ -280,8 +280,8 @@ class Proposer:
         name = ProposalId(self._node_id, self._incarnation, proposal.sequence)
         data = encode_entry(history_id, name, proposal.commands)
         self._proposals[proposal.sequence] = proposal
-        self._flying_commands += len(proposal.commands)
-        self._flying_bytes += proposal.bytes
+        self._in_flight_commands += len(proposal.commands)
+        self._in_flight_bytes += proposal.bytes
         try:
             proposal.position = self.engine.place(data)
         except Exception as error:  # noqa: BLE001 - report an engine's bug
@@ -299,23 +299,23 @@ class Proposer:
         except NotApplied as error:
             self._lose(proposal, error)
         except OutcomeUnknown:
-            self._set_adrift(proposal)  # apply may still give the outcome; otherwise the deadline ends the wait
+            self._set_in_doubt(proposal)  # apply may still give the outcome; otherwise the deadline ends the wait
         except Exception as error:  # noqa: BLE001 - report an engine's bug
             self._blame(proposal, "submit", error)
         else:
             if position is not None and proposal.sequence in self._proposals:
                 proposal.position = position
                 if not position.index:
-                    self._set_adrift(proposal)
-                self._judge()
+                    self._set_in_doubt(proposal)
+                self._detect_lost()
 
     def _blame(self, proposal: Proposal, call: str, error: Exception) -> None:
-        self._set_adrift(proposal)
+        self._set_in_doubt(proposal)
         self._on_bug(f"the consensus engine failed in {call}: {error!r}")
 
     # ---------------------------------------------------------------- ends
 
-    def applied(self, results: Iterable[Applied], position: Position) -> None:
+    def applied(self, results: Iterable[AppliedEntry], position: Position) -> None:
         """Answer the proposers of applied entries. The state machine is now at `position`."""
         self._applied = max(self._applied, position)
         if not self._proposals:
@@ -337,15 +337,15 @@ class Proposer:
                     self._rest(seconds)
                 proposal.resolve(result.outcomes)
         if self._proposals:
-            self._judge()
+            self._detect_lost()
 
     def restored(self, position: Position) -> None:
         """Note that a stream was installed. The outcome of entries at or below its position cannot be known here."""
         self._restored_index = position.index
         self._applied = position
-        self._judge()
+        self._detect_lost()
 
-    def _judge(self) -> None:
+    def _detect_lost(self) -> None:
         """End proposals that were not applied although the log has passed their position or term; see the module
         docstring."""
         applied = self._applied
@@ -356,7 +356,7 @@ class Proposer:
         ]
         for proposal, at in reversed(passed):  # reversed, because each goes to the head of the queue
             if at.index <= self._restored_index and proposal.restored_index < self._restored_index:
-                why = f"the node installed a snapshot that may or may not contain this command; {_LOOK}"
+                why = f"the node installed a snapshot that may or may not contain this command; {_UNKNOWN_REMEDY}"
                 self._fail(proposal, OutcomeUnknown(why))
             else:
                 self._lose(proposal, NotApplied("another leader's entry replaced this command in the log; retry"))
@@ -365,7 +365,7 @@ class Proposer:
         """Remove all proposals from the window: entries of an earlier term may never be applied. They keep
         waiting."""
         for proposal in self._proposals.values():
-            self._set_adrift(proposal)
+            self._set_in_doubt(proposal)
 
     async def drain(self, timeout_s: float) -> None:
         """Refuse new commands. Return when no command is waiting any more, or after `timeout_s`."""
@@ -383,7 +383,7 @@ class Proposer:
         queued, self._queue = self._queue, deque()
         self._refuse_queued([*queued, *self._costly.take_expired(inf)], node_stopping())
         for proposal in list(self._proposals.values()):
-            self._fail(proposal, OutcomeUnknown(f"the node stopped before the outcome was known; {_LOOK}"))
+            self._fail(proposal, OutcomeUnknown(f"the node stopped before the outcome was known; {_UNKNOWN_REMEDY}"))
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -400,8 +400,8 @@ class Proposer:
             and error.retryable
             and error.code not in (Overloaded.code, NoSpace.code)
         ):
-            self._pump_after = self._loop.time() + AGAIN_S
-            batches = proposal.take_back(self._now() + AGAIN_S + AGAIN_LEAST_S)
+            self._pump_after = self._loop.time() + RETRY_INTERVAL_S
+            batches = proposal.take_back(self._now() + RETRY_INTERVAL_S + RETRY_BUDGET_MIN_S)
         self._fail(proposal, error)
         for batch in batches:
             self.waiting_commands += len(batch.commands)
@@ -420,23 +420,23 @@ class Proposer:
     def _take_out(self, proposal: Proposal) -> None:
         del self._proposals[proposal.sequence]
         commands, size = len(proposal.commands), proposal.bytes
-        if proposal.adrift:
-            self._adrift -= 1
-            self._adrift_commands -= commands
-        self._flying_commands -= commands
-        self._flying_bytes -= size
+        if proposal.in_doubt:
+            self._in_doubt -= 1
+            self._in_doubt_commands -= commands
+        self._in_flight_commands -= commands
+        self._in_flight_bytes -= size
         self.waiting_commands -= commands
         self._waiting_bytes -= size
         if self._queue or self._costly.lines:
             self._wake()
         elif self._drained is not None:
-            self._see_drained()
+            self._check_drained()
 
-    def _set_adrift(self, proposal: Proposal) -> None:
-        if not proposal.adrift:
-            proposal.adrift = True
-            self._adrift += 1
-            self._adrift_commands += len(proposal.commands)
+    def _set_in_doubt(self, proposal: Proposal) -> None:
+        if not proposal.in_doubt:
+            proposal.in_doubt = True
+            self._in_doubt += 1
+            self._in_doubt_commands += len(proposal.commands)
             if self._queue:
                 self._wake()
 
@@ -445,9 +445,9 @@ class Proposer:
             self.waiting_commands -= len(batch.commands)
             self._waiting_bytes -= batch.bytes
             self._refuse(batch, error)
-        self._see_drained()
+        self._check_drained()
 
-    def _see_drained(self) -> None:
+    def _check_drained(self) -> None:
         if self._drained is not None and not self.waiting_commands and not self._drained.done():
             self._drained.set_result(None)
 
@@ -462,7 +462,7 @@ class Proposer:
             if self._sweep is not None:
                 self._sweep.cancel()
             now = self._now()
-            self._sweep_at = max(deadline, now + SWEEP_LEAST_S)
+            self._sweep_at = max(deadline, now + SWEEP_INTERVAL_MIN_S)
             self._sweep = self._loop.call_later(self._sweep_at - now, self._expire)
 
     def _expire(self) -> None:
@@ -480,7 +480,7 @@ class Proposer:
             self._wake()  # another line may have the turn now
         deadlines = [batch.deadline for batch in (*self._queue, *self._costly)]
         for proposal in list(self._proposals.values()):
-            unknown = OutcomeUnknown(f"the deadline passed before the outcome was known; {_LOOK}")
+            unknown = OutcomeUnknown(f"the deadline passed before the outcome was known; {_UNKNOWN_REMEDY}")
             self._count(unknown, proposal.fail(unknown, now))
             ends = [batch.deadline for batch in proposal.batches if not batch.ended]
             ends += [end for batch in proposal.batches if batch.cost and (end := batch.deadline + LINGER_S) > now]

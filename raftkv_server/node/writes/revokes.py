@@ -17,12 +17,12 @@ from raftkv_core.errors import RequestError
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.writes.batches import Batch
-from raftkv_server.node.writes.proposer import AGAIN_S, Proposer
+from raftkv_server.node.writes.proposer import RETRY_INTERVAL_S, Proposer
 
-__all__ = ["Revokes"]
+__all__ = ["RevokeGate"]
 
 
-class Revokes:
+class RevokeGate:
     def __init__(
         self,
         machine: StateMachine,
@@ -39,15 +39,17 @@ class Revokes:
         self._barrier = barrier
         self._can_raise_format = can_raise_format
         self._now = now
-        self._looking = asyncio.Lock()
+        self._checking = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def add(self, batch: Batch, lease: int, author: bytes) -> None:
+    def add(self, batch: Batch, lease: int, principal_id: bytes) -> None:
         """Pass a batch of one revoke to the proposer, at once or after looking at its lease."""
         if not self._can_raise_format():
             self._proposer.add(batch)
             return
-        task = asyncio.get_running_loop().create_task(self._look(lease, author, batch.deadline))
+        task = asyncio.get_running_loop().create_task(
+            self._raise_format_if_needed(lease, principal_id, batch.deadline)
+        )
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         task.add_done_callback(lambda _task: self._proposer.add(batch))  # it refuses a late batch, or at a stop
@@ -59,20 +61,20 @@ class Revokes:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._barrier.close()
 
-    async def _look(self, lease: int, author: bytes, deadline: float) -> None:
+    async def _raise_format_if_needed(self, lease: int, principal_id: bytes, deadline: float) -> None:
         """Raise the format if the revoke needs it."""
         machine = self._machine
 
         def needs_format() -> bool:
             return self._can_raise_format() and machine.leases.needs_format_5(
-                lease, machine.names.authors.get(author)
+                lease, machine.users.principals.get(principal_id)
             )
 
         if not await self._catch_up(deadline):
             return
         if machine.leases.weight(lease) < COMMAND_WEIGHT_MAX and not needs_format():
             return
-        async with self._looking:
+        async with self._checking:
             await asyncio.sleep(0)  # a look at a large lease takes milliseconds, and many revokes share a barrier
             if needs_format():
                 with suppress(RequestError):  # if the cause lasts, the proposer reports it for the revoke
@@ -85,5 +87,5 @@ class Revokes:
             with suppress(RequestError, asyncio.TimeoutError):
                 await asyncio.wait_for(self._barrier.reach("linearizable", timeout_s), timeout_s)
                 return True
-            await asyncio.sleep(min(AGAIN_S, deadline - self._now()))
+            await asyncio.sleep(min(RETRY_INTERVAL_S, deadline - self._now()))
         return False

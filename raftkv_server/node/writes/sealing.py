@@ -31,7 +31,7 @@ __all__ = ["Sealed", "Sealing", "members_and_seal", "seal"]
 CONNECT_WITHIN_S: Final = 5.0
 ASK_S: Final = 10.0
 SEAL_S: Final = 30.0
-AGAIN_S: Final = 0.1
+RETRY_INTERVAL_S: Final = 0.1
 """Delay before retrying a seal that was not applied."""
 
 
@@ -81,9 +81,9 @@ class Sealing:
             try:
                 outcome = await self._propose(commands.seal(self._draw_id()), deadline - loop.time())
             except NotApplied as error:
-                if not error.retryable or loop.time() + AGAIN_S >= deadline:
+                if not error.retryable or loop.time() + RETRY_INTERVAL_S >= deadline:
                     raise
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_INTERVAL_S)
                 continue
             if outcome.status != Status.SEALED:  # otherwise another caller sealed it first
                 raise_for_status(outcome)

@@ -12,7 +12,7 @@ import xxhash
 from raftkv_core.commands import Outcome, Status
 from raftkv_core.errors import Compacted, InvalidRequest
 from raftkv_core.interfaces.storage import TABLES, ReadTransaction
-from raftkv_server.fsm.snapshots.snapshot import StreamSource
+from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.meta import STATE_KEY, encode_settings, read_meta
@@ -29,7 +29,7 @@ class Pending(ReadTransaction):
         self._machine = machine
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        self._machine.remembered.write_turns()  # as every reader of these rows and their counters must
+        self._machine.idempotency.write_sequences()  # as every reader of these rows and their counters must
         if (table, key) == ("meta", STATE_KEY):
             return self._machine.state.encode()
         return self._machine._buffer.get(table, key)
@@ -43,7 +43,7 @@ class Pending(ReadTransaction):
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[tuple[bytes, bytes]]:
-        self._machine.remembered.write_turns()
+        self._machine.idempotency.write_sequences()
         rows = dict(self._machine._buffer.scan(table, start, end))
         assert list(rows) == sorted(rows)
         if table == "meta":
@@ -134,7 +134,7 @@ def check_numbers(txn: ReadTransaction, model: Model) -> None:
     assert state.aux_rows == len(aux)
     assert state.aux_bytes == sum(7 + len(key) + len(row) for key, row in aux)
     assert (meta.digest, meta.digest_local) == digests_from_rows(txn)
-    source = StreamSource(txn)
+    source = SnapshotSource(txn)
     assert source.length_bytes == sum(map(len, source.chunks()))
 
 

@@ -22,8 +22,8 @@ from raftkv_server.fsm import leases as leases_module
 from raftkv_server.fsm import state as state_module
 from raftkv_server.fsm.keys import bulk_put as together_module
 from raftkv_server.fsm.keys import wide as wide_module
-from raftkv_server.fsm.snapshots.snapshot import StreamSource, install
-from raftkv_server.fsm.state import Applied, StateMachine
+from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
+from raftkv_server.fsm.state import AppliedEntry, StateMachine
 from raftkv_server.fsm.storage import buffer as buffer_module
 from raftkv_server.fsm.storage.buffer import Layer
 
@@ -90,9 +90,9 @@ def small_bounds(*, keys: int = 6, size: int = 700, tick_removes: int = 2, trim_
         mock.patch.object(leases_module, "_PAGE_KEYS", 2),
         mock.patch.object(wide_module, "STEP_ROWS", 2),
         mock.patch.object(arguments, "BULK_OPERATIONS_MIN", 1),
-        mock.patch.object(remembered_module, "FORGOTTEN_MOST", tick_removes),
-        mock.patch.object(state_module, "TRIM_ROWS_LEAST", trim_rows),
-        mock.patch.object(buffer_module, "GAP_ROWS_LEAST", 1),
+        mock.patch.object(remembered_module, "EXPIRED_KEYS_MAX", tick_removes),
+        mock.patch.object(state_module, "TRIM_ROWS_MIN", trim_rows),
+        mock.patch.object(buffer_module, "GAP_ROWS_MIN", 1),
     ):
         yield
 
@@ -132,7 +132,7 @@ class Node:
         data = entries.encode_entry(history, ProposalId("node", 1, self.next_index), batch)
         return Entry(self.next_index, term, EntryKind.COMMAND, data)
 
-    def apply(self, entry: Entry) -> Applied:
+    def apply(self, entry: Entry) -> AppliedEntry:
         """Apply the next entry and record it in the log. A commit that has begun goes on in each pause."""
         machine = self.machine
         (applied,) = machine.apply(machine.applied.index, [entry], may_pause=True) or [None]
@@ -184,7 +184,7 @@ class Node:
 
     # ---------------------------------------------------------------- crashes and streams
 
-    def restart(self, replay_from: int = 0) -> list[Applied]:
+    def restart(self, replay_from: int = 0) -> list[AppliedEntry]:
         """Drop uncommitted writes, and replay the log from an earlier index."""
         self.layer = None
         self.machine.close()
@@ -196,7 +196,7 @@ class Node:
     def stream(self) -> bytes:
         self.commit()
         with self.storage.read() as txn:
-            source = StreamSource(txn)
+            source = SnapshotSource(txn)
             data = b"".join(source.chunks())
         assert len(data) == source.length_bytes
         return data

@@ -549,7 +549,7 @@ class Model:
             expiry = known.expiry if lasts else expiry + self.settings["dedupe_ttl_ms"]
         self.dedupe[key] = Remembered(data, expiry, self.revision, payload, turn)
 
-    def begin_new_history(self) -> None:
+    def begin_new_epoch(self) -> None:
         """Change the data as a restore does before the next genesis."""
         self.history_id = self.cluster_id = self.next_history_id = b""
         self.members = {}

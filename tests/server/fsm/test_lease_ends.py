@@ -93,9 +93,9 @@ def test_a_name_cannot_revoke_a_key_outside_its_rules(begun: Node) -> None:
     begun.do(c.name_add("red", write=["red/*"]))
     for lease in (6, 7, 8):
         begun.do(red + c.lease_grant(lease, 9_000), red + c.put(b"red/%d" % lease, b"", lease=lease))
-        assert not machine.leases.needs_format_5(lease, machine.names.authors[RED])
+        assert not machine.leases.needs_format_5(lease, machine.users.principals[RED])
         begun.do(c.put(b"secret/%d" % lease, b"", lease=lease))
-    assert machine.leases.needs_format_5(7, machine.names.authors[RED])
+    assert machine.leases.needs_format_5(7, machine.users.principals[RED])
     assert not machine.leases.needs_format_5(7)
     released, _, refused, renewed = begun.do(
         red + c.lease_revoke(6), c.format_5(), red + c.lease_revoke(7), red + c.lease_keepalive([7])

@@ -11,7 +11,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Status
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Position
-from raftkv_server.fsm.snapshots.epochs import begin_new_history, continue_after_seal
+from raftkv_server.fsm.snapshots.epochs import begin_new_epoch, continue_after_seal
 from raftkv_server.fsm.storage.meta import SEAL_KEY, encode_seal, read_meta
 from tests.server.fsm.checks import Pending, check_numbers, check_reads, dump, logical, same_outcome
 from tests.server.fsm.harness import HISTORY, Node, Storages, genesis, position, small_bounds
@@ -127,7 +127,7 @@ def test_a_restored_store_is_not_sealed(begun: Node) -> None:
     begun.do(commands.seal(NEXT_HISTORY))
     begun.commit()
     with begun.storage.write() as txn:
-        begin_new_history(txn)
+        begin_new_epoch(txn)
         assert SEAL_KEY not in dict(txn.scan("meta"))
         txn.commit()
     begun.log.clear()

@@ -9,8 +9,8 @@ from raftkv_core.commands import Op, Status
 from raftkv_core.commands.principal import PRINCIPAL_HEAD, encode_principal, principal_head
 from raftkv_core.errors import StreamInvalid
 from raftkv_server.fsm import users as names
-from raftkv_server.fsm.storage.meta import NAMES_KEY
-from raftkv_server.fsm.storage.recount import miscounts
+from raftkv_server.fsm.storage.meta import USERS_KEY
+from raftkv_server.fsm.storage.recount import find_miscounts
 from tests.server.fsm.harness import Node
 
 RED, BLUE, GONE = (principal_head(encode_principal(*each)) for each in (("red", 1), ("blue", 2), ("red", 9)))
@@ -38,8 +38,8 @@ def test_shortcuts_and_restarts_change_nothing(storages, sent):
             node.begin(settings)
             node.do(*TEAMS)
         outcomes = quick.do(*sent)
-        patch.setattr("raftkv_server.fsm.apply.put_run", lambda *_: [])
-        patch.setattr("raftkv_server.fsm.apply.put_together", lambda *_: False)
+        patch.setattr("raftkv_server.fsm.apply.apply_put_run", lambda *_: [])
+        patch.setattr("raftkv_server.fsm.apply.bulk_put", lambda *_: False)
         for command, outcome in zip(sent, outcomes, strict=True):
             assert slow.do(command) == [outcome]
             slow.commit()
@@ -51,7 +51,7 @@ def test_a_store_keeps_its_format_until_a_name_is_made(begun):
     """A refused change or command does not raise it."""
     refused = begun.do(c.name_remove("red"), RED + c.put(b"a", b""))
     assert [outcome.status for outcome in refused] == [Status.NO_SUCH_NAME, Status.RIGHTS_CHANGED]
-    assert (begun.machine.state.form, begun.machine.names.row) == (2, b"")
+    assert (begun.machine.state.form, begun.machine.users.row) == (2, b"")
     begun.do(*TEAMS)
     assert begun.machine.state.form == 4
 
@@ -65,14 +65,14 @@ def test_names_travel_in_streams_and_count_in_the_digest(begun, storages):
     begun.do(long + c.lease_grant(7, 9_000, idempotency_key=b"k" * 128))
     with Node(storages) as other:
         other.install(begun.stream())
-        assert other.machine.names.row == begun.machine.names.row
+        assert other.machine.users.row == begun.machine.users.row
         sent = (long + c.lease_grant(7, 9_000, idempotency_key=b"k" * 128), RED + c.lease_revoke(7))
         assert [(each.status, each.replayed) for each in other.do(*sent)] == [(0, True), (Status.FORBIDDEN, False)]
         other.commit()
         with other.storage.read() as txn:
-            assert list(miscounts(txn)) == []
+            assert list(find_miscounts(txn)) == []
     with begun.storage.write() as txn:
-        txn.put("meta", NAMES_KEY, begun.machine.names.row.replace(b"red", b"rex"))
+        txn.put("meta", USERS_KEY, begun.machine.users.row.replace(b"red", b"rex"))
         txn.commit()
     with Node(storages) as other, pytest.raises(StreamInvalid):
         other.install(begun.stream())
@@ -82,7 +82,7 @@ def test_a_full_list_of_names_can_still_shrink(begun, monkeypatch):
     """At the size limit, additions are refused and removals succeed. The rules of one name are limited too."""
     begun.do(*TEAMS)
     assert begun.do(c.name_add("red", read=[f"{n}" for n in range(256)]))[0].status == Status.TOO_LARGE
-    monkeypatch.setattr(names, "NAMES_BYTES_MAX", 10)
+    monkeypatch.setattr(names, "USERS_BYTES_MAX", 10)
     statuses = [each.status for each in begun.do(c.name_add("green"), c.name_remove("red", write=["*"]))]
     assert statuses == [Status.TOO_LARGE, Status.OK]
 

@@ -67,7 +67,7 @@ class Member:
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(join, "AGAIN_S", 0.001)
+    monkeypatch.setattr(join, "RETRY_INTERVAL_S", 0.001)
 
 
 def joining(config: Config, address: str) -> Config:
@@ -110,7 +110,7 @@ def test_a_node_that_was_fed_and_does_not_count_asks_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A node that restarts with its copy of the store still joins. Once it has joined, it never asks again."""
-    monkeypatch.setattr(runtime, "PATIENCE_S", 0.0)  # there is no leader to wait for
+    monkeypatch.setattr(runtime, "LEADER_WAIT_S", 0.0)  # there is no leader to wait for
     monkeypatch.setattr(runtime, "STEP_S", 0.1)
 
     @asynccontextmanager
@@ -241,7 +241,7 @@ def test_a_node_whose_admission_was_lost_asks_again(
     from raftkv_consensus_pysyncobj.membership import encode_members
     from raftkv_consensus_pysyncobj.messages import Append
 
-    monkeypatch.setattr(runtime, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(runtime, "LEADER_WAIT_S", 0.0)
     monkeypatch.setattr(runtime, "STEP_S", 0.1)
 
     async def work() -> None:

@@ -73,8 +73,8 @@ def test_a_stream_may_arrive_in_a_pause(
         chunks = await source.stream()
         source.apply(*entries)
         has_arrived = asyncio.Event()
-        check = bench.machine._check_stream
-        monkeypatch.setattr(bench.machine, "_check_stream", lambda meta: check(meta) or has_arrived.set())
+        check = bench.machine._check_snapshot
+        monkeypatch.setattr(bench.machine, "_check_snapshot", lambda meta: check(meta) or has_arrived.set())
         with monkeypatch.context() as slow:
             slow.setattr(bench.state, "resume", lambda: None)
             bench.apply(*entries[:4])

@@ -22,9 +22,9 @@ from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.node.environment import one_thread
 from raftkv_server.node.faults import Blame
 from raftkv_server.node.machine import NodeMachine
-from raftkv_server.node.reads.watched import Watched
+from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.committer import Committer
-from raftkv_server.node.storage.snapshot_sender import OutgoingStream
+from raftkv_server.node.storage.snapshot_sender import SnapshotSender
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.process.observability import get_logger
 
@@ -68,10 +68,10 @@ class Bench:
             self.storage,
             self.committer,
             self.proposer,
-            Watched(0, lambda: self.state.revision, self.committer.show_soon),
-            begin_stream=lambda read: OutgoingStream.begin(read, directory, 60.0),
+            WatchRegistry(0, lambda: self.state.revision, self.committer.commit_soon),
+            begin_snapshot=lambda read: SnapshotSender.begin(read, directory, 60.0),
             thread=one_thread,
-            on_history=lambda cluster, history: self.histories.append((cluster, history)),
+            on_epoch=lambda cluster, history: self.histories.append((cluster, history)),
             on_role=lambda role, term, leader: self.roles.append((role, term, leader)),
             fatal=self.fatal,
             blame=BLAME,
@@ -155,7 +155,7 @@ def test_without_a_history_in_the_log_nothing_is_committed(run: Run, tmp_path: P
         def fail(_cluster: bytes, _history: bytes) -> None:
             raise DataDirectoryError("the log's history cannot be written")
 
-        bench.machine._on_history = fail
+        bench.machine._on_epoch = fail
         shown = bench.committer.visible(2)
         bench.apply(tape.genesis(), tape.put())
         assert bench.faults == ["the log's history cannot be written"]
@@ -215,13 +215,13 @@ def test_the_node_looks_up_when_something_may_concern_it(run: Run, tmp_path: Pat
         calls: list[int] = []
         bench.machine.on_applied.append(lambda: calls.append(bench.state.applied.index))
         bench.apply(tape.genesis())
-        bench.committer.look_at_bytes = 1 << 30
+        bench.committer.check_at_bytes = 1 << 30
         bench.apply(tape.put())
         bench.apply(tape.entry(commands.put(b"a", b"1"), commands.tick(1, 1_000)))
         bench.apply(tape.put())
-        bench.committer.look_at_bytes = bench.committer.logged_bytes + 1
+        bench.committer.check_at_bytes = bench.committer.logged_bytes + 1
         bench.apply(tape.put())
-        bench.committer.look_at_bytes = 1 << 30
+        bench.committer.check_at_bytes = 1 << 30
         for _ in range(1_030 - bench.state.applied.index):
             bench.apply(tape.put())
         assert calls == [1, 3, 5, 1_024]

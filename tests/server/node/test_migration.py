@@ -20,7 +20,7 @@ from raftkv_core.registry import Registry
 from raftkv_server.cli.offline import migration
 from raftkv_server.cli.offline.migration import SealedNode, migrate
 from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED
-from raftkv_server.fsm.storage.recount import miscounts
+from raftkv_server.fsm.storage.recount import find_miscounts
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process import datadir
 from raftkv_server.process.datadir import DataDirectory, Layout, read_identity
@@ -131,7 +131,7 @@ def test_the_data_goes_on(config: Config, engine: str, to: str, storage: str) ->
 
 CRASHES = {
     "before": (DataDirectory, "begin_migration"),
-    "store": (migration, "_go_on"),
+    "store": (migration, "_continue_epoch"),
     "in the store": (migration, "continue_after_seal"),
     "folders": (DataDirectory, "clear_engine"),
     "in the folders": (DataDirectory, "clear_engine"),
@@ -248,7 +248,7 @@ def test_a_store_that_contradicts_itself_is_not_migrated(config: Config, storage
     with opened.write() as txn:
         row = txn.get("kv", b"kkey3")
         txn.put("kv", b"kkey3", row[:-1] + b"?")
-        assert list(miscounts(txn)) != []
+        assert list(find_miscounts(txn)) != []
         txn.commit()
     opened.close()
     with pytest.raises(DataDirectoryError, match=r"contradicts itself .*kv_digest"):

@@ -253,7 +253,7 @@ def test_ticks_expire_idempotency_keys(run: Run, start_node: Any, monkeypatch: A
     """The leader moves the clock while any key is remembered, for the time to live plus one interval."""
 
     async def work() -> None:
-        monkeypatch.setattr(runtime_module, "POLL_S", 0.005)
+        monkeypatch.setattr(runtime_module, "POLL_INTERVAL_S", 0.005)
         settings = {"tick_ms": 100, "dedupe_ttl_ms": 1_000}
         async with start_node(cluster=ClusterSettings(settings=settings)) as node:
             machine = node.parts.machine
@@ -502,7 +502,7 @@ def test_the_log_is_trimmed_behind_the_stream_file(run: Run, start_node: Any, mo
         monkeypatch.setattr("raftkv_server.node.storage.snapshot_file.EVERY_LOG_BYTES", 1 << 20)
         trimmed: list[int] = []
         async with start_node() as node:
-            assert node.parts.around.config.log.keep_entries == 10_000, "which is for followers, and solo has none"
+            assert node.parts.env.config.log.keep_entries == 10_000, "which is for followers, and solo has none"
             monkeypatch.setattr(node.parts.engine, "trim", trimmed.append)
             for number in range(8):
                 await put(node, b"k%d" % number)
@@ -528,7 +528,7 @@ def test_the_tail_for_slow_followers_is_bounded_in_bytes(run: Run, start_node: A
         async with start_node() as node:
             parts = node.parts
             monkeypatch.setattr(parts, "_replicated", True)
-            parts.around.config.log.keep_bytes = 17 << 20
+            parts.env.config.log.keep_bytes = 17 << 20
             really_trim = parts.engine.trim
 
             def trim(index: int) -> None:

@@ -126,10 +126,10 @@ def test_commands_of_one_tick_travel_and_commit_together(run: Run, connected: An
 
     async def work() -> None:
         async with connected() as (node, store):
-            entries = node.parts.proposer.figures()["entries"]
+            entries = node.parts.proposer.metrics()["entries"]
             outcomes = await asyncio.gather(*(store.propose(commands.put(b"%d" % n, b"v")) for n in range(200)))
             assert [outcome.revision for outcome in outcomes] == list(range(1, 201))
-            assert node.parts.proposer.figures()["entries"] <= entries + 2, "a report may come between"
+            assert node.parts.proposer.metrics()["entries"] <= entries + 2, "a report may come between"
 
     run(work())
 
@@ -233,7 +233,7 @@ def test_a_socket_that_is_removed_is_made_anew(
     """A cleaner of temporary files does not cut later workers off from the node."""
 
     async def work() -> None:
-        monkeypatch.setattr(server_module, "LOOK_S", 0.01)
+        monkeypatch.setattr(server_module, "POLL_INTERVAL_S", 0.01)
         async with start_node():
             path = layout.node_socket()
             path.unlink()
@@ -592,7 +592,7 @@ def test_a_backup_is_a_whole_stream(run: Run, connected: Any) -> None:
             data = b"".join([chunk async for chunk in stream.chunks()])
             await stream.close()
             await writing
-            assert len(data) == stream.length_bytes > 2 * server_module.STREAM_WINDOW_BYTES
+            assert len(data) == stream.length_bytes > 2 * server_module.SNAPSHOT_WINDOW_BYTES
             assert read_header(data).position == stream.label
             assert node.parts.storage.figures()["snapshots_open"] == 1, "only apply's own"
 
@@ -613,11 +613,11 @@ def test_a_receiver_that_does_not_read_holds_the_stream_back(run: Run, connected
             def received() -> int:
                 return sum(len(chunk.data) for chunk in stream._queue._queue)
 
-            await eventually(lambda: received() >= server_module.STREAM_WINDOW_BYTES)
+            await eventually(lambda: received() >= server_module.SNAPSHOT_WINDOW_BYTES)
             for _ in range(10):  # had the node gone on, some of it would come before these answers
                 await store.propose(commands.put(b"others", b"go on"))
                 await store.status()
-            assert received() <= server_module.STREAM_WINDOW_BYTES + (1 << 20) < stream.length_bytes
+            assert received() <= server_module.SNAPSHOT_WINDOW_BYTES + (1 << 20) < stream.length_bytes
             await stream.close()
             await eventually(lambda: node.parts.storage.figures()["snapshots_open"] == 1)
 
@@ -650,7 +650,7 @@ def test_a_worker_that_does_not_listen_gets_the_newest_news_later(run: Run, conn
     async def work() -> None:
         async with connected() as (node, store):
             wait = asyncio.ensure_future(store._client.news.reached(20))
-            await eventually(lambda: node.parts.news.watched)
+            await eventually(lambda: node.parts.notifier.watched)
             [connection] = node.parts.server.connections
             connection.pause_writing()
             sent: list[Any] = []

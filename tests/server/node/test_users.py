@@ -15,7 +15,7 @@ from raftkv_server.auth import Access, Administration, Forbidden, Unauthorized
 from raftkv_server.frontend import worker
 from raftkv_server.node import users as names_module
 from raftkv_server.node.storage.backup import backup, restore
-from raftkv_server.node.users import FORGET_S, RECONNECT_S, NamesWatch
+from raftkv_server.node.users import FORGET_S, RECONNECT_S, UserPublisher
 from tests.integration.recovering import make_config, running
 
 
@@ -42,7 +42,7 @@ def watch_of(machine, tape, **options):
         return done
 
     usual = {"members": lambda: ["a", "b"], "confirmed_at": loop.time, "cut_off_s": 30.0}
-    watch = NamesWatch(machine, apply, node_id="a", now=loop.time, **{**usual, **options})
+    watch = UserPublisher(machine, apply, node_id="a", now=loop.time, **{**usual, **options})
     return watch, apply
 
 
@@ -58,11 +58,11 @@ def test_a_change_is_confirmed_when_all_workers_of_all_members_have_it(virtual, 
         asking = asyncio.ensure_future(watch.names(1, follower=1))
         apply(commands.names_seen("b", 1))
         assert await watch.unconfirmed(1, timeout_s=FORGET_S / 2) == ["a"]
-        assert "a" not in machine.names_seen
+        assert "a" not in machine.users_seen
         await asking
         asking = asyncio.ensure_future(watch.names(1, follower=2))
         assert await watch.unconfirmed(1, timeout_s=0.5) == []
-        assert machine.names_seen == {"a": 1, "b": 1}
+        assert machine.users_seen == {"a": 1, "b": 1}
         asking.cancel()
         await asyncio.wait([asking])
         apply(commands.name_remove("red"))

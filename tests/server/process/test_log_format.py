@@ -9,13 +9,13 @@ import re
 from pathlib import Path
 
 from raftkv_core.config import LoggingSettings
-from raftkv_server.process.log_format import Lines
+from raftkv_server.process.log_format import LineLogger
 
 
 def test_console_lines_are_for_people() -> None:
     """A line has time, level, event and fields. Ambiguous values are quoted, and debug lines are left out."""
     to = io.StringIO()
-    say = Lines(LoggingSettings(), to, node="node1")
+    say = LineLogger(LoggingSettings(), to, node="node1")
     say("debug", "not shown")
     say("warning", "node ended", ended="exit status 1", delay_s=0.1)
     when = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z"
@@ -26,7 +26,7 @@ def test_console_lines_are_for_people() -> None:
 def test_json_lines_are_for_programs() -> None:
     """Each line is one JSON object, whatever the values are."""
     to = io.StringIO()
-    Lines(LoggingSettings(format="json"), to, node="node1")("info", "ready", pid=7, path=Path("/x"))
+    LineLogger(LoggingSettings(format="json"), to, node="node1")("info", "ready", pid=7, path=Path("/x"))
     line = json.loads(to.getvalue())
     del line["timestamp"]
     assert line == {"level": "info", "event": "ready", "node": "node1", "pid": 7, "path": "/x"}
@@ -39,4 +39,4 @@ def test_a_log_that_cannot_be_written_is_no_fault() -> None:
         def flush(self) -> None:
             raise OSError(errno.ENOSPC, "No space left on device")
 
-    Lines(LoggingSettings(), Full())("error", "node ended")
+    LineLogger(LoggingSettings(), Full())("error", "node ended")

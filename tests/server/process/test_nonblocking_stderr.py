@@ -19,9 +19,9 @@ import os, sys
 from functools import partial
 from raftkv_core.config import LoggingSettings
 from raftkv_server.process.log_format import Lines
-from raftkv_server.process.nonblocking_stderr import keep_writing
+from raftkv_server.process.nonblocking_stderr import make_nonblocking
 say = Lines(LoggingSettings())
-keep_writing(partial(say, "warning"))
+make_nonblocking(partial(say, "warning"))
 """
 
 

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from raftkv_server.process.launch import Launch
-from raftkv_server.process.supervisor import Patience, State, Supervised
+from raftkv_server.process.supervisor import NodeSupervisor, Phase, Timeouts
 
 FAKE = """
 import os, signal, sys, time
@@ -66,7 +66,7 @@ class Fakes:
         self.until = until
         self.said: list[str] = []
         self.time = 0.0
-        self.made: list[Supervised] = []
+        self.made: list[NodeSupervisor] = []
 
     def launch(self, node: str = "good", *transports: str) -> Launch:
         """Transports may take 60 seconds to end."""
@@ -79,14 +79,14 @@ class Fakes:
         )
 
     def start(
-        self, node: str = "good", *transports: str, restart: bool = True, patience: Patience | None = None
-    ) -> Supervised:
+        self, node: str = "good", *transports: str, restart: bool = True, timeouts: Timeouts | None = None
+    ) -> NodeSupervisor:
         """A supervised node whose clock stands still unless `time` is moved."""
-        supervised = Supervised(
+        supervised = NodeSupervisor(
             self.launch(node, *transports),
             self.say,
             restart=restart,
-            patience=patience or Patience(),
+            timeouts=timeouts or Timeouts(),
             clock=lambda: self.time,
         )
         self.made.append(supervised)
@@ -96,7 +96,7 @@ class Fakes:
     def say(self, level: str, event: str, **fields: object) -> None:
         self.said.append(f"{level} {event} " + " ".join(f"{name}={value}" for name, value in fields.items()))
 
-    def behave(self, supervised: Supervised, node: str) -> None:
+    def behave(self, supervised: NodeSupervisor, node: str) -> None:
         """Set the node's behaviour from its next start on."""
         supervised.launch = self.launch(node)
 
@@ -108,14 +108,14 @@ class Fakes:
     def pids(self, name: str) -> list[int]:
         return [int(p) for p in re.findall(rf"^{name} start (\d+)$", self.notes_file.read_text(), re.MULTILINE)]
 
-    def reach(self, supervised: Supervised, state: State) -> None:
+    def reach(self, supervised: NodeSupervisor, state: Phase) -> None:
         def there() -> bool:
             supervised.step()
             return supervised.state is state
 
         self.until(there)
 
-    def lose_node(self, supervised: Supervised) -> None:
+    def lose_node(self, supervised: NodeSupervisor) -> None:
         """Return once the supervisor has seen the node end."""
 
         def gone() -> bool:
@@ -124,7 +124,7 @@ class Fakes:
 
         self.until(gone)
 
-    def lose_transport(self, supervised: Supervised) -> None:
+    def lose_transport(self, supervised: NodeSupervisor) -> None:
         """Return once the supervisor has seen a transport end."""
 
         def gone() -> bool:
@@ -137,7 +137,7 @@ class Fakes:
         """Let a `patient` node become ready."""
         Path(f"{self.notes_file}.ready").touch()
 
-    def kill_node(self, supervised: Supervised) -> None:
+    def kill_node(self, supervised: NodeSupervisor) -> None:
         assert supervised.node_pid is not None
         os.kill(supervised.node_pid, signal.SIGKILL)
 
@@ -151,7 +151,7 @@ def fakes(tmp_path: Path, until: Callable[..., object]) -> Iterator[Fakes]:
     yield made
     for supervised in made.made:
         supervised.force()
-        made.reach(supervised, State.ENDED)
+        made.reach(supervised, Phase.ENDED)
 
 
 def test_transports_start_when_the_node_is_ready(fakes: Fakes) -> None:
@@ -159,11 +159,11 @@ def test_transports_start_when_the_node_is_ready(fakes: Fakes) -> None:
     supervised = fakes.start("slow", "good")
     fakes.until(lambda: fakes.notes() == ["node start"])
     supervised.step()
-    assert supervised.state is State.STARTING
+    assert supervised.state is Phase.STARTING
     assert len(supervised.pids) == 1
 
     ready = fakes.start("good", "good", "good")
-    fakes.reach(ready, State.RUNNING)
+    fakes.reach(ready, Phase.RUNNING)
     fakes.until(lambda: {"t0 start", "t1 start"} <= set(fakes.notes()))
     assert fakes.notes().index("node start") < fakes.notes().index("t0 start")
     assert f"info node ready pid={ready.node_pid}" in fakes.said
@@ -174,9 +174,9 @@ def test_a_transport_that_waits_imports_while_the_node_starts(fakes: Fakes) -> N
     supervised = fakes.start("patient", "imports")
     fakes.until(lambda: sorted(fakes.notes()) == ["node start", "t0 import"])
     supervised.step()
-    assert (supervised.state, fakes.said) == (State.STARTING, [])
+    assert (supervised.state, fakes.said) == (Phase.STARTING, [])
     fakes.let_node_be_ready()
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     fakes.until(lambda: fakes.notes("start") == ["node start", "t0 start"])
     assert [line.split(" pid=")[0] for line in fakes.said] == [
         "info node ready",
@@ -190,9 +190,9 @@ def test_a_transport_that_fails_while_it_waits_is_told_when_the_node_is_ready(fa
     [waiting] = [pid for pid in supervised.pids if pid != supervised.node_pid]
     fakes.until(lambda: psutil.Process(waiting).status() == psutil.STATUS_ZOMBIE)
     supervised.step()
-    assert supervised.state is State.STARTING
+    assert supervised.state is Phase.STARTING
     fakes.let_node_be_ready()
-    fakes.reach(supervised, State.ENDED)
+    fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 2
 
 
@@ -201,7 +201,7 @@ def test_a_stop_ends_a_transport_that_waits(fakes: Fakes) -> None:
     supervised = fakes.start("slow", "imports")
     fakes.until(lambda: sorted(fakes.notes()) == ["node start", "t0 import"])
     supervised.stop()
-    fakes.reach(supervised, State.ENDED)
+    fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 0
     assert fakes.notes("start", "term") == ["node start", "node term"]
 
@@ -212,11 +212,11 @@ def test_a_node_that_was_ready_for_a_moment_is_replaced(fakes: Fakes) -> None:
     node = psutil.Process(supervised.node_pid)
     fakes.until(lambda: node.status() == psutil.STATUS_ZOMBIE)
     supervised.step()
-    assert supervised.state is State.RESTARTING
+    assert supervised.state is Phase.RESTARTING
     assert supervised.exit_code == 0
     fakes.behave(supervised, "good")
     fakes.time += 60.0
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
 
 
 def test_a_node_that_takes_long_is_mentioned(fakes: Fakes) -> None:
@@ -234,11 +234,11 @@ def test_a_node_that_takes_long_is_mentioned(fakes: Fakes) -> None:
 def test_transports_stop_before_the_node(fakes: Fakes) -> None:
     """Running requests finish while the node still answers. Then the node stops, and the exit is clean."""
     supervised = fakes.start("good", "good", "good")
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     fakes.until(lambda: len(fakes.notes("start")) == 3)
     supervised.stop()
     supervised.stop()
-    fakes.reach(supervised, State.ENDED)
+    fakes.reach(supervised, Phase.ENDED)
     assert sorted(fakes.notes("term")[:2]) == ["t0 term", "t1 term"]
     assert fakes.notes("term")[2:] == ["node term"]
     assert supervised.exit_code == 0
@@ -249,20 +249,20 @@ def test_transports_stop_before_the_node(fakes: Fakes) -> None:
 def test_what_does_not_stop_in_time_is_killed(fakes: Fakes) -> None:
     """A hung transport delays the stop, but the node still stops cleanly. A hung node is reported separately."""
     supervised = fakes.start("deaf", "deaf")
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     fakes.until(lambda: len(fakes.notes("start")) == 2)
     supervised.stop()
     fakes.until(lambda: fakes.notes("term") == ["t0 term"])
     supervised.step()
-    assert supervised.state is State.DRAINING
+    assert supervised.state is Phase.DRAINING
     fakes.time += 59.0
     supervised.step()
-    assert supervised.state is State.DRAINING, "as long as its plugin says that it may take"
+    assert supervised.state is Phase.DRAINING, "as long as its plugin says that it may take"
     fakes.time += 1.0
-    fakes.reach(supervised, State.STOPPING)
+    fakes.reach(supervised, Phase.STOPPING)
     fakes.until(lambda: fakes.notes("term") == ["t0 term", "node term"])
     fakes.time += 15.0
-    fakes.reach(supervised, State.ENDED)
+    fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 1
     assert [line for line in fakes.said if line.startswith("warning")] == [
         "warning transport did not stop in time, killing it transport=t0",
@@ -273,26 +273,26 @@ def test_what_does_not_stop_in_time_is_killed(fakes: Fakes) -> None:
 def test_force_ends_everything_now(fakes: Fakes) -> None:
     """A second signal does not wait for anybody."""
     supervised = fakes.start("deaf", "deaf")
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     fakes.until(lambda: len(fakes.notes("start")) == 2)
     supervised.force()
-    fakes.reach(supervised, State.ENDED)
+    fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 1
 
 
 def test_a_dead_node_is_replaced_while_transports_go_on(fakes: Fakes) -> None:
     """kill -9 of the node starts a new one; the transport only notices the gap."""
     supervised = fakes.start("good", "good")
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     fakes.until(lambda: len(fakes.pids("t0")) == 1)
     first = supervised.node_pid
     fakes.kill_node(supervised)
-    fakes.reach(supervised, State.RESTARTING)
+    fakes.reach(supervised, Phase.RESTARTING)
     assert "error node ended, starting it again ended=SIGKILL delay_s=0.1" in fakes.said
     supervised.step()
     assert supervised.pids == fakes.pids("t0"), "it waits"
     fakes.time += 0.1
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     assert supervised.node_pid not in (None, first)
     assert len(fakes.pids("t0")) == 1
     assert fakes.notes("term") == []
@@ -300,8 +300,8 @@ def test_a_dead_node_is_replaced_while_transports_go_on(fakes: Fakes) -> None:
 
 def test_restarts_come_later_each_time_until_the_node_is_ready(fakes: Fakes) -> None:
     """A node that never gets ready is restarted less and less often; one that was ready is restarted at once."""
-    supervised = fakes.start("good", patience=Patience(restart_first=1.0, restart_most=4.0))
-    fakes.reach(supervised, State.RUNNING)
+    supervised = fakes.start("good", timeouts=Timeouts(restart_first=1.0, restart_max=4.0))
+    fakes.reach(supervised, Phase.RUNNING)
     fakes.kill_node(supervised)
     delays = []
     for behaviour in ("exit1", "exit1", "exit1", "good"):
@@ -312,9 +312,9 @@ def test_restarts_come_later_each_time_until_the_node_is_ready(fakes: Fakes) -> 
         fakes.behave(supervised, behaviour)
         supervised.step()
     assert delays == pytest.approx([1.0, 2.0, 4.0, 4.0])
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     fakes.kill_node(supervised)
-    fakes.reach(supervised, State.RESTARTING)
+    fakes.reach(supervised, Phase.RESTARTING)
     assert supervised.wake_at == pytest.approx(fakes.time + 1.0)
 
 
@@ -322,13 +322,13 @@ def test_restarts_come_later_each_time_until_the_node_is_ready(fakes: Fakes) -> 
 def test_a_node_that_refuses_is_not_started_again(fakes: Fakes, code: int) -> None:
     """Refusals and fatal faults would repeat, so the supervisor exits with the node's status."""
     supervised = fakes.start("good", "good")
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     fakes.until(lambda: len(fakes.notes("start")) == 2)
     fakes.behave(supervised, f"exit{code}")
     fakes.kill_node(supervised)
-    fakes.reach(supervised, State.RESTARTING)
+    fakes.reach(supervised, Phase.RESTARTING)
     fakes.time += 0.1
-    fakes.reach(supervised, State.ENDED)
+    fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == code
     assert fakes.notes("term") == ["t0 term"]
 
@@ -337,7 +337,7 @@ def test_a_node_that_refuses_is_not_started_again(fakes: Fakes, code: int) -> No
 def test_a_node_that_never_was_ready_ends_everything(fakes: Fakes, behaviour: str, code: int) -> None:
     """A failed first start is reported to the user, instead of being retried forever."""
     supervised = fakes.start(behaviour, "good", "imports")
-    fakes.reach(supervised, State.ENDED)
+    fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == code
     assert fakes.notes("start", "term") == ["node start"]
 
@@ -345,10 +345,10 @@ def test_a_node_that_never_was_ready_ends_everything(fakes: Fakes, behaviour: st
 def test_a_node_that_is_not_to_be_restarted_stays_down(fakes: Fakes) -> None:
     """`raftkv up` shows a dead node as down: its transports end too, with a status that says so."""
     supervised = fakes.start("good", "good", restart=False)
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     fakes.until(lambda: len(fakes.notes("start")) == 2)
     fakes.kill_node(supervised)
-    fakes.reach(supervised, State.ENDED)
+    fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 1
     assert fakes.notes("term") == ["t0 term"]
 
@@ -356,7 +356,7 @@ def test_a_node_that_is_not_to_be_restarted_stays_down(fakes: Fakes) -> None:
 def test_a_dead_transport_is_replaced_beside_the_node(fakes: Fakes) -> None:
     """kill -9 of a transport starts a new one, later each time. The node and the other transport notice nothing."""
     supervised = fakes.start("good", "good", "good")
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     fakes.until(lambda: len(fakes.notes("start")) == 3)
     delays = []
     for times in range(1, 4):
@@ -376,8 +376,8 @@ def test_a_dead_transport_is_replaced_beside_the_node(fakes: Fakes) -> None:
 
 def test_a_transport_that_stood_may_fail_to_come_back_at_once(fakes: Fakes) -> None:
     """The port may not be free yet, so the failure is not fatal. A long run resets the delay."""
-    supervised = fakes.start("good", "good", patience=Patience(restart_first=1.0, restart_most=4.0))
-    fakes.reach(supervised, State.RUNNING)
+    supervised = fakes.start("good", "good", timeouts=Timeouts(restart_first=1.0, restart_max=4.0))
+    fakes.reach(supervised, Phase.RUNNING)
     [transport] = supervised._transports
     good = transport.command
 
@@ -400,13 +400,13 @@ def test_a_transport_that_stood_may_fail_to_come_back_at_once(fakes: Fakes) -> N
 def test_a_stop_while_a_transport_is_away_is_clean(fakes: Fakes) -> None:
     """The stop neither waits for the transport nor restarts it."""
     supervised = fakes.start("good", "good")
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     fakes.until(lambda: len(fakes.notes("start")) == 2)
     os.kill(fakes.pids("t0")[0], signal.SIGKILL)
     fakes.lose_transport(supervised)
     supervised.stop()
     fakes.time += 1.0
-    fakes.reach(supervised, State.ENDED)
+    fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 0
     assert len(fakes.pids("t0")) == 1
 
@@ -414,10 +414,10 @@ def test_a_stop_while_a_transport_is_away_is_clean(fakes: Fakes) -> None:
 def test_a_dead_transport_that_is_not_to_be_restarted_ends_everything(fakes: Fakes) -> None:
     """The other transport and the node stop in order, and the status is not zero."""
     supervised = fakes.start("good", "good", "good", restart=False)
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     fakes.until(lambda: len(fakes.notes("start")) == 3)
     os.kill(fakes.pids("t0")[0], signal.SIGKILL)
-    fakes.reach(supervised, State.ENDED)
+    fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 1
     assert fakes.notes("term") == ["t1 term", "node term"]
     assert "error transport ended, so everything ends transport=t0 ended=SIGKILL" in fakes.said
@@ -426,23 +426,23 @@ def test_a_dead_transport_that_is_not_to_be_restarted_ends_everything(fakes: Fak
 def test_a_node_that_cannot_be_started_for_now_is_tried_again(fakes: Fakes) -> None:
     """A machine without memory or processes to spare may have them later."""
     supervised = fakes.start("good")
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     good, missing = supervised.launch, Launch(["/no/such/command"], [], supervised.launch.environ)
     fakes.kill_node(supervised)
-    fakes.reach(supervised, State.RESTARTING)
+    fakes.reach(supervised, Phase.RESTARTING)
     supervised.launch = missing
     fakes.time += 0.1
     supervised.step()
-    assert supervised.state is State.RESTARTING
+    assert supervised.state is Phase.RESTARTING
     supervised.launch = good
     fakes.time += 0.2
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
 
 
 def test_a_transport_that_refuses_passes_its_status_on(fakes: Fakes) -> None:
     """If only the transport can detect a wrong configuration, the exit status is still that of a wrong one."""
     supervised = fakes.start("good", "exit2")
-    fakes.reach(supervised, State.ENDED)
+    fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 2
 
 
@@ -450,7 +450,7 @@ def test_a_transport_that_cannot_be_started_ends_everything(fakes: Fakes) -> Non
     """A command that does not exist is named, and the node stops."""
     supervised = fakes.start("good", "good")
     supervised._transports[0].command = ["/no/such/command"]
-    fakes.reach(supervised, State.ENDED)
+    fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 1
     assert any("transport=t0" in line and "/no/such/command" in line for line in fakes.said)
     assert fakes.notes("term") == ["node term"]
@@ -459,9 +459,9 @@ def test_a_transport_that_cannot_be_started_ends_everything(fakes: Fakes) -> Non
 def test_a_node_that_stops_untidily_is_told(fakes: Fakes) -> None:
     """A requested stop succeeds only if the node exits cleanly."""
     supervised = fakes.start("untidy")
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     supervised.stop()
-    fakes.reach(supervised, State.ENDED)
+    fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 1
     assert "error node did not stop cleanly ended=exit status 7" in fakes.said
 
@@ -469,12 +469,12 @@ def test_a_node_that_stops_untidily_is_told(fakes: Fakes) -> None:
 def test_a_stop_while_the_node_is_away_is_clean(fakes: Fakes) -> None:
     """Nothing is restarted after a stop was requested."""
     supervised = fakes.start("good")
-    fakes.reach(supervised, State.RUNNING)
+    fakes.reach(supervised, Phase.RUNNING)
     fakes.kill_node(supervised)
-    fakes.reach(supervised, State.RESTARTING)
+    fakes.reach(supervised, Phase.RESTARTING)
     supervised.stop()
     fakes.time += 60
-    fakes.reach(supervised, State.ENDED)
+    fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 0
     assert len(fakes.pids("node")) == 1
 

@@ -1,4 +1,5 @@
-"""The node's `Watched` and a worker's `Feed` in simulated time, with slow commits and reads, and lost connections."""
+"""The node's `WatchRegistry` and a worker's `Feed` in simulated time, with slow commits and reads, and lost
+connections."""
 
 from __future__ import annotations
 
@@ -17,11 +18,11 @@ import pytest
 from raftkv_core.errors import Compacted, Unavailable
 from raftkv_core.values import Change, ChangesPage
 from raftkv_server.node.reads import watch_fast_path as early
-from raftkv_server.node.reads import watched
-from raftkv_server.node.reads.watched import Watched
+from raftkv_server.node.reads import watch_registry
+from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.reads import feed
 from raftkv_server.reads.ranges import Range, Ranges
-from raftkv_server.reads.stretches import Stretch
+from raftkv_server.reads.spans import RevisionSpan
 from raftkv_testing.simulation.virtual import run_virtual
 
 KEYS = [b"a/0", b"a/1", b"b/0", b"b/1", b"c/0"]
@@ -43,7 +44,7 @@ class Link:
     def watching(self, revision: int, applied: int) -> None:
         self.send(partial(self._world.feed.watching, revision, applied))
 
-    def changed(self, revision: int, stretches: Sequence[Stretch]) -> None:
+    def changed(self, revision: int, stretches: Sequence[RevisionSpan]) -> None:
         self.send(partial(self._world.feed.changed, revision, stretches))
 
     def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
@@ -60,10 +61,10 @@ class World:
         self.compacted = 0
         """As far as storage shows it."""
         self.compacting = 0
-        self.early_pages = 0
+        self.fast_path_pages = 0
         self.is_commit_due = False
         """Storage commits only on request here, so a watch hangs if nobody asks for the commit that it needs."""
-        self.watched = Watched(0, lambda: len(self.history), self._show_soon)
+        self.watched = WatchRegistry(0, lambda: len(self.history), self._commit_soon)
         self.link: Link | None = Link(self)
         self.feed = feed.Feed(self._subscribe, self._hurry, self._check)
         self.feed.changes = self._changes
@@ -77,9 +78,9 @@ class World:
 
     def _hurry(self) -> None:
         if self.link is not None:
-            self.link.send(self._show_soon)
+            self.link.send(self._commit_soon)
 
-    def _show_soon(self) -> None:
+    def _commit_soon(self) -> None:
         self.is_commit_due = True
 
     def _check(self) -> None:
@@ -155,7 +156,7 @@ class World:
                         assert page.changes == self.between(after, page.revision, wanted)
                         is_early = bool(page.changes) and page.revision > self.shown
                         assert options["is_early"] or not is_early
-                        self.early_pages += is_early
+                        self.fast_path_pages += is_early
                         after = page.revision
                         self.check_quiet(after, wanted)
                         if is_whole() or random.random() < 0.1:
@@ -172,7 +173,7 @@ async def follow_all(seed: int) -> int:
     await asyncio.wait_for(asyncio.gather(*follows), 600)
     for task in others:
         task.cancel()
-    return world.early_pages
+    return world.fast_path_pages
 
 
 @pytest.mark.parametrize("seeds", [range(450, 600), pytest.param(range(5_000), marks=pytest.mark.long)], ids=str)
@@ -181,7 +182,7 @@ def test_no_page_skips_a_change(monkeypatch: pytest.MonkeyPatch, seeds: range) -
     monkeypatch.setattr(feed, "HELD_BYTES", 3 * feed.CHANGE_BYTES)
     monkeypatch.setattr(feed, "LINGER_S", 0.1)
     monkeypatch.setattr(early, "CHANGES_MAX", 2)
-    monkeypatch.setattr(watched, "LOOKUPS_MAX", 2)
+    monkeypatch.setattr(watch_registry, "LOOKUPS_MAX", 2)
     monkeypatch.setattr(feed, "MATCHES_MAX", 12)
     assert sum(run_virtual(follow_all(seed)) for seed in seeds) > len(seeds)
 
@@ -300,7 +301,7 @@ def test_a_wide_revision_is_read_once_and_distributed_in_steps(monkeypatch: pyte
             return ChangesPage(changes, 1)
 
         world.feed.changes = read
-        world.feed.changed(1, [Stretch((b"a", b"b"), 0, 1)])
+        world.feed.changed(1, [RevisionSpan((b"a", b"b"), 0, 1)])
         done = [0]
         while done[-1] < len(pages):
             await asyncio.sleep(0)
@@ -320,14 +321,14 @@ def test_nested_ranges_do_not_multiply_the_nodes_work(monkeypatch: pytest.Monkey
     monkeypatch.setattr(Ranges, "of", lambda *arguments: matches.append(of(*arguments)) or matches[-1])
 
     async def run() -> None:
-        reported: list[Stretch] = []
+        reported: list[RevisionSpan] = []
         watcher = Mock(changed=lambda _revision, stretches: reported.extend(stretches))
-        node = Watched(0, lambda: 0, lambda: None)
+        node = WatchRegistry(0, lambda: 0, lambda: None)
         nested = [(b"a%d" % number, b"c%d" % number) for number in range(2_000)]
         node.subscribe(watcher, [*nested, (b"a", b"b")], [], False, False)
         node.changed(0, lambda _after: [(1, b"b%d" % number) for number in range(500)], Mock())
         node.shown(1)
-        assert reported == [Stretch(wanted, 0, 1) for wanted in nested]
+        assert reported == [RevisionSpan(wanted, 0, 1) for wanted in nested]
 
     run_virtual(run())
     assert sum(map(len, matches)) < 20_000

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv_core.errors import Unavailable
-from raftkv_server.reads.revision_notifier import LINGER_S, RevisionNews
+from raftkv_server.reads.revision_notifier import LINGER_S, RevisionNotifier
 
 Virtual = Callable[[Any], Any]
 
@@ -23,7 +23,7 @@ def test_a_wait_ends_when_its_revision_is_shown(virtual: Virtual) -> None:
     """Waits for lower revisions end with it, waits for higher ones go on."""
 
     async def work() -> None:
-        news = RevisionNews(4)
+        news = RevisionNotifier(4)
         await news.reached(3)
         waits = {revision: asyncio.ensure_future(news.reached(revision)) for revision in (5, 6, 7)}
         await ticks()
@@ -39,7 +39,7 @@ def test_listeners_hear_of_moves_only(virtual: Virtual) -> None:
     """A repeated revision is not announced, and nothing is after unsubscribing."""
 
     async def work() -> None:
-        news = RevisionNews(0)
+        news = RevisionNotifier(0)
         heard: list[int] = []
         stop = news.subscribe(heard.append)
         for revision in (1, 1, 2):
@@ -56,7 +56,7 @@ def test_it_says_whether_anybody_listens(virtual: Virtual) -> None:
 
     async def work() -> None:
         told: list[bool] = []
-        news = RevisionNews(0, on_watched=told.append)
+        news = RevisionNotifier(0, on_watched=told.append)
         stop = news.subscribe(lambda _revision: None)
         wait = asyncio.ensure_future(news.reached(9))
         await ticks()
@@ -76,7 +76,7 @@ def test_a_watcher_who_takes_page_after_page_counts_as_one(virtual: Virtual) -> 
 
     async def work() -> None:
         told: list[bool] = []
-        news = RevisionNews(0, on_watched=told.append)
+        news = RevisionNotifier(0, on_watched=told.append)
         for revision in range(1, 6):
             wait = asyncio.ensure_future(news.reached(revision))
             await ticks()
@@ -92,7 +92,7 @@ def test_closing_fails_the_waits(virtual: Virtual) -> None:
     """A wait for a revision that can no longer come raises an error."""
 
     async def work() -> None:
-        news = RevisionNews(0)
+        news = RevisionNotifier(0)
         wait = asyncio.ensure_future(news.reached(1))
         await ticks()
         news.fail(Unavailable("stopping"))

@@ -20,8 +20,8 @@ from raftkv_core.hookspecs import ConsensusPlugin, Listener, TransportPlugin
 from raftkv_core.registry import Registry
 from raftkv_server.cli import up as up_module
 from raftkv_server.cli.up import ports as _up_ports
-from raftkv_server.cli.up.layout import Node, Wanted, lay_out, wipe
-from raftkv_server.cli.up.member import Member
+from raftkv_server.cli.up.layout import ClusterOptions, Node, lay_out, wipe
+from raftkv_server.cli.up.member import LocalMember
 from raftkv_server.cli.up.view import Row
 from raftkv_server.process.addresses import Bound, bound
 from raftkv_server.process.datadir import DirectoryLock, Layout
@@ -72,7 +72,7 @@ def replicated() -> Registry:
 
 
 def laid_out(root: Path, registry: Registry, environ: Mapping[str, str] | None = None, **wanted: Any) -> list[Node]:
-    return lay_out(root, Wanted(**wanted), registry, environ or {})
+    return lay_out(root, ClusterOptions(**wanted), registry, environ or {})
 
 
 def ports(nodes: list[Node], registry: Registry) -> dict[str, list[int]]:
@@ -313,8 +313,8 @@ def test_one_node_stays_one_node(tmp_path: Path, alone: Registry, replicated: Re
         ConfigError, match=r"--nodes 3: .* holds a cluster with --nodes 1; .*--fresh, which removes its"
     ):
         laid_out(tmp_path, replicated, nodes=3)
-    member = Member(nodes[0], replicated, restart=False)
-    told = up_module.introduction([member], Wanted(), tmp_path, replicated)
+    member = LocalMember(nodes[0], replicated, restart=False)
+    told = up_module.introduction([member], ClusterOptions(), tmp_path, replicated)
     member.close()
     assert told[1] == (
         f"One node, as configured in {file}. To run three nodes on raft, choose another --data-dir, or pass --fresh, "
@@ -324,11 +324,11 @@ def test_one_node_stays_one_node(tmp_path: Path, alone: Registry, replicated: Re
 
 def test_a_slow_python_is_told_once(tmp_path: Path, replicated: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
     """The note appears once, with the remedy, and not at all for an optimised build."""
-    members = [Member(node, replicated, restart=False) for node in laid_out(tmp_path, replicated)]
+    members = [LocalMember(node, replicated, restart=False) for node in laid_out(tmp_path, replicated)]
     told = {}
     for optimised in (True, False):
         monkeypatch.setattr(up_module, "this_python", lambda optimised=optimised: PythonBuild("3.12.1", optimised))
-        told[optimised] = up_module.introduction(members, Wanted(), tmp_path, replicated)
+        told[optimised] = up_module.introduction(members, ClusterOptions(), tmp_path, replicated)
     for member in members:
         member.close()
     [hint] = [line for line in told[False] if line not in told[True]]

@@ -24,8 +24,8 @@ import psutil
 import pytest
 
 from raftkv_core.registry import Registry
-from raftkv_server.cli.up.layout import Wanted, lay_out
-from raftkv_server.cli.up.member import ANSWER_S, Member
+from raftkv_server.cli.up.layout import ClusterOptions, lay_out
+from raftkv_server.cli.up.member import ANSWER_S, LocalMember
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_http_port
 from raftkv_testing.registry import registry_of
@@ -208,10 +208,10 @@ def test_serve_starts_a_node_of_up_by_hand(up: Callable[..., Up]) -> None:
 def test_a_node_that_refuses_is_not_started_again(tmp_path: Path) -> None:
     """The node would refuse again, so it stays down, and the end of its log is shown once."""
     registry = registry_of()
-    [node] = lay_out(tmp_path, Wanted(storage="memory"), registry, {})
+    [node] = lay_out(tmp_path, ClusterOptions(storage="memory"), registry, {})
     (tmp_path / "node1" / "data").mkdir()
     (tmp_path / "node1" / "data" / "identity.json").write_text("{}")
-    member = Member(node, registry, restart=True)
+    member = LocalMember(node, registry, restart=True)
     try:
         member.start()
 
@@ -229,8 +229,8 @@ def test_a_node_that_refuses_is_not_started_again(tmp_path: Path) -> None:
 def test_a_node_that_stands_still_holds_nobody_up(tmp_path: Path) -> None:
     """A paused node is distinguished from a starting one, blocks no poll, and is ready once it resumes."""
     registry = registry_of()
-    [node] = lay_out(tmp_path, Wanted(storage="memory"), registry, {})
-    member = Member(node, registry, restart=False)
+    [node] = lay_out(tmp_path, ClusterOptions(storage="memory"), registry, {})
+    member = LocalMember(node, registry, restart=False)
     ahead_s = 0.0
 
     def state() -> str:

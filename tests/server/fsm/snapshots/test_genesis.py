@@ -10,7 +10,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Base, Status
 from raftkv_core.commands.cluster_settings import DEFAULTS
 from raftkv_core.errors import Compacted, InvalidRequest, MachineFault, StreamNeeded
-from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED, begin_new_history
+from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED, begin_new_epoch
 from raftkv_server.fsm.snapshots.snapshot import install
 from raftkv_server.fsm.storage import reads
 from tests.server.fsm.checks import Pending, check_numbers, check_reads, dump, same_outcome
@@ -94,11 +94,11 @@ def restored(storages: Storages, history_bytes: int = 1 << 30, *, copied: bool =
         install([node.stream()], restore, with_changes=False)
     node.commit()
     with (restore or node.storage).write() as txn:
-        begin_new_history(txn)
+        begin_new_epoch(txn)
         txn.commit()
     if restore is not None:
         restore.activate()
-    model.begin_new_history()
+    model.begin_new_epoch()
     node.log.clear()
     node.restart()
     return node, model
@@ -219,7 +219,7 @@ def test_history_totals_begin_anew_with_a_history(storages: Storages) -> None:
             node.do(commands.put(b"a", b"now"))
             node.commit()
             with node.storage.write() as txn:
-                begin_new_history(txn)
+                begin_new_epoch(txn)
                 txn.commit()
             node.log.clear()
             node.restart()

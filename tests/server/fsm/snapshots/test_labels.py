@@ -6,13 +6,13 @@ import pytest
 
 from raftkv_core import commands
 from raftkv_core.errors import StreamInvalid
-from raftkv_server.fsm.snapshots.labels import Label, Labelling, read_label
+from raftkv_server.fsm.snapshots.labels import Label, LabelWriter, read_label
 from raftkv_server.fsm.snapshots.snapshot import read_header
 from tests.server.fsm.harness import HISTORY, Node
 
 
 def labelled(stream: bytes, label: Label, piece: int = 1 << 20) -> bytes:
-    labelling = Labelling(label)
+    labelling = LabelWriter(label)
     pieces = [labelling.feed(stream[at : at + piece]) for at in range(0, len(stream), piece)]
     return b"".join([*pieces, labelling.finish()])
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from raftkv_core import commands
 from raftkv_core.errors import StreamInvalid
-from raftkv_server.fsm.snapshots.snapshot import END, HEAD, ROW, StreamSource, install, read_header
+from raftkv_server.fsm.snapshots.snapshot import END, HEAD, ROW, SnapshotSource, install, read_header
 from raftkv_server.fsm.storage.meta import Meta
 from tests.server.fsm.checks import Pending, check_numbers, check_reads, dump, logical, same_outcome
 from tests.server.fsm.harness import CLUSTER, HISTORY, Node, Storages, genesis, position, small_bounds
@@ -122,7 +122,7 @@ def test_a_stream_is_what_its_transaction_saw(begun: Node, storages: Storages) -
         begun.do(commands.put(b"%d" % number, b"x" * number))
     begun.commit()
     with begun.storage.read() as txn:
-        source = StreamSource(txn)
+        source = SnapshotSource(txn)
         before = b"".join(source.chunks())
         begun.do(commands.delete(b"", b""), commands.settings({"history_revisions": 0}))
         begun.commit()

@@ -34,7 +34,7 @@ steps = weighted(
 @pytest.fixture(autouse=True, scope="module")
 def every_gap_is_remembered() -> Iterator[None]:
     """Make the buffer remember even the shortest gaps."""
-    with mock.patch.object(buffer_module, "GAP_ROWS_LEAST", 1):
+    with mock.patch.object(buffer_module, "GAP_ROWS_MIN", 1):
         yield
 
 
@@ -201,7 +201,7 @@ def test_a_transaction_reads_what_the_same_entry_wrote_before_and_after_a_commit
 def test_deleted_keys_are_stepped_over_once(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Range reads skip uncommitted deletions once. Otherwise a transaction of 1,024 reads behind 100,000
     deletions would hold up every node for minutes."""
-    monkeypatch.setattr(buffer_module, "GAP_ROWS_LEAST", 16)
+    monkeypatch.setattr(buffer_module, "GAP_ROWS_MIN", 16)
     names = [b"k%04d" % number for number in range(2_000)]
     for at in range(0, 2_000, 200):
         begun.do(*(commands.put(name, b"") for name in names[at : at + 200]))

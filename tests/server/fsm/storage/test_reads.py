@@ -107,7 +107,7 @@ def test_keys_of_a_range_can_be_had_without_values_and_counted(begun: Node) -> N
 
 def test_a_page_of_changes_outside_the_key_range_still_gets_on(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A watcher of few keys in a busy store gets empty pages, and each one advances the revision."""
-    monkeypatch.setattr(reads, "_LOOKED_AT", 4)
+    monkeypatch.setattr(reads, "_EXAMINED_MAX", 4)
     for number in range(10):
         begun.do(commands.put(b"busy", b"%d" % number))
     begun.do(commands.put(b"quiet", b"1"))

@@ -62,7 +62,7 @@ def test_readers_share_only_a_round_that_began_after_them(virtual: Virtual) -> N
         await ticks()
         bench.shown[1][1].set_result(None)
         assert await asyncio.gather(*late) == [6, 6]
-        assert bench.barrier.figures() == {"barriers": 4, "barrier_rounds": 2}
+        assert bench.barrier.metrics() == {"barriers": 4, "barrier_rounds": 2}
 
     virtual(work())
 

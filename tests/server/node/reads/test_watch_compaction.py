@@ -12,7 +12,7 @@ import pytest
 from raftkv_core import commands
 from raftkv_core.errors import Compacted
 from raftkv_core.values import ChangesPage
-from raftkv_server.node.reads import watched
+from raftkv_server.node.reads import watch_registry
 
 
 class Collected:
@@ -66,7 +66,7 @@ def test_a_fault_in_delivery_is_logged_and_loses_nothing(
     run: Any, connected: Any, eventually: Any, *, monkeypatch: Any, caplog: Any, part: str
 ) -> None:
     """The node goes on, and the watch gets the change from storage."""
-    monkeypatch.setattr(watched, "QUIET_S", 0.01)
+    monkeypatch.setattr(watch_registry, "QUIET_S", 0.01)
 
     async def work() -> None:
         async with connected() as (node, store):

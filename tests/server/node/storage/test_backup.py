@@ -16,10 +16,10 @@ from raftkv_core.errors import ConfigError, Unavailable
 from raftkv_core.interfaces.consensus import Member
 from raftkv_core.registry import Registry
 from raftkv_server.fsm.snapshots.epochs import (
-    REVISIONS_A_SECOND,
-    SHORT_REVISIONS_A_SECOND,
+    REVISIONS_PER_S,
+    SHORT_REVISIONS_PER_S,
     base_revision,
-    begin_new_history,
+    begin_new_epoch,
 )
 from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.node.storage import backup as copies
@@ -86,7 +86,7 @@ def test_a_member_that_is_cut_off_gives_no_backup_unless_asked(
             assert label is not None
             assert label.complete_s is not None
             assert label.complete_s <= label.made_s
-            node.parts.catching_up._complete_at = None  # as after a restart
+            node.parts.lag_monitor._complete_at = None  # as after a restart
             assert (await backup(config, file, quiet, stale=True)).label == (ANY, None)
 
     asyncio.run(work())
@@ -106,7 +106,7 @@ def test_a_backup_that_is_restored_twice_gives_no_token_twice(
         with pytest.raises(ConfigError, match=r"2001-09-09 .*--min-revision"):
             restore(second, Registry.discover(), file, quiet)
     assert not Path(second.node.data_dir).exists()
-    ahead = token + 3_600 * REVISIONS_A_SECOND  # for this history the clock is an hour behind
+    ahead = token + 3_600 * REVISIONS_PER_S  # for this history the clock is an hour behind
     restore(second, Registry.discover(), file, quiet, min_revision=ahead)
     assert asyncio.run(write(second)) > ahead
 
@@ -122,7 +122,7 @@ def test_a_recovery_by_a_clock_that_is_behind_is_refused(tmp_path: Path) -> None
 
     asyncio.run(save())
     config = make_config(tmp_path / "data", "pysyncobj")
-    ahead = int(time.time() + 3_600) * REVISIONS_A_SECOND
+    ahead = int(time.time() + 3_600) * REVISIONS_PER_S
     restore(config, Registry.discover(), file, quiet, min_revision=ahead)
     reached = asyncio.run(write(config))
     with pytest.raises(ConfigError, match="--min-revision"):
@@ -142,13 +142,13 @@ def test_short_revisions_stay_short_and_rise(tmp_path: Path, engine: str) -> Non
     config, began_s = make_config(tmp_path / "data", engine), int(time.time())
     restore(config, Registry.discover(), saved(tmp_path), quiet, short=True)
     restored = asyncio.run(write(config))
-    assert began_s * SHORT_REVISIONS_A_SECOND < restored < SHORT
+    assert began_s * SHORT_REVISIONS_PER_S < restored < SHORT
     do_recover(config, [], short=True)
     recovered = asyncio.run(write(config))
     assert restored + 1 < recovered < SHORT
     do_recover(config, [])
     long = asyncio.run(write(config))
-    assert long > began_s * REVISIONS_A_SECOND
+    assert long > began_s * REVISIONS_PER_S
     with pytest.raises(ConfigError, match=rf"above {long}, .*Leave out --short-revisions"):
         do_recover(config, [], short=True)
     assert asyncio.run(write(config)) == long + 1
@@ -167,7 +167,7 @@ def test_short_revisions_respect_the_minimum(tmp_path: Path) -> None:
 def test_short_revisions_of_a_later_restore_are_higher_whatever_the_year(tmp_path: Path) -> None:
     """The same backup gives no token twice, and a clock that is centuries ahead does not make them long."""
     with MemoryStorage(tmp_path, None).write() as txn:
-        begin_new_history(txn, short=True)
+        begin_new_epoch(txn, short=True)
         identity = read_meta(txn).identity
     first, second, last = (base_revision(7, identity, now_s) for now_s in (1.8e9, 1.8e9 + 60, 1e11))
     assert second - first == 60 * 16_384
@@ -176,7 +176,7 @@ def test_short_revisions_of_a_later_restore_are_higher_whatever_the_year(tmp_pat
 
 def test_short_revisions_that_are_ahead_of_the_clock_are_refused() -> None:
     """The cluster wrote faster than they allow for, so an earlier restore of this data may have got further."""
-    ahead = int(time.time() + 3_600) * SHORT_REVISIONS_A_SECOND
+    ahead = int(time.time() + 3_600) * SHORT_REVISIONS_PER_S
     with pytest.raises(ConfigError, match="--min-revision"):
         revisions.check_revisions(ahead, min_revision=None, short=True)
     revisions.check_revisions(ahead, min_revision=None, short=False)

@@ -10,7 +10,7 @@ from raftkv_storage_memory.memory_storage import MemoryStorage
 
 from raftkv_core.errors import DataDirectoryError, IdentityMismatch, PluginError
 from raftkv_core.interfaces.consensus import Position
-from raftkv_server.node.storage.checks import check_core_log, check_limits, check_log_is_there
+from raftkv_server.node.storage.checks import check_core_log, check_limits, check_log_exists
 from raftkv_server.wal.disk import RealDisk
 
 OURS, OTHER = b"o" * 16, b"x" * 16
@@ -70,9 +70,9 @@ def test_a_lost_log_is_refused(tmp_path: Path) -> None:
     """The last acknowledged writes are lost with the log, and the error names the remedy."""
     with pytest.raises(DataDirectoryError, match=r"data/log has no history.*replace this node"):
         check(Log(last_index=0, history_id=b""), 7)
-    check_log_is_there(RealDisk(), tmp_path, NOTHING)
+    check_log_exists(RealDisk(), tmp_path, NOTHING)
     with pytest.raises(DataDirectoryError, match=r"is missing.*replace this node"):
-        check_log_is_there(RealDisk(), tmp_path, Position(7, 1))
+        check_log_exists(RealDisk(), tmp_path, Position(7, 1))
 
 
 def test_another_history_is_refused() -> None:

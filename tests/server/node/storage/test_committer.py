@@ -371,18 +371,18 @@ def test_a_storage_that_is_not_durable_is_kept_elsewhere(run: Run, tape: Any, ev
     """The keeper decides the durable position. It is called when due or for a waiter, not for every commit."""
 
     async def work() -> None:
-        keeper = Keeper()
-        bench = Bench(tape, keeper=keeper)
-        keeper.machine = bench.machine
+        snapshot_file = Keeper()
+        bench = Bench(tape, snapshot_file=snapshot_file)
+        snapshot_file.machine = bench.machine
         await bench.committer.visible(1)
-        assert (keeper.kept, bench.machine.durable.index) == (0, 0)
+        assert (snapshot_file.kept, bench.machine.durable.index) == (0, 0)
         await bench.committer.make_durable(1)
-        assert (keeper.kept, bench.machine.durable.index) == (1, 1)
-        keeper.is_due = True
+        assert (snapshot_file.kept, bench.machine.durable.index) == (1, 1)
+        snapshot_file.is_due = True
         bench.apply(tape.put())
         await bench.committer.visible(2)
         await eventually(lambda: bench.machine.durable.index == 2)
-        assert keeper.kept == 2
+        assert snapshot_file.kept == 2
         await bench.close()
 
     run(work())
@@ -392,17 +392,17 @@ def test_a_keeper_is_asked_again_for_who_came_meanwhile(run: Run, tape: Any) -> 
     """A wait for a later index, begun while an earlier one is being kept, is not forgotten."""
 
     async def work() -> None:
-        keeper = Keeper()
-        bench = Bench(tape, keeper=keeper)
-        keeper.machine = bench.machine
-        keep, held = keeper.keep, asyncio.Event()
+        snapshot_file = Keeper()
+        bench = Bench(tape, snapshot_file=snapshot_file)
+        snapshot_file.machine = bench.machine
+        keep, held = snapshot_file.keep, asyncio.Event()
 
         async def slow() -> Position:
             position = await keep()
             await held.wait()
             return position
 
-        keeper.keep = slow  # type: ignore[method-assign]
+        snapshot_file.keep = slow  # type: ignore[method-assign]
         first = asyncio.ensure_future(bench.committer.make_durable(1))
         await bench.committer.visible(1)
         bench.apply(tape.put())
@@ -411,7 +411,7 @@ def test_a_keeper_is_asked_again_for_who_came_meanwhile(run: Run, tape: Any) -> 
         await asyncio.sleep(0)
         held.set()
         await asyncio.gather(first, second)
-        assert keeper.kept == 2
+        assert snapshot_file.kept == 2
         await bench.close()
 
     run(work())
@@ -421,17 +421,17 @@ def test_commits_go_on_while_the_state_is_kept(run: Run, tape: Any) -> None:
     """Writing the keeper's file may take long. Maintenance does not wait for it, or readers would too."""
 
     async def work() -> None:
-        keeper = Keeper()
-        bench = Bench(tape, keeper=keeper)
-        keeper.machine = bench.machine
-        keep, held, begun = keeper.keep, asyncio.Event(), asyncio.Event()
+        snapshot_file = Keeper()
+        bench = Bench(tape, snapshot_file=snapshot_file)
+        snapshot_file.machine = bench.machine
+        keep, held, begun = snapshot_file.keep, asyncio.Event(), asyncio.Event()
 
         async def slow() -> Position:
             begun.set()
             await held.wait()
             return await keep()
 
-        keeper.keep = slow  # type: ignore[method-assign]
+        snapshot_file.keep = slow  # type: ignore[method-assign]
         kept = asyncio.ensure_future(bench.committer.make_durable(1))
         await asyncio.wait_for(begun.wait(), 60)
         assert await asyncio.wait_for(bench.committer.run_in_writer(lambda: "done"), 60) == "done"
@@ -449,16 +449,16 @@ def test_who_waits_for_a_keeper_is_answered_at_once(run: Run, tape: Any, full: b
     """After a failure for lack of room, the next request is tried at once, above all that of a stopping node."""
 
     async def work() -> None:
-        keeper = Keeper()
-        bench = Bench(tape, keeper=keeper)
-        keeper.machine = bench.machine
-        keeper.full = True
+        snapshot_file = Keeper()
+        bench = Bench(tape, snapshot_file=snapshot_file)
+        snapshot_file.machine = bench.machine
+        snapshot_file.full = True
         with pytest.raises(StorageFull):
             await bench.committer.make_durable(1)
-        keeper.full = full
+        snapshot_file.full = full
         await asyncio.wait_for(bench.committer.close(durable=True), 60)
         kept = 0 if full else 1
-        assert (keeper.kept, bench.machine.durable.index, bench.faults) == (kept, kept, [])
+        assert (snapshot_file.kept, bench.machine.durable.index, bench.faults) == (kept, kept, [])
         bench.machine.close()
 
     run(work())
@@ -468,9 +468,9 @@ def test_who_comes_during_a_pause_is_not_forgotten(run: Run, tape: Any) -> None:
     """A wait that begins during a pause ends even if nothing is written afterwards."""
 
     async def work() -> None:
-        keeper = Keeper()
-        bench = Bench(tape, keeper=keeper)
-        keeper.machine = bench.machine
+        snapshot_file = Keeper()
+        bench = Bench(tape, snapshot_file=snapshot_file)
+        snapshot_file.machine = bench.machine
         await bench.committer.visible(1)
         await bench.committer.pause()
         waiting = asyncio.ensure_future(bench.committer.make_durable(1))

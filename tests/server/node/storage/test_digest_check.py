@@ -26,7 +26,7 @@ class Machine:
     def __init__(self) -> None:
         self.checks: list[Check] = []
         self.taken: dict[int, tuple[int, int]] = {}
-        self.takes_commands = True
+        self.accepts_commands = True
 
     def take_checks(self) -> list[Check]:
         checks, self.checks = self.checks, []
@@ -112,7 +112,7 @@ def test_a_sealed_store_says_nothing(virtual: Virtual, bench: Bench) -> None:
     """The report would be refused, and a sealed store applies nothing that could differ."""
 
     async def work() -> None:
-        bench.machine.takes_commands = False
+        bench.machine.accepts_commands = False
         bench.machine.taken = {1_024: SOUND}
         bench.check.poll()
         assert bench.said == []
@@ -163,7 +163,7 @@ def test_who_differs_from_a_majority_is_faulty_for_good(bench: Bench) -> None:
     assert again.faulty == bench.check.faulty
     again.begin()
     assert bench.told == [again.faulty] * 2
-    assert again.figures() == {"agreed_index": 0, "differing": 0, "faulty": 1}
+    assert again.metrics() == {"agreed_index": 0, "differing": 0, "faulty": 1}
 
 
 def test_the_others_raise_an_alarm_until_all_agree(bench: Bench) -> None:
@@ -240,7 +240,7 @@ def test_what_was_heard_is_bounded(bench: Bench) -> None:
     """A node remembers as many indexes as the machine keeps digests of."""
     for number in range(1, 200):
         bench.hear(1_024 * number, SOUND)
-    assert len(bench.check._heard) == 64
+    assert len(bench.check._reports) == 64
 
 
 def test_a_check_is_a_command_that_nodes_propose(bench: Bench) -> None:

@@ -20,8 +20,8 @@ from raftkv_server.fsm.snapshots.snapshot import read_header
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.meta import read_meta
-from raftkv_server.node.storage.snapshot_file import StreamFile
-from raftkv_server.node.storage.snapshot_sender import OutgoingStream
+from raftkv_server.node.storage.snapshot_file import SnapshotFile
+from raftkv_server.node.storage.snapshot_sender import SnapshotSender
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -45,9 +45,9 @@ def test_a_stream_file_brings_the_whole_state_back(
     filled: StateMachine, storage: MemoryStorage, tmp_path: Path
 ) -> None:
     """Loading the file into an empty storage gives the same position, digest and rows."""
-    assert StreamFile(tmp_path, storage).write() == filled.visible
+    assert SnapshotFile(tmp_path, storage).write() == filled.visible
     other = MemoryStorage(Path(), None)
-    assert StreamFile(tmp_path, other).load() == filled.visible
+    assert SnapshotFile(tmp_path, other).load() == filled.visible
     with other.read() as txn:
         assert read_meta(txn).digest == filled.digest
         assert reads.get(txn, b"key7") is not None
@@ -57,19 +57,19 @@ def test_without_a_file_a_start_begins_at_nothing(storage: MemoryStorage, tmp_pa
     """The log then replays everything. An unfinished file is discarded."""
     unfinished = tmp_path / "state.stream.new"
     unfinished.write_bytes(b"half")
-    assert StreamFile(tmp_path, storage).load() == Position(0, 0)
+    assert SnapshotFile(tmp_path, storage).load() == Position(0, 0)
     assert not unfinished.exists()
 
 
 def test_a_damaged_file_is_refused_by_name(filled: StateMachine, storage: MemoryStorage, tmp_path: Path) -> None:
     """The log was trimmed in reliance on the file, so a start without it would lose data silently."""
-    StreamFile(tmp_path, storage).write()
+    SnapshotFile(tmp_path, storage).write()
     path = tmp_path / "state.stream"
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
     path.write_bytes(data)
     with pytest.raises(StorageDamaged, match=r"state\.stream"):
-        StreamFile(tmp_path, MemoryStorage(Path(), None)).load()
+        SnapshotFile(tmp_path, MemoryStorage(Path(), None)).load()
 
 
 def test_a_file_is_due_after_so_many_log_bytes_or_as_many_as_the_state_has(
@@ -77,13 +77,13 @@ def test_a_file_is_due_after_so_many_log_bytes_or_as_many_as_the_state_has(
 ) -> None:
     """So a large state is not written again and again for a little log."""
     monkeypatch.setattr("raftkv_server.node.storage.snapshot_file.EVERY_LOG_BYTES", 1_000)
-    keeper = StreamFile(tmp_path, storage)
-    assert not keeper.due(999)
-    assert keeper.due(1_000)
-    keeper.write()
-    assert not keeper.due(1_000_000)
-    assert keeper.due(6_000_000)
-    again = StreamFile(tmp_path, MemoryStorage(Path(), None))
+    snapshot_file = SnapshotFile(tmp_path, storage)
+    assert not snapshot_file.due(999)
+    assert snapshot_file.due(1_000)
+    snapshot_file.write()
+    assert not snapshot_file.due(1_000_000)
+    assert snapshot_file.due(6_000_000)
+    again = SnapshotFile(tmp_path, MemoryStorage(Path(), None))
     again.load()
     assert not again.due(1_000_000), "a start remembers how large it was"
 
@@ -94,23 +94,23 @@ def test_while_space_is_low_a_file_is_due_when_it_gives_something_back(
     """The gain is the log since the last file, plus the amount by which the state shrank. A small gain causes no
     write.
     """
-    monkeypatch.setattr("raftkv_server.node.storage.snapshot_file.GIVES_BACK_BYTES", 1 << 20)
-    keeper = StreamFile(tmp_path, storage)
-    keeper.pressed = True
-    assert keeper.needed_bytes() > 5_000_000
-    assert not keeper.due(keeper.needed_bytes())
-    assert keeper.due(keeper.needed_bytes() + (1 << 20))
-    keeper.write()
-    assert not keeper.due((1 << 20) - 1)
-    assert keeper.due(1 << 20)
+    monkeypatch.setattr("raftkv_server.node.storage.snapshot_file.FREED_BYTES_MIN", 1 << 20)
+    snapshot_file = SnapshotFile(tmp_path, storage)
+    snapshot_file.is_space_low = True
+    assert snapshot_file.needed_bytes() > 5_000_000
+    assert not snapshot_file.due(snapshot_file.needed_bytes())
+    assert snapshot_file.due(snapshot_file.needed_bytes() + (1 << 20))
+    snapshot_file.write()
+    assert not snapshot_file.due((1 << 20) - 1)
+    assert snapshot_file.due(1 << 20)
 
 
 def test_without_room_the_old_file_stays(
     filled: StateMachine, storage: MemoryStorage, tmp_path: Path, tape: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No partial file uses up the remaining room."""
-    keeper = StreamFile(tmp_path, storage)
-    kept = keeper.write()
+    snapshot_file = SnapshotFile(tmp_path, storage)
+    kept = snapshot_file.write()
     filled.apply(tape.index, [tape.put(b"later")])
     commit(filled)
 
@@ -119,12 +119,12 @@ def test_without_room_the_old_file_stays(
 
     monkeypatch.setattr(os, "posix_fallocate", no_room)
     with pytest.raises(StorageFull, match="free some space"):
-        keeper.write()
+        snapshot_file.write()
     assert [path.name for path in tmp_path.iterdir()] == ["state.stream"]
-    assert StreamFile(tmp_path, MemoryStorage(Path(), None)).load() == kept
+    assert SnapshotFile(tmp_path, MemoryStorage(Path(), None)).load() == kept
 
 
-async def collect(stream: OutgoingStream) -> bytes:
+async def collect(stream: SnapshotSender) -> bytes:
     return b"".join([chunk async for chunk in stream.chunks()])
 
 
@@ -134,7 +134,7 @@ def test_an_outgoing_stream_has_the_length_it_announced(
     """Label and length are known before the first byte, and are correct."""
 
     async def work() -> None:
-        stream = await OutgoingStream.begin(storage.read, tmp_path, 60.0)
+        stream = await SnapshotSender.begin(storage.read, tmp_path, 60.0)
         data = await collect(stream)
         await stream.close()
         assert stream.label == filled.visible
@@ -150,7 +150,7 @@ def test_a_snapshot_does_not_see_later_commits(
     """The stream shows a single moment, however long reading it takes."""
 
     async def work() -> None:
-        stream = await OutgoingStream.begin(storage.read, tmp_path, 60.0)
+        stream = await SnapshotSender.begin(storage.read, tmp_path, 60.0)
         filled.apply(tape.index, [tape.put(b"later")])
         commit(filled)
         data = await collect(stream)
@@ -183,7 +183,7 @@ def test_a_slow_receiver_is_served_from_a_spool_file(
     async def work() -> None:
         pins = Pins(storage)
         before = pins.open
-        stream = await OutgoingStream.begin(pins.read, tmp_path, 0.0)
+        stream = await SnapshotSender.begin(pins.read, tmp_path, 0.0)
         await eventually(lambda: pins.open == before)
         data = await collect(stream)
         await stream.close()
@@ -202,7 +202,7 @@ def test_a_slow_receiver_takes_no_room_that_is_needed(
     async def work() -> None:
         pins = Pins(storage)
         before = pins.open
-        stream = await OutgoingStream.begin(pins.read, tmp_path, 0.0, 1 << 60)
+        stream = await SnapshotSender.begin(pins.read, tmp_path, 0.0, 1 << 60)
         await eventually(lambda: pins.open == before)
         with pytest.raises(StorageError, match="receiver was too slow, and there is no room"):
             await collect(stream)
@@ -237,7 +237,7 @@ def test_two_slow_receivers_do_not_share_one_room(
         before = pins.open
         streams = []
         for _ in range(2):
-            streams.append(await OutgoingStream.begin(pins.read, tmp_path, 0.0))
+            streams.append(await SnapshotSender.begin(pins.read, tmp_path, 0.0))
             await eventually(lambda: pins.open == before)
         first, second = streams
         with pytest.raises(StorageError, match="there is no room"):
@@ -257,7 +257,7 @@ def test_closing_early_releases_the_pin(
     async def work() -> None:
         pins = Pins(storage)
         before = pins.open
-        stream = await OutgoingStream.begin(pins.read, tmp_path, 60.0)
+        stream = await SnapshotSender.begin(pins.read, tmp_path, 60.0)
         async for _chunk in stream.chunks():
             break
         await stream.close()
@@ -274,7 +274,7 @@ def test_a_receiver_that_is_gone_before_the_beginning_leaves_nothing(
     async def work() -> None:
         pins = Pins(storage)
         open_before, threads = pins.open, set(threading.enumerate())
-        beginning = asyncio.ensure_future(OutgoingStream.begin(pins.read, tmp_path, 0.0))
+        beginning = asyncio.ensure_future(SnapshotSender.begin(pins.read, tmp_path, 0.0))
         await asyncio.sleep(0)
         beginning.cancel()
         await asyncio.gather(beginning, return_exceptions=True)
@@ -292,6 +292,6 @@ def test_a_store_that_cannot_be_read_is_an_error(run: Run, tmp_path: Path) -> No
 
     async def work() -> None:
         with pytest.raises(StorageError, match="closed"):
-            await OutgoingStream.begin(read, tmp_path, 60.0)
+            await SnapshotSender.begin(read, tmp_path, 60.0)
 
     run(work())

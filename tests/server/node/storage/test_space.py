@@ -21,7 +21,14 @@ from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.storage import Space
 from raftkv_core.limits import COMMAND_BYTES_MAX
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.storage.space import AWAY_POLLS, CLAIMS_MORE, SpaceWatch, buffered, low_bytes_of, queued
+from raftkv_server.node.storage.space import (
+    AWAY_POLLS,
+    EXTRA_LEASES_MAX,
+    SpaceMonitor,
+    commit_bytes_max,
+    low_bytes_of,
+    queue_bytes_max,
+)
 from raftkv_server.node.writes.formats import check_format
 
 Virtual = Callable[[Any], Any]
@@ -43,10 +50,10 @@ class Bench:
         self.machine.apply(0, [tape.genesis()])
         self.proposed: list[tuple[bytes, asyncio.Future[Outcome]]] = []
         self.disk_free = 1 << 30
-        self.committer = SimpleNamespace(logged_bytes=0, look_at_bytes=0)
+        self.committer = SimpleNamespace(logged_bytes=0, check_at_bytes=0)
         self.members = ["node1", "node2"]
         self.away: list[str] = []
-        self.space = SpaceWatch(
+        self.space = SpaceMonitor(
             self.machine,
             self.storage,
             self.propose,
@@ -114,14 +121,14 @@ def test_while_space_is_low_so_many_more_locks_are_taken(virtual: Virtual, tape:
         bench.space.poll()
         await bench.apply()
         bench.space.poll()
-        state.leases += CLAIMS_MORE - 1
+        state.leases += EXTRA_LEASES_MAX - 1
         bench.space.poll()
-        assert bench.space.takes_claims()
+        assert bench.space.accepts_claims()
         state.leases += 1
-        assert not bench.space.takes_claims()
+        assert not bench.space.accepts_claims()
         state.leases -= 1
         state.live_bytes += 5 << 20
-        assert not bench.space.takes_claims(), "many claims on few leases"
+        assert not bench.space.accepts_claims(), "many claims on few leases"
 
     virtual(work())
 
@@ -133,13 +140,13 @@ def test_a_node_that_starts_full_takes_locks_after_its_replay(virtual: Virtual, 
         bench = Bench(tape, logger)
         bench.storage.free = 10
         bench.space.measure()
-        bench.machine.state.leases += CLAIMS_MORE
+        bench.machine.state.leases += EXTRA_LEASES_MAX
         bench.machine.state.live_bytes += 5 << 20
-        bench.space.look()
+        bench.space.check()
         await bench.apply()
-        bench.space.look()
+        bench.space.check()
         assert bench.space.growth_refused()
-        assert bench.space.takes_claims()
+        assert bench.space.accepts_claims()
 
     virtual(work())
 
@@ -152,10 +159,10 @@ def test_a_fast_writer_is_noticed_between_two_polls(virtual: Virtual, tape: Any,
         bench.space.poll()
         bench.storage.free = 10
         bench.committer.logged_bytes = 124
-        bench.space.look()
+        bench.space.check()
         assert not bench.space.low
         bench.committer.logged_bytes = 125
-        bench.space.look()
+        bench.space.check()
         assert bench.space.low
 
     virtual(work())
@@ -170,9 +177,9 @@ def test_without_a_threshold_nobody_looks_between_two_polls(virtual: Virtual, ta
         await bench.apply()
         bench.storage.free = 10
         bench.committer.logged_bytes = 1 << 40
-        bench.space.look()
+        bench.space.check()
         assert (bench.space.low, bench.space.free_bytes) == (False, 10_000), "as of the last poll"
-        assert bench.committer.look_at_bytes > 1 << 40
+        assert bench.committer.check_at_bytes > 1 << 40
 
     virtual(work())
 
@@ -182,7 +189,7 @@ def test_a_sealed_store_is_left_alone(virtual: Virtual, tape: Any, logger: Any) 
 
     async def work() -> None:
         bench = Bench(tape, logger)
-        bench.space.led(True)
+        bench.space.on_leadership(True)
         bench.machine.apply(tape.index, [tape.put()])
         bench.machine.apply(tape.index, [tape.entry(commands.seal(b"n" * 16))])
         bench.storage.free = 10
@@ -254,7 +261,7 @@ def test_a_low_member_that_stays_away_holds_up_growth_no_more(virtual: Virtual, 
         for _ in range(2 * AWAY_POLLS):
             bench.space.poll()
         assert bench.proposed == [], "this node does not lead"
-        bench.space.led(True)
+        bench.space.on_leadership(True)
         for _ in range(AWAY_POLLS - 1):
             bench.space.poll()
         bench.away = []
@@ -297,7 +304,7 @@ def test_the_leader_compacts_while_growth_is_refused(virtual: Virtual, tape: Any
         bench.space.poll()
         await bench.apply()
         assert bench.machine.compacted == 0, "this node does not lead"
-        bench.space.led(True)
+        bench.space.on_leadership(True)
         bench.space.poll()
         assert await bench.apply() == [[Op.COMPACT, None, 1]]
         bench.space.poll()
@@ -317,7 +324,7 @@ def test_what_is_removed_while_it_compacts_is_compacted_next(virtual: Virtual, t
         bench = Bench(tape, logger)
         bench.machine.apply(1, [tape.put()])
         bench.storage.free = 5
-        bench.space.led(True)
+        bench.space.on_leadership(True)
         bench.space.poll()
         assert [Op.COMPACT, None, 1] in [msgpack.unpackb(command) for command, _future in bench.proposed]
         bench.machine.apply(tape.index, [tape.entry(commands.delete(b"key"))])
@@ -337,7 +344,7 @@ def test_there_is_no_compaction_while_there_is_space(virtual: Virtual, tape: Any
     async def work() -> None:
         bench = Bench(tape, logger)
         bench.machine.apply(1, [tape.put()])
-        bench.space.led(True)
+        bench.space.on_leadership(True)
         bench.space.poll()
         await bench.apply()
         bench.space.poll()
@@ -351,7 +358,7 @@ def test_nothing_is_reported_before_genesis(virtual: Virtual, storage: MemorySto
 
     async def work() -> None:
         machine = StateMachine(storage)
-        space = SpaceWatch(
+        space = SpaceMonitor(
             machine,
             storage,
             lambda *_: 1 / 0,
@@ -400,15 +407,15 @@ def test_commits_fit_in_the_room_that_is_left(buffer_bytes: int, space_low_bytes
     """Writes admitted while space is short take extra room until they are committed. The buffer never
     shrinks to 0.
     """
-    assert buffered(LimitSettings(buffer_bytes=buffer_bytes), space_low_bytes) == expected
+    assert commit_bytes_max(LimitSettings(buffer_bytes=buffer_bytes), space_low_bytes) == expected
 
 
 def test_what_waits_fits_in_the_room_that_is_left() -> None:
     """Every queued command was admitted, so it will be stored. The largest command always fits."""
     limits = LimitSettings()
-    assert queued(limits, 256 << 20, 1) == limits.queue_bytes == queued(limits, 0, 3)
-    assert queued(limits, 64 << 20, 1) == 2 * queued(limits, 64 << 20, 2) == 16 << 20
-    assert COMMAND_BYTES_MAX < queued(limits, 1 << 20, 3) < 2 * COMMAND_BYTES_MAX
+    assert queue_bytes_max(limits, 256 << 20, 1) == limits.queue_bytes == queue_bytes_max(limits, 0, 3)
+    assert queue_bytes_max(limits, 64 << 20, 1) == 2 * queue_bytes_max(limits, 64 << 20, 2) == 16 << 20
+    assert COMMAND_BYTES_MAX < queue_bytes_max(limits, 1 << 20, 3) < 2 * COMMAND_BYTES_MAX
 
 
 def test_a_store_with_a_limit_of_its_own_is_there_to_be_used() -> None:

@@ -52,7 +52,7 @@ class Bench:
         *,
         value_bytes: int = 1 << 20,
         low: str | None = None,
-        takes_claims: bool = True,
+        accepts_claims: bool = True,
         sealed: bool = False,
         known: tuple[bytes, int] = (b"", 0),
         form: int = 3,
@@ -63,7 +63,7 @@ class Bench:
             self.queue,
             SimpleNamespace(is_sealed=sealed, remembers=lambda key, turn: (key, turn) == known, state=State()),
             SimpleNamespace(
-                may_refuse=low is not None, growth_refused=lambda: low, takes_claims=lambda: takes_claims
+                may_refuse=low is not None, growth_refused=lambda: low, accepts_claims=lambda: accepts_claims
             ),
             self.check,
             SimpleNamespace(add=lambda batch, _lease, _author: self.queue.add(batch)),
@@ -221,7 +221,7 @@ def test_without_space_locks_change_hands() -> None:
     bench = Bench(low="node2 is low on space", form=4)
     bench.propose(*asked)
     assert list(bench.queue.taken) == [100, 101, 106, 108, 110]
-    bench = Bench(low="node2 is low on space", takes_claims=False, form=4)
+    bench = Bench(low="node2 is low on space", accepts_claims=False, form=4)
     bench.propose(*asked)
     assert list(bench.queue.taken) == [108], "there are too many"
 

@@ -12,7 +12,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Outcome
 from raftkv_core.commands.decode import decode_command
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.writes.leader_tasks import Expirer
+from raftkv_server.node.writes.leader_tasks import LeaseExpirer
 
 
 def test_all_that_is_over_goes_however_much_it_is(tmp_path: Any, tape: Any, virtual: Any) -> None:
@@ -33,7 +33,7 @@ def test_all_that_is_over_goes_however_much_it_is(tmp_path: Any, tape: Any, virt
             asyncio.get_running_loop().call_soon(lambda: future.set_result(apply(command)))
             return future
 
-        expirer = Expirer(machine, propose, lambda: False)
+        expirer = LeaseExpirer(machine, propose, lambda: False)
         for lease in range(1, 601):
             apply(commands.lease_grant(lease, 1_000), commands.put(b"%d" % lease, b"", lease=lease))
         for first in range(0, 3_000, 100):
@@ -43,7 +43,7 @@ def test_all_that_is_over_goes_however_much_it_is(tmp_path: Any, tape: Any, virt
         apply(commands.lease_keepalive([9]))
         await asyncio.sleep(1)
         assert machine.state.leases == 600
-        expirer.led(True)
+        expirer.on_leadership(True)
         expirer.poll()
         await asyncio.sleep(1)
         assert (machine.state.leases, machine.state.keys) == (1, 1)
@@ -81,8 +81,8 @@ def test_a_lease_waits_for_no_other_that_ends_slowly(tmp_path: Any, tape: Any, v
             apply(*(commands.put(b"%d" % lease, b"", ttl_ms=1_000, lease=lease) for lease in leases))
         for _ in range(3):
             apply(commands.tick(1, 1_000))
-        expirer = Expirer(machine, propose, lambda: False)
-        expirer.led(True)
+        expirer = LeaseExpirer(machine, propose, lambda: False)
+        expirer.on_leadership(True)
         expirer.poll()
         await asyncio.sleep(1)
         assert (machine.state.leases, machine.state.keys) == (1, 0)
@@ -109,8 +109,8 @@ def test_a_large_lease_raises_the_format_to_expire_at_once(
         return future
 
     async def work() -> None:
-        expirer = Expirer(machine, propose, lambda: is_read_by_all and machine.state.form < 5)
-        expirer.led(True)
+        expirer = LeaseExpirer(machine, propose, lambda: is_read_by_all and machine.state.form < 5)
+        expirer.on_leadership(True)
         expirer.poll()
         await asyncio.sleep(1)
 

@@ -14,7 +14,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Outcome
 from raftkv_core.commands.cluster_settings import DEFAULTS
 from raftkv_core.errors import InvalidRequest, Unavailable
-from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED, begin_new_history
+from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED, begin_new_epoch
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.writes.leader_tasks import Genesis
 
@@ -28,12 +28,12 @@ class Bench:
         drawn = iter([b"1" * 16, b"2" * 16, b"3" * 16, b"4" * 16])
         self.genesis = Genesis(
             machine,
-            self.begin_history,
+            self.begin_epoch,
             lambda: next(drawn),
             **{"cluster_id": b"", "settings": {}, "logger": logger, **options},
         )
 
-    def begin_history(self, command: bytes, history_id: bytes, timeout_s: float) -> asyncio.Future[Outcome]:
+    def begin_epoch(self, command: bytes, history_id: bytes, timeout_s: float) -> asyncio.Future[Outcome]:
         future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         self.proposed.append((msgpack.unpackb(command), history_id, future))
         return future
@@ -48,7 +48,7 @@ def test_the_leader_of_an_empty_store_begins_a_history_once(
         bench = Bench(StateMachine(storage), logger, settings={"tick_ms": 500})
         bench.genesis.poll()
         assert bench.proposed == [], "this node does not lead"
-        bench.genesis.led(3)
+        bench.genesis.on_leadership(3)
         bench.genesis.poll()
         [(command, history_id, _future)] = bench.proposed
         assert history_id == b"1" * 16
@@ -64,7 +64,7 @@ def test_the_configured_cluster_id_is_used(virtual: Virtual, storage: MemoryStor
 
     async def work() -> None:
         bench = Bench(StateMachine(storage), logger, cluster_id=b"c" * 16)
-        bench.genesis.led(1)
+        bench.genesis.on_leadership(1)
         assert bench.proposed[0][0][2] == b"c" * 16
 
     virtual(work())
@@ -75,7 +75,7 @@ def test_a_store_with_a_history_gets_no_other(virtual: Virtual, machine: StateMa
 
     async def work() -> None:
         bench = Bench(machine, logger)
-        bench.genesis.led(1)
+        bench.genesis.on_leadership(1)
         assert bench.proposed == []
 
     virtual(work())
@@ -86,7 +86,7 @@ def test_a_lost_proposal_is_made_again(virtual: Virtual, storage: MemoryStorage,
 
     async def work() -> None:
         bench = Bench(StateMachine(storage), logger)
-        bench.genesis.led(1)
+        bench.genesis.on_leadership(1)
         bench.proposed[0][2].set_exception(Unavailable("leadership lost"))
         await asyncio.sleep(0)
         bench.genesis.poll()
@@ -107,14 +107,14 @@ def test_restored_data_continues_far_above_its_revision(
     machine.write_commit(generation, sync=True)
     machine.end_commit(generation, synced=True)
     with storage.write() as txn:
-        begin_new_history(txn)
+        begin_new_epoch(txn)
         txn.commit()
 
     async def work() -> None:
         restored = StateMachine(storage)
         for now_s, base_revision in ((0.5, 1 + REVISIONS_SKIPPED), (1.8e9, 1_887_436_800_000_000)):
             bench = Bench(restored, logger, now_s=lambda now_s=now_s: now_s)
-            bench.genesis.led(1)
+            bench.genesis.on_leadership(1)
             command = bench.proposed[0][0]
             assert command[6:] == [base_revision, [1, 0, restored.state.kv_digest, 0]]
             assert command[5] == {**DEFAULTS, "history_revisions": 7}

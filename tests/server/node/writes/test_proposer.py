@@ -13,7 +13,7 @@ from raftkv_core.commands import Outcome
 from raftkv_core.commands.entries import DecodedEntry, ProposalId, decode_entry
 from raftkv_core.errors import NoSpace, NotApplied, OutcomeUnknown, Overloaded, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Position
-from raftkv_server.fsm.state import Applied
+from raftkv_server.fsm.state import AppliedEntry
 from raftkv_server.node.writes.batches import Batch
 from raftkv_server.node.writes.proposer import Proposer
 
@@ -45,11 +45,11 @@ class Engine:
     def commands(self) -> list[list[bytes]]:
         return [entry.commands for entry in self.entries]
 
-    def applied(self, number: int) -> Applied:
+    def applied(self, number: int) -> AppliedEntry:
         """Return entry `number` (from 1) as applied. Each command's revision is its own length."""
         entry = self.entries[number - 1]
         outcomes = [Outcome(0, len(command)) for command in entry.commands]
-        return Applied(entry.proposal, outcomes)
+        return AppliedEntry(entry.proposal, outcomes)
 
 
 class Sink:
@@ -359,7 +359,7 @@ def test_another_entry_at_its_index_means_not_applied(virtual: Virtual) -> None:
         bench = Bench()
         bench.add(b"aa")
         await ticks()
-        bench.proposer.applied([Applied(ProposalId("node2", 7, 1), [Outcome(0, 1)])], Position(1, 2))
+        bench.proposer.applied([AppliedEntry(ProposalId("node2", 7, 1), [Outcome(0, 1)])], Position(1, 2))
         bench.engine.answer = lambda index: Position(index, 2)
         await assert_proposed_again(bench, b"aa")
         bench.proposer.applied([], Position(2, 2))  # `advance` passed it
@@ -641,7 +641,7 @@ def test_nothing_is_proposed_before_genesis(virtual: Virtual) -> None:
         bench.proposer.set_history(b"")
         bench.add(b"aa")
         await ticks()
-        outcome = bench.proposer.begin_history(b"genesis", b"n" * 16, 5.0)
+        outcome = bench.proposer.begin_epoch(b"genesis", b"n" * 16, 5.0)
         await ticks()
         assert bench.engine.commands == [[b"genesis"]]
         assert bench.engine.entries[0].history_id == b"n" * 16

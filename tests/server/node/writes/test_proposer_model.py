@@ -14,7 +14,7 @@ from raftkv_core.commands import Outcome
 from raftkv_core.commands.entries import ProposalId, decode_entry
 from raftkv_core.errors import NotApplied, OutcomeUnknown, RequestError
 from raftkv_core.interfaces.consensus import Position
-from raftkv_server.fsm.state import Applied
+from raftkv_server.fsm.state import AppliedEntry
 from raftkv_server.node.writes.batches import Batch
 from raftkv_server.node.writes.proposer import Proposer
 
@@ -130,12 +130,12 @@ class World:
             return
         term, entry = self.log[self.applied]
         self.applied += 1
-        result = Applied(ProposalId("node2", 9, self.applied), [])
+        result = AppliedEntry(ProposalId("node2", 9, self.applied), [])
         if entry is not None:
             decoded = decode_entry(entry)
             numbers = [int(command) for command in decoded.commands]
             self.carried_out.update(numbers)
-            result = Applied(decoded.proposal, [Outcome(0, number) for number in numbers])
+            result = AppliedEntry(decoded.proposal, [Outcome(0, number) for number in numbers])
         self.proposer.applied([result], Position(self.applied, term))
 
     def advance(self) -> None:

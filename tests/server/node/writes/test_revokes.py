@@ -15,7 +15,7 @@ from raftkv_core.errors import Unavailable
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.writes.batches import Batch
-from raftkv_server.node.writes.revokes import Revokes
+from raftkv_server.node.writes.revokes import RevokeGate
 from tests.server.fsm.test_lease_ends import attach
 from tests.server.node.conftest import Run
 from tests.server.node.writes.test_proposer import Bench, ticks
@@ -75,7 +75,9 @@ def test_a_member_that_is_behind_catches_up_before_it_looks(machine: StateMachin
 
     async def work() -> None:
         proposer = SimpleNamespace(propose=propose, add=lambda batch: proposed.extend(batch.commands))
-        revokes = Revokes(machine, proposer, SimpleNamespace(reach=reach), can_raise_format=lambda: True, now=float)
+        revokes = RevokeGate(
+            machine, proposer, SimpleNamespace(reach=reach), can_raise_format=lambda: True, now=float
+        )
         revokes.add(Batch(None, 0, [c.lease_revoke(7)], 5.0), 7, b"")
         await asyncio.sleep(2)
 
@@ -89,7 +91,7 @@ def test_revokes_of_small_leases_go_together(machine: StateMachine, virtual: Any
 
     async def work() -> None:
         barrier = SimpleNamespace(reach=lambda *_: asyncio.sleep(0))
-        revokes = Revokes(
+        revokes = RevokeGate(
             machine, SimpleNamespace(add=proposed.append), barrier, can_raise_format=lambda: True, now=float
         )
         for lease in range(1, 101):
@@ -122,7 +124,7 @@ def test_without_a_quorum_a_revoke_ends_at_its_deadline_or_at_a_stop(machine: St
     async def work() -> None:
         bench = Bench()
         barrier = ReadBarrier(lambda *_: asyncio.Future(), asyncio.sleep)
-        revokes = Revokes(machine, bench.proposer, barrier, can_raise_format=lambda: True, now=bench.now)
+        revokes = RevokeGate(machine, bench.proposer, barrier, can_raise_format=lambda: True, now=bench.now)
         for token, timeout_s in enumerate((1, 60)):
             revokes.add(Batch(bench.sink, token, [c.lease_revoke(7)], bench.now() + timeout_s), 7, b"")
         await asyncio.sleep(2)

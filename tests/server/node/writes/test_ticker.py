@@ -29,7 +29,7 @@ class Machine:
     """The part of the state machine that the ticker uses."""
 
     state: State = field(default_factory=lambda: State(dedupe_keys=1))
-    takes_commands: bool = True
+    accepts_commands: bool = True
     has_expired: bool = False
     tick_allowed_ms: int | None = None
     settings: dict[str, int] = field(default_factory=lambda: {"tick_ms": 1_000})
@@ -77,7 +77,7 @@ def test_a_tick_names_what_passed_and_leaves_time_for_its_way(virtual: Virtual) 
     async def work() -> None:
         bench = Bench()
         assert bench.after(10) == 0, "this node does not lead"
-        bench.ticker.led(7)
+        bench.ticker.on_leadership(7)
         assert bench.after(0.625) == 0
         assert bench.after(0.25) == 1
         assert bench.proposed[0][0] == [Op.TICK, None, 7, 875]
@@ -91,7 +91,7 @@ def test_time_on_the_way_into_the_log_counts(virtual: Virtual) -> None:
 
     async def work() -> None:
         bench = Bench()
-        bench.ticker.led(1)
+        bench.ticker.on_leadership(1)
         assert bench.after(0.75) == 1
         assert bench.after(0.125) == 1
         await bench.applied()
@@ -107,7 +107,7 @@ def test_what_took_longer_than_any_expiry_allows_for_is_given_back(virtual: Virt
 
     async def work() -> None:
         bench = Bench()
-        bench.ticker.led(1)
+        bench.ticker.on_leadership(1)
         assert bench.after(0.75) == 1
         bench.after(5.25)
         await bench.applied()
@@ -123,7 +123,7 @@ def test_after_a_lost_tick_one_of_no_term_finds_out(virtual: Virtual) -> None:
 
     async def work() -> None:
         bench = Bench()
-        bench.ticker.led(3)
+        bench.ticker.on_leadership(3)
         bench.after(1.0)
         bench.proposed[0][1].set_exception(Unavailable("no quorum"))
         await asyncio.sleep(0)
@@ -144,7 +144,7 @@ def test_there_are_no_ticks_while_nothing_can_expire(virtual: Virtual) -> None:
     async def work() -> None:
         bench = Bench()
         bench.machine.state.dedupe_keys = 0
-        bench.ticker.led(1)
+        bench.ticker.on_leadership(1)
         assert bench.after(0.0) == 0
         assert bench.after(100.0) == 0
         bench.machine.state.leases = 1
@@ -159,11 +159,11 @@ def test_a_node_that_leads_no_longer_ticks_no_longer(virtual: Virtual) -> None:
 
     async def work() -> None:
         bench = Bench()
-        bench.ticker.led(1)
-        bench.ticker.led(None)
+        bench.ticker.on_leadership(1)
+        bench.ticker.on_leadership(None)
         assert bench.after(5.0) == 0
-        bench.ticker.led(2)
-        bench.ticker.led(2)
+        bench.ticker.on_leadership(2)
+        bench.ticker.on_leadership(2)
         assert bench.after(0.625) == 0
         assert bench.after(0.25) == 1
 
@@ -175,10 +175,10 @@ def test_a_term_that_is_led_again_goes_on(virtual: Virtual) -> None:
 
     async def work() -> None:
         bench = Bench()
-        bench.ticker.led(1)
+        bench.ticker.on_leadership(1)
         assert bench.after(0.75) == 1
-        bench.ticker.led(None)
-        bench.ticker.led(1)
+        bench.ticker.on_leadership(None)
+        bench.ticker.on_leadership(1)
         assert bench.after(0.75) == 1
         await bench.applied()
         assert bench.after(0.5) == 2
@@ -191,10 +191,10 @@ def test_a_new_term_does_not_wait_for_a_tick_of_an_earlier_one(virtual: Virtual)
 
     async def work() -> None:
         bench = Bench()
-        bench.ticker.led(1)
+        bench.ticker.on_leadership(1)
         assert bench.after(0.75) == 1
-        bench.ticker.led(None)
-        bench.ticker.led(2)
+        bench.ticker.on_leadership(None)
+        bench.ticker.on_leadership(2)
         assert bench.after(0.75) == 2
         bench.proposed[0][1].set_result(Outcome(0, 1))
         await asyncio.sleep(0)
@@ -211,7 +211,7 @@ def test_what_one_tick_did_not_forget_is_soon_forgotten(virtual: Virtual) -> Non
 
     async def work() -> None:
         bench = Bench()
-        bench.ticker.led(1)
+        bench.ticker.on_leadership(1)
         bench.machine.has_expired = True
         assert bench.after(0.125) == 1
         await bench.applied()
@@ -225,7 +225,7 @@ def test_a_slow_disk_does_not_slow_the_clock(virtual: Virtual) -> None:
 
     async def work() -> None:
         bench = Bench()
-        bench.ticker.led(1)
+        bench.ticker.on_leadership(1)
         under_way, written_at = 0, 0.0
         for _ in range(8 * 30):
             bench.after(0.125)
@@ -257,7 +257,7 @@ def test_leases_end_though_leaders_change_all_the_time(virtual: Virtual) -> None
 
         moved_ms = 0
         for term in range(1, 21):
-            bench.ticker.led(term)
+            bench.ticker.on_leadership(term)
             moved_ms += (await lead(1))[1]
         assert moved_ms > 0.8 * 20_000
         await lead(10)
@@ -288,7 +288,7 @@ class Real:
         self.heard: list[tuple[asyncio.Future[Outcome], Outcome]] = []
         self.leases: dict[int, float] = {}
         """The earliest time at which each lease may end."""
-        self.ticker.led(1)
+        self.ticker.on_leadership(1)
 
     def propose(self, command: bytes, timeout_s: float) -> asyncio.Future[Outcome]:
         future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
@@ -316,10 +316,10 @@ class Real:
         elif what == "term":
             self.term += 1
             self.leads = True
-            self.ticker.led(self.term)
+            self.ticker.on_leadership(self.term)
         elif what == "silence":
             self.leads = not self.leads
-            self.ticker.led(self.term if self.leads else None)
+            self.ticker.on_leadership(self.term if self.leads else None)
         elif what == "lease":
             lease = len(self.leases) + 1
             self.node.do(commands.lease_grant(lease, 2_000), term=self.term)

@@ -2,9 +2,9 @@
 
 Once history is compacted, only this record tells a watch that has missed something from one whose keys were quiet.
 
-    due = Stretches()
-    due.add(Stretch((b"a", b"b"), after=6, last=9))
-    due.take(7)                                 # [Stretch((b"a", b"b"), 6, 7)]; the rest stays
+    due = RevisionSpans()
+    due.add(RevisionSpan((b"a", b"b"), after=6, last=9))
+    due.take(7)                                 # [RevisionSpan((b"a", b"b"), 6, 7)]; the rest stays
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from typing import Final, NamedTuple
 
 from raftkv_server.reads.ranges import Range
 
-__all__ = ["Stretch", "Stretches", "stretches_of"]
+__all__ = ["RevisionSpan", "RevisionSpans", "spans_of"]
 
-STRETCHES_MAX: Final = 16
+SPANS_MAX: Final = 16
 """Limit on the stretches of one range. Beyond it, the oldest two become one."""
 
 
-class Stretch(NamedTuple):
+class RevisionSpan(NamedTuple):
     """Says that the range `wanted` may have changed in the revisions above `after` up to `last`."""
 
     wanted: Range
@@ -28,39 +28,42 @@ class Stretch(NamedTuple):
     last: int
 
 
-def stretches_of(wanted: Range, revisions: Sequence[int]) -> list[Stretch]:
+def spans_of(wanted: Range, revisions: Sequence[int]) -> list[RevisionSpan]:
     """Return the stretches of a range that changed at these revisions, which are in order and may repeat."""
-    newest = [*dict.fromkeys(revisions)][-STRETCHES_MAX:]
-    return [Stretch(wanted, revisions[0] - 1, newest[0]), *[Stretch(wanted, each - 1, each) for each in newest[1:]]]
+    newest = [*dict.fromkeys(revisions)][-SPANS_MAX:]
+    return [
+        RevisionSpan(wanted, revisions[0] - 1, newest[0]),
+        *[RevisionSpan(wanted, each - 1, each) for each in newest[1:]],
+    ]
 
 
-class Stretches:
+class RevisionSpans:
     """The stretches of many ranges. Those of one range are in order and do not overlap."""
 
     def __init__(self) -> None:
-        self._by_range: dict[Range, list[Stretch]] = {}
+        self._by_range: dict[Range, list[RevisionSpan]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._by_range)
 
-    def add(self, stretch: Stretch) -> None:
-        wanted, after, last = stretch
+    def add(self, span: RevisionSpan) -> None:
+        wanted, after, last = span
         if after >= last:
             return
         known = self._by_range.setdefault(wanted, [])
-        while known and known[-1].last > stretch.after:
+        while known and known[-1].last > span.after:
             overlapped = known.pop()
-            stretch = Stretch(wanted, min(stretch.after, overlapped.after), max(stretch.last, overlapped.last))
-        known.append(stretch)
-        if len(known) > STRETCHES_MAX:
-            known[:2] = [Stretch(wanted, known[0].after, known[1].last)]
+            span = RevisionSpan(wanted, min(span.after, overlapped.after), max(span.last, overlapped.last))
+        known.append(span)
+        if len(known) > SPANS_MAX:
+            known[:2] = [RevisionSpan(wanted, known[0].after, known[1].last)]
 
     def discard(self, wanted: Range) -> None:
         self._by_range.pop(wanted, None)
 
-    def take(self, revision: int) -> list[Stretch]:
+    def take(self, revision: int) -> list[RevisionSpan]:
         """Remove and return everything up to `revision`. A stretch that reaches beyond it is split."""
-        taken: list[Stretch] = []
+        taken: list[RevisionSpan] = []
         by_range, self._by_range = self._by_range, {}
         for wanted, known in by_range.items():
             if known[-1].last <= revision:
@@ -68,6 +71,6 @@ class Stretches:
                 continue
             for _wanted, after, last in known:
                 if after < revision:
-                    taken.append(Stretch(wanted, after, min(last, revision)))
-                self.add(Stretch(wanted, max(after, revision), last))
+                    taken.append(RevisionSpan(wanted, after, min(last, revision)))
+                self.add(RevisionSpan(wanted, max(after, revision), last))
         return taken

@@ -17,11 +17,11 @@ from operator import itemgetter
 from typing import Final, Protocol
 
 from raftkv_core.values import ChangesPage
-from raftkv_server.node.reads.watch_fast_path import ReadChange, early_pages
+from raftkv_server.node.reads.watch_fast_path import ReadChange, fast_path_pages
 from raftkv_server.reads.ranges import Range, Ranges
-from raftkv_server.reads.stretches import Stretch, Stretches, stretches_of
+from raftkv_server.reads.spans import RevisionSpan, RevisionSpans, spans_of
 
-__all__ = ["Watched", "Watcher"]
+__all__ = ["WatchRegistry", "Watcher"]
 
 QUIET_S: Final = 1.0
 """Least interval between notifications of progress to watchers whose keys did not change."""
@@ -40,10 +40,10 @@ class Watcher(Protocol):
     """A process with watches: the node itself, or a worker behind its connection."""
 
     def watching(self, revision: int, applied: int) -> None:
-        """Confirm a call of `Watched.subscribe`: from now on `changed` reports all changes above `revision`, which
-        storage shows. `applied` is the newest revision."""
+        """Confirm a call of `WatchRegistry.subscribe`: from now on `changed` reports all changes above `revision`,
+        which storage shows. `applied` is the newest revision."""
 
-    def changed(self, revision: int, stretches: Sequence[Stretch]) -> None:
+    def changed(self, revision: int, spans: Sequence[RevisionSpan]) -> None:
         """Report that storage shows `revision`. The stretches contain all watched changes since the last call."""
 
     def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
@@ -53,12 +53,12 @@ class Watcher(Protocol):
 class _Subscriber:
     """What the node knows about one watcher."""
 
-    def __init__(self, told: int) -> None:
+    def __init__(self, reported: int) -> None:
         self.ranges: dict[Range, bool] = {}
         """Its ranges, and whether it wants early pages for them."""
-        self.due = Stretches()
+        self.due = RevisionSpans()
         """The changes not reported yet."""
-        self.told = told
+        self.reported = reported
         """The revision of the last report."""
         self.awaited = 0
         """It wants every commit reported until storage shows this revision."""
@@ -73,19 +73,19 @@ class _WatchedRange:
         self.watchers: dict[Watcher, _Subscriber] = {}
 
 
-class Watched:
+class WatchRegistry:
     """Key ranges by watcher, and the changes not reported to them yet."""
 
-    def __init__(self, revision: int, applied: Callable[[], int], show_soon: Callable[[], None]) -> None:
-        """`revision` is the one that storage shows, and `applied()` returns the newest one. `show_soon` makes storage
-        commit soon."""
+    def __init__(self, revision: int, applied: Callable[[], int], commit_soon: Callable[[], None]) -> None:
+        """`revision` is the one that storage shows, and `applied()` returns the newest one. `commit_soon` makes
+        storage commit soon."""
         self._shown = revision
         self._applied = applied
-        self._show_soon = show_soon
+        self._commit_soon = commit_soon
         self.ranges: dict[Range, _WatchedRange] = {}
         self._index = Ranges()
         self._subscribers: dict[Watcher, _Subscriber] = {}
-        self._telling: asyncio.TimerHandle | None = None
+        self._report_timer: asyncio.TimerHandle | None = None
 
     # ---------------------------------------------------------------- watchers
 
@@ -96,8 +96,8 @@ class Watched:
         it also gets early pages for the new ranges. With `wants_progress`, the newest revision is reported to it
         soon."""
         subscriber = self._subscribers.setdefault(watcher, _Subscriber(self._shown))
-        if subscriber.due and subscriber.told < self._shown:  # the confirmation must not overtake a failed report
-            self._tell(watcher, subscriber)
+        if subscriber.due and subscriber.reported < self._shown:  # the confirmation must not overtake a failed report
+            self._notify(watcher, subscriber)
         for wanted in end:
             if subscriber.ranges.pop(wanted, None) is not None:
                 subscriber.due.discard(wanted)
@@ -110,11 +110,11 @@ class Watched:
             watched = self.ranges[wanted]
             watched.watchers[watcher] = subscriber
             subscriber.ranges[wanted] = is_early
-            subscriber.due.add(Stretch(wanted, self._shown, watched.last))  # these changes were not noted for it
+            subscriber.due.add(RevisionSpan(wanted, self._shown, watched.last))  # these changes were not noted for it
         if wants_progress:
             subscriber.awaited = applied
         if applied > self._shown and (begin or wants_progress):
-            self._show_soon()
+            self._commit_soon()
         watcher.watching(self._shown, applied)
 
     def leave(self, watcher: Watcher) -> None:
@@ -144,21 +144,20 @@ class Watched:
         returns them, as revision and key in order."""
         try:
             changes = changed_since(after)
-            places = self._look_up(changes)
+            places = self._find_places(changes)
             if places is None:
                 self._note(self._search(changes), {})
             elif places:
                 early = {wanted: some for wanted, some in places.items() if self._wants_early(wanted)}
-                stretches = {
-                    wanted: stretches_of(wanted, [changes[place][0] for place in some])
-                    for wanted, some in places.items()
+                spans = {
+                    wanted: spans_of(wanted, [changes[place][0] for place in some]) for wanted, some in places.items()
                 }
-                self._note(stretches, early_pages(changes, early, read))
+                self._note(spans, fast_path_pages(changes, early, read))
         except Exception:
             _logger.exception("changes were not passed to watches, which read them from storage instead")
             self._note_unknown(after, self._applied())
 
-    def _look_up(self, changes: Sequence[tuple[int, bytes]]) -> dict[Range, list[int]] | None:
+    def _find_places(self, changes: Sequence[tuple[int, bytes]]) -> dict[Range, list[int]] | None:
         """Return the positions of the changes of each range that has some; None if that would take long."""
         if len(changes) > LOOKUPS_MAX:
             return None
@@ -172,7 +171,7 @@ class Watched:
                 return None
         return places
 
-    def _search(self, changes: Sequence[tuple[int, bytes]]) -> dict[Range, list[Stretch]]:
+    def _search(self, changes: Sequence[tuple[int, bytes]]) -> dict[Range, list[RevisionSpan]]:
         """Return the stretches of each range that has changes."""
         by_key = sorted(changes, key=itemgetter(1))
         revisions, keys = [*map(itemgetter(0), by_key)], [*map(itemgetter(1), by_key)]
@@ -182,33 +181,33 @@ class Watched:
             low = bisect_left(keys, start)
             high = len(keys) if end is None else bisect_left(keys, end, low)
             if high - low > EXACT_CHANGES_MAX:
-                found[wanted] = [Stretch(wanted, changes[0][0] - 1, changes[-1][0])]
+                found[wanted] = [RevisionSpan(wanted, changes[0][0] - 1, changes[-1][0])]
             elif low < high:
-                found[wanted] = stretches_of(wanted, sorted(revisions[low:high]))
+                found[wanted] = spans_of(wanted, sorted(revisions[low:high]))
         return found
 
     def _wants_early(self, wanted: Range) -> bool:
         return any(subscriber.ranges[wanted] for subscriber in self.ranges[wanted].watchers.values())
 
-    def _note(self, stretches: dict[Range, list[Stretch]], pages: dict[Range, ChangesPage]) -> None:
+    def _note(self, spans: dict[Range, list[RevisionSpan]], pages: dict[Range, ChangesPage]) -> None:
         """Keep the stretches for the next report, and send the early pages."""
         needs_commit = False
-        for wanted, some in stretches.items():
+        for wanted, some in spans.items():
             watched, page = self.ranges[wanted], pages.get(wanted)
             after, watched.last = watched.last, max(watched.last, some[-1].last)
             for watcher, subscriber in watched.watchers.items():
-                for stretch in some:
-                    subscriber.due.add(stretch)
+                for span in some:
+                    subscriber.due.add(span)
                 if page is not None and subscriber.ranges[wanted]:
                     watcher.applied(wanted, after, page)
                 else:
                     needs_commit = True
         if needs_commit:
-            self._show_soon()
+            self._commit_soon()
 
     def _note_unknown(self, after: int, last: int) -> None:
         """Note revisions in which any key may have changed."""
-        self._note({wanted: [Stretch(wanted, after, last)] for wanted in self.ranges}, {})
+        self._note({wanted: [RevisionSpan(wanted, after, last)] for wanted in self.ranges}, {})
 
     # ---------------------------------------------------------------- after a commit
 
@@ -218,28 +217,28 @@ class Watched:
         if is_other_store:
             self._note_unknown(before, revision)
         for watcher, subscriber in list(self._subscribers.items()):
-            if subscriber.due or subscriber.told < max(subscriber.awaited, compacted):
-                self._tell(watcher, subscriber)
+            if subscriber.due or subscriber.reported < max(subscriber.awaited, compacted):
+                self._notify(watcher, subscriber)
         if revision != before:
-            self._tell_all_later()
+            self._notify_all_later()
 
-    def _tell(self, watcher: Watcher, subscriber: _Subscriber) -> None:
-        stretches = subscriber.due.take(self._shown)
+    def _notify(self, watcher: Watcher, subscriber: _Subscriber) -> None:
+        spans = subscriber.due.take(self._shown)
         try:
-            watcher.changed(self._shown, stretches)
+            watcher.changed(self._shown, spans)
         except Exception:
             _logger.exception("changes were not reported to watches; trying again")
-            for stretch in stretches:
-                subscriber.due.add(stretch)
-            self._tell_all_later()
+            for span in spans:
+                subscriber.due.add(span)
+            self._notify_all_later()
         else:
-            subscriber.told = self._shown
+            subscriber.reported = self._shown
 
-    def _tell_all_later(self) -> None:
-        if self._subscribers and self._telling is None:
-            self._telling = asyncio.get_running_loop().call_later(QUIET_S, self._tell_all)
+    def _notify_all_later(self) -> None:
+        if self._subscribers and self._report_timer is None:
+            self._report_timer = asyncio.get_running_loop().call_later(QUIET_S, self._notify_all)
 
-    def _tell_all(self) -> None:
-        self._telling = None
+    def _notify_all(self) -> None:
+        self._report_timer = None
         for watcher, subscriber in list(self._subscribers.items()):
-            self._tell(watcher, subscriber)
+            self._notify(watcher, subscriber)

@@ -14,14 +14,14 @@ from raftkv_core.limits import FORMAT
 from raftkv_server.fsm.storage.buffer import WriteBuffer
 from raftkv_server.fsm.storage.meta import State
 
-__all__ = ["Expiries", "SideRows", "expiry_ms"]
+__all__ = ["AuxRows", "Expiries", "expiry_ms"]
 
 _MASK: Final = (1 << 64) - 1
 _NOTHING: Final = bytes((FORMAT, 0))
 _STAMP_BYTES: Final = 8
 
 
-class SideRows:
+class AuxRows:
     """Writes these rows and keeps their counters and digest up to date. No other code may write them."""
 
     def __init__(self, buffer: WriteBuffer, state: State) -> None:
@@ -63,10 +63,10 @@ class Expiries:
     def remove(self, expiry: int, key: bytes) -> None:
         self._buffer.put(self._table, expiry.to_bytes(_STAMP_BYTES, "big") + key, None)
 
-    def due(self, clock_ms: int, most: int) -> list[tuple[int, bytes]]:
+    def due(self, clock_ms: int, limit: int) -> list[tuple[int, bytes]]:
         """Return expiry and key of everything that expired by `clock_ms`, oldest first."""
         rows = self._buffer.scan(self._table, b"", (clock_ms + 1).to_bytes(_STAMP_BYTES, "big"))
         return [
             (int.from_bytes(key[:_STAMP_BYTES], "big"), key[_STAMP_BYTES:])
-            for _n, (key, _row) in zip(range(most), rows, strict=False)
+            for _n, (key, _row) in zip(range(limit), rows, strict=False)
         ]

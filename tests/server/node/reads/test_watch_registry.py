@@ -136,11 +136,11 @@ def test_storage_commits_soon_only_what_is_watched(run: Run, start_node: Any) ->
             await anext(watch)
             committer._delay_s = 3_600.0
             await node.store.get(b"a")  # commits the pending entries
-            before = committer.figures()["commits"]
+            before = committer.metrics()["commits"]
             for number in range(20):
                 await node.store.propose(commands.put(b"elsewhere", b"%d" % number))
             assert (await anext(watch)).changes == []
-            assert committer.figures()["commits"] == before
+            assert committer.metrics()["commits"] == before
             await node.store.propose(commands.put(b"a", b"1"))
             while not (await anext(watch)).changes:
                 pass

@@ -8,7 +8,7 @@ from typing import Any
 
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Position
-from raftkv_server.node.reads.catching_up import CatchingUp
+from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_testing.simulation.virtual import run_virtual
 
 
@@ -20,7 +20,7 @@ class Cluster:
         self.machine: Any = SimpleNamespace(applied=Position(0, 0))
         loop = asyncio.get_running_loop()
         clock: Any = SimpleNamespace(monotonic=loop.time, boottime=loop.time, sleep=asyncio.sleep)
-        self.catching_up = CatchingUp(self.machine, self, clock, alone=False)  # type: ignore[arg-type]
+        self.catching_up = LagMonitor(self.machine, self, clock, alone=False)  # type: ignore[arg-type]
         self.task = loop.create_task(self.catching_up.run())
 
     async def read_index(self, _level: str, _timeout_s: float) -> int:
@@ -62,4 +62,4 @@ def test_a_restarted_node_is_ready_when_it_has_what_it_missed() -> None:
 
 def test_a_lone_node_lacks_nothing() -> None:
     """Solo has nobody to ask."""
-    assert CatchingUp(None, None, None, alone=True).reason() == ""  # type: ignore[arg-type]
+    assert LagMonitor(None, None, None, alone=True).reason() == ""  # type: ignore[arg-type]

@@ -12,16 +12,16 @@ from typing import Final
 from raftkv_core.interfaces.consensus import Clock, Consensus
 from raftkv_server.fsm.state import StateMachine
 
-__all__ = ["CatchingUp"]
+__all__ = ["LagMonitor"]
 
 ROUND_S: Final = 1.0
 """Interval between requests to the leader, and their timeout."""
 BEHIND_S: Final = 3.0
 """A node that takes longer to reach the index is lagging, and not just delayed by a busy disk."""
-LOOK_S: Final = 0.02
+POLL_INTERVAL_S: Final = 0.02
 
 
-class CatchingUp:
+class LagMonitor:
     """Compares the applied index with the leader's commit index for as long as `run` is running."""
 
     def __init__(self, machine: StateMachine, engine: Consensus, clock: Clock, *, alone: bool) -> None:
@@ -42,11 +42,11 @@ class CatchingUp:
             try:
                 self.wanted = await self._engine.read_index("linearizable", ROUND_S)
             except Exception:  # noqa: BLE001 - a read reports this error itself; a missing leader shows in the status
-                await self._clock.sleep(LOOK_S)
+                await self._clock.sleep(POLL_INTERVAL_S)
                 continue
             late = self._clock.monotonic() + BEHIND_S
             while self._machine.applied.index < self.wanted:
-                await self._clock.sleep(LOOK_S)
+                await self._clock.sleep(POLL_INTERVAL_S)
                 self._in_step = self._in_step and self._clock.monotonic() < late
             self._complete_at = asked_at
             # False: many writes arrived meanwhile, so ask again at once

@@ -25,10 +25,10 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.interfaces.transport import ReadInfo
 from raftkv_server._util.deadlines import Deadlines
 from raftkv_server.fsm.storage.meta import State, read_state
-from raftkv_server.reads.revision_notifier import RevisionNews
+from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_server.reads.slow_reads import SlowReads, behind
 
-__all__ = ["Reading", "Snapshots", "copy_error"]
+__all__ = ["ReadScheduler", "ReadViews", "copy_error"]
 
 ROUNDS_MAX: Final = 2
 """Limit on barriers in flight per level. The second gathers the readers that arrive after the first began."""
@@ -39,7 +39,7 @@ _Read = tuple[ReadFunction, float, asyncio.Future[tuple[Any, State]]]
 """A waiting read: its function, its deadline and its future."""
 
 
-class Snapshots(Protocol):
+class ReadViews(Protocol):
     """Opens read transactions."""
 
     def read(self) -> ReadTransaction:
@@ -53,29 +53,29 @@ class Snapshots(Protocol):
         """Open a newer store if there is one, because the current one is too old."""
 
 
-class Reading:
+class ReadScheduler:
     """Runs read functions at the requested consistency level."""
 
     def __init__(
         self,
-        snapshots: Snapshots,
+        views: ReadViews,
         barrier: Callable[[Level, float], asyncio.Future[int]],
-        news: RevisionNews,
+        notifier: RevisionNotifier,
         acknowledged: Callable[[], int] = lambda: 0,
     ) -> None:
         """`acknowledged()` returns the index that a linearizable read must see, if that is known without a barrier;
         otherwise 0."""
         self._acknowledged = acknowledged
         self._loop = asyncio.get_running_loop()
-        self._snapshots = snapshots
+        self._views = views
         self._barrier = barrier
-        self._news = news
+        self._notifier = notifier
         self._deadlines = Deadlines(self._loop)
         self._gathered: dict[Level, list[_Read]] = {}
         self._rounds: dict[Level, int] = {}
         self._scheduled: set[Level] = set()
         self._reaching: set[asyncio.Future[int]] = set()
-        self._slow = SlowReads(snapshots.hold)
+        self._slow = SlowReads(views.hold)
         self._closed = False
         self._kept: tuple[ReadTransaction, State] | None = None
         self._known = (float("-inf"), 0)
@@ -85,7 +85,7 @@ class Reading:
     def now(self, function: Callable[[ReadTransaction], ResultT]) -> tuple[ResultT, State]:
         """Run a quick, stale read."""
         self._check_open()
-        with self._snapshots.read() as txn:
+        with self._views.read() as txn:
             return function(txn), read_state(txn)
 
     def at_once(self, function: Callable[[ReadTransaction], ResultT], level: Level) -> tuple[ResultT, State] | None:
@@ -100,16 +100,16 @@ class Reading:
         """Return a snapshot that all reads of this loop iteration share, because opening one costs more than a read.
         It is renewed if it has not reached `index`."""
         if self._kept is None:
-            self._loop.call_soon(self._loop.call_soon, self.let_go)  # after the waiting readers have answered
+            self._loop.call_soon(self._loop.call_soon, self.close_view)  # after the waiting readers have answered
         elif self._kept[1].index >= index:
             return self._kept
         else:
-            self.let_go()
-        txn = self._snapshots.read()
+            self.close_view()
+        txn = self._views.read()
         self._kept = txn, read_state(txn)
         return self._kept
 
-    def let_go(self) -> None:
+    def close_view(self) -> None:
         """Close the shared snapshot, so that the next read opens a new one."""
         kept, self._kept = self._kept, None
         if kept is not None:
@@ -175,7 +175,7 @@ class Reading:
     async def close(self) -> None:
         """Fail all waiting reads."""
         self._closed = True
-        self.let_go()
+        self.close_view()
         for reached in list(self._reaching):
             reached.cancel()
         for reads in self._gathered.values():
@@ -195,7 +195,7 @@ class Reading:
             )
 
         # Not `asyncio.wait_for`: before Python 3.12 it may lose a cancellation, and a cancelled watch would go on.
-        await self._news.reached(revision, lambda waiter: self._deadlines.watch((deadline, waiter, too_late)))
+        await self._notifier.reached(revision, lambda waiter: self._deadlines.watch((deadline, waiter, too_late)))
 
     # ---------------------------------------------------------------- rounds
 
@@ -224,10 +224,10 @@ class Reading:
         reads = self._gathered.pop(level, None)
         if not reads:
             return
-        patience = max([deadline for _function, deadline, _future in reads]) - self._loop.time()
+        timeout_s = max([deadline for _function, deadline, _future in reads]) - self._loop.time()
         began = _boottime()
         try:
-            reached = self._barrier(level, max(0.001, patience))
+            reached = self._barrier(level, max(0.001, timeout_s))
         except RequestError as error:
             _fail(reads, error)
             return
@@ -267,8 +267,8 @@ class Reading:
         """Return a shared snapshot that has reached `index`, for use in this loop iteration."""
         txn, state = self._keep(index)
         if state.index < index:
-            self.let_go()
-            self._snapshots.reopen()
+            self.close_view()
+            self._views.reopen()
             txn, state = self._keep(index)
         if state.index < index:
             raise behind(index, state.index)

@@ -24,10 +24,9 @@ from raftkv_server.fsm.storage import reads
 from raftkv_server.ipc.calls import Calls
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.process.datadir import Layout
-from raftkv_server.reads import reading as reading_module
-from raftkv_server.reads import slow_reads
-from raftkv_server.reads.reading import Reading
-from raftkv_server.reads.revision_notifier import RevisionNews
+from raftkv_server.reads import scheduler, slow_reads
+from raftkv_server.reads.revision_notifier import RevisionNotifier
+from raftkv_server.reads.scheduler import ReadScheduler
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -50,9 +49,9 @@ class Bench:
         self.reopened = 0
         self.on_reopen: Callable[[], None] = lambda: None
         self.barriers: list[tuple[Level, asyncio.Future[int]]] = []
-        self.news = RevisionNews(1)
+        self.news = RevisionNotifier(1)
         self.acknowledged = 0
-        self.reading = Reading(self, self.barrier, self.news, lambda: self.acknowledged)
+        self.reading = ReadScheduler(self, self.barrier, self.news, lambda: self.acknowledged)
 
     def read(self) -> ReadTransaction:
         self.transactions += 1
@@ -367,11 +366,11 @@ def test_a_worker_reads_shared_storage_itself(
             store._client.on_other_store()
             assert (await store.get(b"a"))[0].value == b"19"
             assert len(opened) == 3, "also when something was read just before"
-            rounds = node.parts.barrier.figures()["barrier_rounds"]
+            rounds = node.parts.barrier.metrics()["barrier_rounds"]
             assert len((await store.range(b"", None)).rows) == 1
             assert (await store.get(b"a"))[1].revision == 21
             assert (
-                node.parts.barrier.figures()["barrier_rounds"] == rounds
+                node.parts.barrier.metrics()["barrier_rounds"] == rounds
             )  # a lone node, and storage has the earlier data
             watch = store.watch(20)
             assert [change.revision for change in (await watch.__anext__()).changes] == [21]
@@ -438,7 +437,7 @@ def test_a_bounded_stale_read_asks_once_in_its_time(
     async def work() -> None:
         bench = bench_of()
         now = 100.0
-        monkeypatch.setattr(reading_module, "_boottime", lambda: now)
+        monkeypatch.setattr(scheduler, "_boottime", lambda: now)
         first = bench.get("stale", max_lag_s=0.5)
         await ticks()
         now = 100.4  # the answer takes its time, which counts
