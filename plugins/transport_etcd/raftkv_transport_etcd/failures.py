@@ -83,7 +83,7 @@ _BY_KIND: Final[dict[type[Exception], tuple[GrpcStatus, str]]] = {
 class Failure(NamedTuple):
     status: GrpcStatus
     text: str
-    ours: tuple[tuple[bytes, bytes], ...]
+    headers: tuple[tuple[bytes, bytes], ...]
     """The headers with our code, outcome and sentence."""
 
 
@@ -95,12 +95,14 @@ def failure_of(error: Exception) -> Failure:
     """
     if not isinstance(error, errors.RequestError):
         _logger.error("a request failed", exc_info=error)
-    known = to_request_error(error)
-    detail = str(known)[:TEXT_CHARACTERS_MAX]
-    otherwise = GrpcStatus.UNAVAILABLE if known.retryable else GrpcStatus.FAILED_PRECONDITION, ""
-    status, text = _BY_CODE.get(known.code) or _BY_KIND.get(type(known), otherwise)
-    ours = {b"raftkv-code": known.code, b"raftkv-outcome": known.outcome, b"raftkv-detail": detail}
-    return Failure(status, text or f"raftkv: {detail}", tuple((name, printable(each)) for name, each in ours.items()))
+    request_error = to_request_error(error)
+    detail = str(request_error)[:TEXT_CHARACTERS_MAX]
+    otherwise = GrpcStatus.UNAVAILABLE if request_error.retryable else GrpcStatus.FAILED_PRECONDITION, ""
+    status, text = _BY_CODE.get(request_error.code) or _BY_KIND.get(type(request_error), otherwise)
+    headers = {b"raftkv-code": request_error.code, b"raftkv-outcome": request_error.outcome, b"raftkv-detail": detail}
+    return Failure(
+        status, text or f"raftkv: {detail}", tuple((name, printable(each)) for name, each in headers.items())
+    )
 
 
 def printable(text: str) -> bytes:

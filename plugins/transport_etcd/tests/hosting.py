@@ -75,7 +75,7 @@ class Server:
             "running": len(worker.running),
             "bodies": worker.bodies_bytes,
             "unread": worker.unread.held_bytes,
-            "watches": worker.figures["watches"],
+            "watches": worker.metrics["watches"],
         }
         return {name: count for name, count in held.items() if count}
 

@@ -9,7 +9,7 @@ from http.client import HTTPConnection, HTTPResponse
 import pytest
 from google.protobuf import json_format
 from raftkv_transport_etcd.calls import gateway
-from raftkv_transport_etcd.calls.documents import document_of, message_of
+from raftkv_transport_etcd.calls.json_mapping import document_of, message_of
 from raftkv_transport_etcd.connections.exchange import AHEAD_BYTES, Exchange
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
@@ -285,7 +285,7 @@ def test_a_client_cannot_pile_up_requests(server):
     assert until_closed(server, PUT * 2_000) == b""
     server.call(server.store.release)
     eventually(lambda: not server.call(server.in_use), "the end of the first request")
-    assert (len(server.store.commands), server.worker.figures["connections_dropped_total"]) == (1, 1)
+    assert (len(server.store.commands), server.worker.metrics["connections_dropped_total"]) == (1, 1)
 
 
 def test_a_slow_reader_of_a_watch_loses_nothing_and_holds_little(server):

@@ -123,7 +123,7 @@ def test_a_fault_ends_its_connection_with_the_reason(server, etcd, monkeypatch, 
         kind, payload = frames_until_closed(connection)[-1]
     assert (kind, payload[4:8]) == (GOAWAY, number(code))
     assert payload[8:]
-    assert server.worker.figures["connections_dropped_total"] == 1
+    assert server.worker.metrics["connections_dropped_total"] == 1
     assert etcd("KV/Put", key=b"a").header.revision == 1
 
 
@@ -304,8 +304,8 @@ def test_a_socket_that_is_never_read_is_closed(server):
         return any(connection.output.is_full for connection in server.worker.connections)
 
     eventually(lambda: server.call(is_full), "a full socket")  # any sooner, it would be closed as idle
-    assert not server.worker.figures["connections_dropped_total"]
-    eventually(lambda: server.let_pass(31) or server.worker.figures["connections_dropped_total"], "its end")
+    assert not server.worker.metrics["connections_dropped_total"]
+    eventually(lambda: server.let_pass(31) or server.worker.metrics["connections_dropped_total"], "its end")
     eventually(lambda: not server.in_use(), "the release of the answers")
 
 
@@ -315,7 +315,7 @@ def test_a_client_that_sends_nothing_is_closed_as_idle(server):
     eventually(lambda: server.worker.connections, "the connection")
     server.let_pass(31)
     assert connection.recv(1) == b""
-    assert not server.worker.figures["connections_dropped_total"]
+    assert not server.worker.metrics["connections_dropped_total"]
 
 
 def test_the_client_with_the_most_unread_answers_is_dropped(serve, monkeypatch):
@@ -329,7 +329,7 @@ def test_the_client_with_the_most_unread_answers_is_dropped(serve, monkeypatch):
     answer = modest.stream("KV/Range").send(key=b"a", end=True)
     eventually(lambda: server.worker.unread.held_bytes, "the first answer")
     streams = [greedy.stream("KV/Range").send(key=key, end=True) for key in keys[1:]]
-    eventually(lambda: server.worker.figures["connections_dropped_total"], "the end of a connection")
+    eventually(lambda: server.worker.metrics["connections_dropped_total"], "the end of a connection")
     assert len(next(answer).kvs[0].value) == 1 << 20
     with pytest.raises(ConnectionError):
         next(streams[-1])

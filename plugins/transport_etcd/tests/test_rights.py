@@ -4,8 +4,8 @@ from functools import partial
 from typing import NamedTuple
 
 import pytest
-from raftkv_transport_etcd.services.kinds import Streaming
 from raftkv_transport_etcd.services.node import id_of
+from raftkv_transport_etcd.services.rpc_types import Streaming
 
 from plugins.transport_etcd.tests.clients import Failed
 from plugins.transport_etcd.tests.hosting import METHODS, ROUTES, serving

@@ -67,7 +67,7 @@ def test_a_handshake_counts_as_a_connection_and_times_out(serve):
     server = serve(**TLS, connections_max=1, request_timeout_s=1.0)
     silent = server.keep(open_socket(server.address))
     eventually(
-        lambda: server.keep(open_socket(server.address)) and server.worker.figures["connections_refused_total"],
+        lambda: server.keep(open_socket(server.address)) and server.worker.metrics["connections_refused_total"],
         "a refusal",
     )
     assert silent.recv(1) == b""

@@ -15,11 +15,11 @@ from google.protobuf.message import Message
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import WIDE_PARTS_MAX
 from raftkv_server.frontend.connections import TIME_SLICE_S
-from raftkv_transport_etcd.calls.documents import PART_BYTES, document_of, message_of, parts_of
+from raftkv_transport_etcd.calls.json_mapping import PART_BYTES, document_of, message_of, parts_of
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.heads import Fields
 from raftkv_transport_etcd.failures import Failure, GrpcStatus
-from raftkv_transport_etcd.services.kinds import RequestT
+from raftkv_transport_etcd.services.rpc_types import RequestT
 
 __all__ = ["Gateway", "answer_document"]
 
@@ -47,7 +47,7 @@ _decode_first: Final = json.JSONDecoder().raw_decode
 
 
 class Gateway:
-    """A `Coding`."""
+    """A `Codec`."""
 
     def request(self, exchange: Exchange, kind: type[RequestT]) -> RequestT:
         body = exchange.body or b"{}"
@@ -59,9 +59,9 @@ class Gateway:
             raise InvalidRequest(f"the body is not JSON: {error}", code="malformed") from None
         return message_of(kind, document)
 
-    def requests(self, exchange: Exchange, kind: type[RequestT], most: int) -> list[RequestT]:
+    def requests(self, exchange: Exchange, kind: type[RequestT], count_max: int) -> list[RequestT]:
         found: list[RequestT] = []
-        while len(found) < most and exchange.body:
+        while len(found) < count_max and exchange.body:
             text = exchange.body[:STREAMED_BYTES_MAX].decode("latin-1")  # one character a byte; no member is text
             if blank := len(text) - len(text.lstrip()):
                 exchange.take(blank)
@@ -105,7 +105,7 @@ class Gateway:
             exchange.send(_encode({"error": {"grpc_code": code, "http_code": status, "message": text}}) + b"\n")
             exchange.end()
         else:
-            answer_document(exchange, status, {"error": text, "message": text, "code": code}, *failure.ours)
+            answer_document(exchange, status, {"error": text, "message": text, "code": code}, *failure.headers)
 
 
 def _gather(parts: Iterable[bytes], send: Callable[[bytes], None]) -> Iterator[None]:

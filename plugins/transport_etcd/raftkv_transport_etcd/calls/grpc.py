@@ -12,7 +12,7 @@ from raftkv_core.limits import COMMAND_BYTES_MAX
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.heads import Fields
 from raftkv_transport_etcd.failures import Failure, printable
-from raftkv_transport_etcd.services.kinds import RequestT
+from raftkv_transport_etcd.services.rpc_types import RequestT
 
 __all__ = ["Grpc"]
 
@@ -25,7 +25,7 @@ _NOTHING: Final = Fields(200, _TYPE, (b"grpc-status", b"0"))
 
 
 class Grpc:
-    """A `Coding`."""
+    """A `Codec`."""
 
     def request(self, exchange: Exchange, kind: type[RequestT]) -> RequestT:
         body = exchange.body
@@ -33,10 +33,10 @@ class Grpc:
             raise InvalidRequest("this method takes exactly one message", code="malformed")
         return _message(kind, body[5:], body[0])
 
-    def requests(self, exchange: Exchange, kind: type[RequestT], most: int) -> list[RequestT]:
+    def requests(self, exchange: Exchange, kind: type[RequestT], count_max: int) -> list[RequestT]:
         found: list[RequestT] = []
         body, at = exchange.body, 0
-        while len(found) < most and len(body) - at >= 5:
+        while len(found) < count_max and len(body) - at >= 5:
             is_compressed, length = _PREFIX.unpack_from(body, at)
             if length > COMMAND_BYTES_MAX:
                 raise InvalidRequest(f"a message has more than {COMMAND_BYTES_MAX} bytes", code="command_too_large")
@@ -65,11 +65,15 @@ class Grpc:
             exchange.answer(_NOTHING, b"")
 
     def refuse(self, exchange: Exchange, failure: Failure) -> None:
-        said = (b"grpc-status", b"%d" % failure.status), (b"grpc-message", printable(failure.text)), *failure.ours
+        status = (
+            (b"grpc-status", b"%d" % failure.status),
+            (b"grpc-message", printable(failure.text)),
+            *failure.headers,
+        )
         if exchange.has_begun:
-            exchange.end(Fields(None, *said))
+            exchange.end(Fields(None, *status))
         else:
-            exchange.answer(Fields(200, _TYPE, *said), b"")
+            exchange.answer(Fields(200, _TYPE, *status), b"")
 
 
 def _message(kind: type[RequestT], serialized: bytes | bytearray, is_compressed: int) -> RequestT:

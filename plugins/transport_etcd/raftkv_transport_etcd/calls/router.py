@@ -7,16 +7,15 @@ from typing import Final, NoReturn
 
 from raftkv_core.errors import InvalidRequest, RaftkvError
 from raftkv_server.auth import Authenticator
-from raftkv_transport_etcd.calls.coding import Coding
 from raftkv_transport_etcd.calls.gateway import Gateway, answer_document
 from raftkv_transport_etcd.calls.grpc import Grpc
-from raftkv_transport_etcd.calls.routes import CodedRoute, StreamRoute, UnaryRoute
+from raftkv_transport_etcd.calls.routes import BaseRoute, Codec, StreamRoute, UnaryRoute
 from raftkv_transport_etcd.connections.exchange import Exchange, Route
 from raftkv_transport_etcd.connections.heads import Head
 from raftkv_transport_etcd.services.cluster import VERSION
-from raftkv_transport_etcd.services.kinds import Method, Unary
 from raftkv_transport_etcd.services.methods import remedy_for
 from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.rpc_types import Method, Unary
 
 __all__ = ["Router"]
 
@@ -24,13 +23,13 @@ PREFIXES: Final = ("/v3/", "/v3beta/")
 
 
 class Router:
-    def __init__(self, methods: Iterable[Method], node: Node, door: Authenticator) -> None:
+    def __init__(self, methods: Iterable[Method], node: Node, authenticator: Authenticator) -> None:
         grpc, gateway = Grpc(), Gateway()
 
-        def route(coding: Coding, method: Method) -> Route:
+        def route(codec: Codec, method: Method) -> Route:
             if isinstance(method, Unary):
-                return UnaryRoute(coding, door, method, node.store.leader_monitor())
-            return StreamRoute(coding, door, method, node.store.leader_monitor())
+                return UnaryRoute(codec, authenticator, method, node.store.leader_monitor())
+            return StreamRoute(codec, authenticator, method, node.store.leader_monitor())
 
         self._routes: dict[tuple[bytes, bytes, bool], Route] = {}
         for method in methods:
@@ -38,24 +37,24 @@ class Router:
             for path in (prefix + name for name in method.routes.split() for prefix in PREFIXES):
                 self._routes[b"POST", path.encode(), False] = route(gateway, method)
         for verb in (b"GET", b"HEAD"):
-            self._routes[verb, b"/version", False] = _Version(gateway, door)
-            self._routes[verb, b"/health", False] = _Health(gateway, door, node)
-        self._unknown = {True: _Unknown(grpc, door), False: _Unknown(gateway, door)}
+            self._routes[verb, b"/version", False] = _Version(gateway, authenticator)
+            self._routes[verb, b"/health", False] = _Health(gateway, authenticator, node)
+        self._unknown = {True: _Unknown(grpc, authenticator), False: _Unknown(gateway, authenticator)}
 
     def route(self, head: Head) -> Route:
         return self._routes.get(head[:3]) or self._unknown[head.is_grpc]
 
 
-class _Version(CodedRoute):
+class _Version(BaseRoute):
     async def run(self, exchange: Exchange) -> None:
         answer_document(exchange, 200, {"etcdserver": VERSION, "etcdcluster": VERSION.rpartition(".")[0] + ".0"})
 
 
-class _Health(CodedRoute):
+class _Health(BaseRoute):
     """A node is healthy if it can serve a linearizable read. As in etcd, this needs no token."""
 
-    def __init__(self, coding: Coding, door: Authenticator, node: Node) -> None:
-        super().__init__(coding, door)
+    def __init__(self, codec: Codec, authenticator: Authenticator, node: Node) -> None:
+        super().__init__(codec, authenticator)
         self._node = node
 
     async def run(self, exchange: Exchange) -> None:
@@ -67,7 +66,7 @@ class _Health(CodedRoute):
             answer_document(exchange, 200, {"health": "true"})
 
 
-class _Unknown(CodedRoute):
+class _Unknown(BaseRoute):
     """It answers at once, because the client may be waiting in a stream."""
 
     is_stream = True

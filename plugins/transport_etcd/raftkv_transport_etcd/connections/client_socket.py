@@ -24,7 +24,7 @@ from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.connections.frames import PREFACE
 from raftkv_transport_etcd.plugin import EtcdSettings
 
-__all__ = ["ClientSocket", "Version", "Worker"]
+__all__ = ["ClientSocket", "HttpVersion", "Worker"]
 
 GATHERED_BYTES: Final = 32 << 10
 
@@ -34,9 +34,9 @@ _logger = logging.getLogger("raftkv.transport")
 class Worker:
     """The limits that the connections of one worker share, and their current use."""
 
-    def __init__(self, settings: EtcdSettings, figures: SharedMetrics) -> None:
+    def __init__(self, settings: EtcdSettings, metrics: SharedMetrics) -> None:
         self.settings = settings
-        self.figures = figures
+        self.metrics = metrics
         self.loop = asyncio.get_running_loop()
         self.connections: set[ClientSocket] = set()
         self.running: dict[object, asyncio.Task[None]] = {}
@@ -48,7 +48,7 @@ class Worker:
         self.is_stopping = False
 
 
-class Version(Protocol):
+class HttpVersion(Protocol):
     """A version of HTTP, on one connection."""
 
     @property
@@ -57,7 +57,7 @@ class Version(Protocol):
 
     def feed(self, data: bytes) -> None: ...
 
-    def half_close(self) -> bool:
+    def on_half_close(self) -> bool:
         """The client has closed its side. Return whether it may still wait for an answer, which is then the last."""
 
     def resume(self) -> None:
@@ -81,8 +81,8 @@ class ClientSocket(asyncio.Protocol):
     def __init__(
         self,
         worker: Worker,
-        http1: Callable[[ClientSocket], Version],
-        http2: Callable[[ClientSocket], Version],
+        http1: Callable[[ClientSocket], HttpVersion],
+        http2: Callable[[ClientSocket], HttpVersion],
         is_stale: bool,
     ) -> None:
         """`is_stale`: see `Acceptor`."""
@@ -98,7 +98,7 @@ class ClientSocket(asyncio.Protocol):
         self.address = self.subject = ""
         """The client's IP address, and the common name in its certificate."""
         self._is_stale = is_stale
-        self._version: Version | None = None
+        self._version: HttpVersion | None = None
         self._feed: Callable[[bytes], None] = self._choose_version
         self._first = b""
         self._gathered = bytearray()
@@ -113,7 +113,7 @@ class ClientSocket(asyncio.Protocol):
         self.address = (transport.get_extra_info("peername") or [""])[0]
         self.subject = subject_of(transport.get_extra_info("peercert"))
         self.worker.connections.add(self)
-        self.worker.figures["connections"] += 1
+        self.worker.metrics["connections"] += 1
 
     def data_received(self, data: bytes) -> None:
         if len(data) > STEP_BYTES:
@@ -123,7 +123,7 @@ class ClientSocket(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         is_tls = self.transport.get_extra_info("sslcontext") is not None
-        return not is_tls and self._version is not None and self._version.half_close()
+        return not is_tls and self._version is not None and self._version.on_half_close()
 
     def pause_writing(self) -> None:
         self.input.pause()
@@ -141,7 +141,7 @@ class ClientSocket(asyncio.Protocol):
             return
         self._end()
         self.worker.connections.remove(self)
-        self.worker.figures["connections"] -= 1
+        self.worker.metrics["connections"] -= 1
         self.input.discard()
         self.output.discard()
 
@@ -182,11 +182,11 @@ class ClientSocket(asyncio.Protocol):
 
     def drop(self, reason: str) -> None:
         """Close the socket at once, because of the client's fault."""
-        self.blame(reason)
+        self.count_dropped(reason)
         self.abort()
 
-    def blame(self, reason: str) -> None:
-        self.worker.figures["connections_dropped_total"] += 1
+    def count_dropped(self, reason: str) -> None:
+        self.worker.metrics["connections_dropped_total"] += 1
         _logger.debug("closed the connection of %s: %s", self.address, reason)
 
     # ---------------------------------------------------------------- for the transport
@@ -235,7 +235,7 @@ class ClientSocket(asyncio.Protocol):
         self._is_stale = False
 
     def _evict(self, reason: str) -> None:
-        self.worker.figures["connections_dropped_total"] += 1
+        self.worker.metrics["connections_dropped_total"] += 1
         _logger.warning("closed the connection of %s: %s", self.address, reason)
         self.abort()
 

@@ -65,7 +65,7 @@ class Exchange(ABC):
     _is_running = False
     _seen_at: float | None = None
     _arrival: asyncio.Future[None] | None = None
-    _drainage: asyncio.Event | None = None
+    _drained: asyncio.Event | None = None
     deferred: deque[Iterator[None]] | None = None
     """The work on the answer that `defer` has not finished."""
 
@@ -116,8 +116,8 @@ class Exchange(ABC):
     async def drained(self) -> None:
         """Wait until the exchange is not congested."""
         while self.is_congested:
-            self._drainage = self._drainage or asyncio.Event()
-            await self._drainage.wait()
+            self._drained = self._drained or asyncio.Event()
+            await self._drained.wait()
 
     async def arrival(self) -> None:
         """Wait until more of the body, or its end, has arrived."""
@@ -145,14 +145,14 @@ class Exchange(ABC):
 
     def open(self) -> None:
         worker = self.worker
-        worker.figures["requests_total"] += 1
+        worker.metrics["requests_total"] += 1
         worker.open_count += 1
-        most = worker.settings.streams_max
+        streams_max = worker.settings.streams_max
         try:
             if worker.is_stopping:
                 raise node_stopping()
-            if worker.open_count > most or len(worker.running) >= most:
-                raise Overloaded(f"this worker has {most} open requests and streams; retry later")
+            if worker.open_count > streams_max or len(worker.running) >= streams_max:
+                raise Overloaded(f"this worker has {streams_max} open requests and streams; retry later")
             if self.route.is_stream:
                 self.route.admit(self)
                 self._start()
@@ -207,11 +207,11 @@ class Exchange(ABC):
         if self.route.waits or not self.is_complete:
             self.fail(node_stopping())
 
-    def relieve(self) -> None:
+    def notify_drained(self) -> None:
         """Wake the tasks that wait in `drained`."""
-        if self._drainage is not None and not self.is_congested:
-            self._drainage.set()
-            self._drainage = None
+        if self._drained is not None and not self.is_congested:
+            self._drained.set()
+            self._drained = None
 
     # ---------------------------------------------------------------- steps
 
@@ -270,7 +270,7 @@ class Exchange(ABC):
                 return
             deferred.popleft()
         deferred.clear()
-        self.relieve()
+        self.notify_drained()
 
     def _interrupt(self) -> None:
         """Cancel the route. A task that has not started is left alone: it would skip its `finally`."""

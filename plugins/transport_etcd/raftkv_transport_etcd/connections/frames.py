@@ -37,7 +37,7 @@ class Code(IntEnum):
     ENHANCE_YOUR_CALM = 11
 
 
-class Violation(Exception):
+class ProtocolViolation(Exception):
     """The client broke the protocol or a limit, so its connection ends."""
 
     def __init__(self, code: Code, reason: str) -> None:
@@ -56,5 +56,5 @@ def unpadded(flags: int, payload: bytes, skip: int = 0) -> bytes:
         skip += 1
         end -= payload[0] if payload else 0
     if end < skip:
-        raise Violation(Code.PROTOCOL_ERROR, "a frame is shorter than its padding")
+        raise ProtocolViolation(Code.PROTOCOL_ERROR, "a frame is shorter than its padding")
     return payload[skip:end]

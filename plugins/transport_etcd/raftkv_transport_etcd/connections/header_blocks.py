@@ -12,14 +12,14 @@ from typing import Final
 
 from hpack import Decoder, HPACKError, OversizedHeaderListError
 
-from raftkv_transport_etcd.connections.frames import Code, Violation
+from raftkv_transport_etcd.connections.frames import Code, ProtocolViolation
 from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Head, head_of
 
 __all__ = ["HeaderBlocks"]
 
-KNOWN_MAX: Final = 64
-KNOWN_BYTES_MAX: Final = 1_024
-"""Longer blocks are not remembered."""
+CACHED_MAX: Final = 64
+CACHED_BYTES_MAX: Final = 1_024
+"""Longer blocks are not cached."""
 
 _TIMEOUT: Final = re.compile(
     rb"[\x00\x40](?:\x89\x9a\xca\xc8\xb2\x4d\x49\x4f\x6a\x7f|\x0cgrpc-timeout)([\x01-\x09\x81-\x89])"
@@ -28,14 +28,14 @@ _TIMEOUT: Final = re.compile(
 
 
 class HeaderBlocks:
-    """`known.get(block)` is the quickest way, and `decode` the complete one."""
+    """`cache.get(block)` is the quickest way, and `decode` the complete one."""
 
-    __slots__ = ("_decoder", "_known_timed", "known")
+    __slots__ = ("_cache_timed", "_decoder", "cache")
 
     def __init__(self) -> None:
         self._decoder = Decoder(HEAD_BYTES_MAX)
-        self.known: dict[bytes, Head] = {}
-        self._known_timed: dict[tuple[bytes, bytes], Head] = {}
+        self.cache: dict[bytes, Head] = {}
+        self._cache_timed: dict[tuple[bytes, bytes], Head] = {}
         """By the bytes before and after the timeout's value."""
 
     def decode(self, block: bytes) -> Head | None:
@@ -44,32 +44,34 @@ class HeaderBlocks:
         around = None
         if (timeout := _TIMEOUT.search(block)) is not None:
             around = block[: timeout.start(1)], block[timeout.end() + (timeout[1][0] & 127) :]
-            if (head := self._known_timed.get(around)) is not None:
+            if (head := self._cache_timed.get(around)) is not None:
                 return head
         had_table = self._decoder.header_table_size
         headers = self._headers(block)
-        if self._decoder.header_table_size:  # known blocks may mean something else now
-            self._forget()
+        if self._decoder.header_table_size:  # cached blocks may mean something else now
+            self._clear_cache()
         if not headers.get(b":method") or not headers.get(b":path"):
             return None
         head = head_of(headers[b":method"], headers[b":path"], headers.items())
-        if not had_table and not self._decoder.header_table_size and len(block) <= KNOWN_BYTES_MAX:
-            if len(self.known) + len(self._known_timed) >= KNOWN_MAX:
-                self._forget()
+        if not had_table and not self._decoder.header_table_size and len(block) <= CACHED_BYTES_MAX:
+            if len(self.cache) + len(self._cache_timed) >= CACHED_MAX:
+                self._clear_cache()
             if around is not None and b"grpc-timeout" in headers:
-                self._known_timed[around] = head
+                self._cache_timed[around] = head
             else:
-                self.known[block] = head
+                self.cache[block] = head
         return head
 
     def _headers(self, block: bytes) -> dict[bytes, bytes]:
         try:
             return dict(self._decoder.decode(block, raw=True))
         except OversizedHeaderListError:
-            raise Violation(Code.ENHANCE_YOUR_CALM, f"headers have more than {HEAD_BYTES_MAX} bytes") from None
+            raise ProtocolViolation(
+                Code.ENHANCE_YOUR_CALM, f"headers have more than {HEAD_BYTES_MAX} bytes"
+            ) from None
         except HPACKError:
-            raise Violation(Code.COMPRESSION_ERROR, "a header block cannot be decoded") from None
+            raise ProtocolViolation(Code.COMPRESSION_ERROR, "a header block cannot be decoded") from None
 
-    def _forget(self) -> None:
-        self.known.clear()
-        self._known_timed.clear()
+    def _clear_cache(self) -> None:
+        self.cache.clear()
+        self._cache_timed.clear()

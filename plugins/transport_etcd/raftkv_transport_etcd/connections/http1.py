@@ -58,14 +58,14 @@ class Request(Exchange):
 
     def feed(self, data: bytes) -> None:
         super().feed(data)
-        self.hold_back()
+        self.pause_if_ahead()
 
     def complete(self) -> None:
         if self.route.is_stream:  # only reading shows that the client has left
             self.ask_for_more()
         super().complete()
 
-    def hold_back(self) -> None:
+    def pause_if_ahead(self) -> None:
         """Stop reading while the client is far ahead of the route."""
         if self.route.is_stream and len(self.body) > AHEAD_BYTES and not (self.is_answered or self.is_complete):
             self.connection.input.pause()
@@ -83,7 +83,7 @@ class Request(Exchange):
         self.connection.write(last)
         self.close()
         self.ask_for_more()
-        self._http1.go_on()
+        self._http1.advance()
 
 
 class Http1:
@@ -99,7 +99,7 @@ class Http1:
         self._target = b""
         self._headers: list[tuple[bytes, bytes]] = []
         self._ahead_bytes = self._unused_bytes = self._unparsed_bytes = 0
-        self._is_receiving = self._is_ending = self._is_going_on = False
+        self._is_receiving = self._is_ending = self._is_advancing = False
         self._receiving_since: float | None = None
 
     @property
@@ -119,7 +119,7 @@ class Http1:
             if self.connection.is_closing:
                 return
 
-    def half_close(self) -> bool:
+    def on_half_close(self) -> bool:
         """A watch or a wait for a lock ends, because a client that is gone looks the same."""
         request = self._request
         if request is None or not request.is_complete or request.route.waits:
@@ -129,15 +129,15 @@ class Http1:
 
     def resume(self) -> None:
         if self._request is not None:
-            self._request.hold_back()
-            self._request.relieve()
-        self.go_on()
+            self._request.pause_if_ahead()
+            self._request.notify_drained()
+        self.advance()
 
-    def go_on(self) -> None:
+    def advance(self) -> None:
         """Begin the next request, if the last one was both received and answered."""
-        if self._is_going_on:
+        if self._is_advancing:
             return
-        self._is_going_on = True
+        self._is_advancing = True
         while not self.connection.is_closing:
             request = self._request
             if request is not None and request.is_closed and (request.is_complete or self._is_ending):
@@ -148,7 +148,7 @@ class Http1:
                 self._ahead.popleft()()
             else:
                 break
-        self._is_going_on = False
+        self._is_advancing = False
 
     def expire(self, now: float) -> None:
         request = self._request
@@ -168,7 +168,7 @@ class Http1:
             self.connection.close()
         else:
             self._request.shut_down()
-            self.go_on()
+            self.advance()
 
     def lost(self) -> None:
         self._ahead.clear()
@@ -251,7 +251,7 @@ class Http1:
     def _complete(self) -> None:
         assert self._request is not None
         self._request.complete()
-        self.go_on()
+        self.advance()
 
     def _reject(self, status: int, reason: str) -> None:
         """Close the connection. The reason is sent unless the client could take it for another request's answer."""
@@ -263,5 +263,5 @@ class Http1:
             self.connection.write(
                 b"%bcontent-length: %d\r\n\r\n%b\n" % (fields.lines, len(reason) + 1, reason.encode())
             )
-        self.connection.blame(reason)
+        self.connection.count_dropped(reason)
         self.connection.close()

@@ -31,7 +31,7 @@ from raftkv_transport_etcd.connections.frames import (
     PRIORITIZED,
     SETTING,
     Code,
-    Violation,
+    ProtocolViolation,
     frame,
     unpadded,
 )
@@ -49,19 +49,19 @@ CREDIT_MAX: Final = 4 * STREAMS_MAX
 CREDIT_PER_S: Final = 500
 SETTINGS_COST: Final = 100
 """One SETTINGS frame may change the window of every stream."""
-PING_PAUSE_S: Final = 0.05
-"""Least time between two replies to pings. Go's client measures bandwidth with a ping after every answer, unless one
-is open, and each reply would delay its next request."""
+PING_REPLY_INTERVAL_S: Final = 0.05
+"""Minimum time between two replies to pings. Go's client measures bandwidth with a ping after every answer, unless
+one is open, and each reply would delay its next request."""
 
-_OURS: Final = {
+_SERVER_SETTINGS: Final = {
     frames.HEADER_TABLE_SIZE: 0,
     frames.MAX_STREAMS: STREAMS_MAX,
     frames.INITIAL_WINDOW: AHEAD_BYTES,
     frames.MAX_HEADER_LIST: HEAD_BYTES_MAX,
 }
-_GREETING: Final = frame(frames.SETTINGS, 0, 0, b"".join(SETTING.pack(*each) for each in _OURS.items())) + frame(
-    frames.WINDOW_UPDATE, 0, 0, NUMBER.pack(CONNECTION_WINDOW - frames.FIRST_WINDOW)
-)
+_SERVER_PREFACE: Final = frame(
+    frames.SETTINGS, 0, 0, b"".join(SETTING.pack(*each) for each in _SERVER_SETTINGS.items())
+) + frame(frames.WINDOW_UPDATE, 0, 0, NUMBER.pack(CONNECTION_WINDOW - frames.FIRST_WINDOW))
 _LENGTHS: Final = {frames.PRIORITY: 5, frames.RST_STREAM: 4, frames.PING: 8, frames.WINDOW_UPDATE: 4}
 _unpack: Final = FRAME_HEAD.unpack_from
 
@@ -82,7 +82,7 @@ class Http2(Sender):
         self._pause: asyncio.TimerHandle | None = None
         self._replies = bytearray()
         """Replies to the pings that arrived during the pause."""
-        connection.write(_GREETING)
+        connection.write(_SERVER_PREFACE)
 
     @property
     def is_idle(self) -> bool:
@@ -98,7 +98,7 @@ class Http2(Sender):
                 both, flags, stream_id = _unpack(data, at)
                 kind, after = both & 255, at + 9 + (both >> 8)
                 if both >> 8 > FRAME_BYTES_MAX:
-                    raise Violation(Code.FRAME_SIZE_ERROR, f"a frame has more than {FRAME_BYTES_MAX} bytes")
+                    raise ProtocolViolation(Code.FRAME_SIZE_ERROR, f"a frame has more than {FRAME_BYTES_MAX} bytes")
                 if after > end:
                     break
                 payload, at = data[at + 9 : after], after
@@ -110,13 +110,13 @@ class Http2(Sender):
                     self._headers(flags, stream_id & NUMBER_MAX, payload)
                 else:
                     self._control(kind, flags, stream_id & NUMBER_MAX, payload)
-        except Violation as violation:
+        except ProtocolViolation as violation:
             self._go_away(violation.code, str(violation))
-            self.connection.blame(str(violation))
+            self.connection.count_dropped(str(violation))
             self.connection.close()
         self._rest = data[at:]
 
-    def half_close(self) -> bool:
+    def on_half_close(self) -> bool:
         return False
 
     def expire(self, now: float) -> None:
@@ -147,9 +147,9 @@ class Http2(Sender):
         if not flags & END_HEADERS:
             self._unfinished = stream_id, flags & END_STREAM, block
             return
-        head = self._blocks.known.get(block) or self._blocks.decode(block)
+        head = self._blocks.cache.get(block) or self._blocks.decode(block)
         if not stream_id & 1:
-            raise Violation(Code.PROTOCOL_ERROR, "a client's streams have odd ids")
+            raise ProtocolViolation(Code.PROTOCOL_ERROR, "a client's streams have odd ids")
         if stream_id <= self._last_id:
             self._trailers(flags, stream_id)
             return
@@ -169,9 +169,9 @@ class Http2(Sender):
         assert self._unfinished is not None
         (expected_id, first_flags, block), self._unfinished = self._unfinished, None
         if kind != CONTINUATION or stream_id != expected_id:
-            raise Violation(Code.PROTOCOL_ERROR, "another frame interrupts a header block")
+            raise ProtocolViolation(Code.PROTOCOL_ERROR, "another frame interrupts a header block")
         if len(block) + len(more) > HEAD_BYTES_MAX:
-            raise Violation(Code.ENHANCE_YOUR_CALM, f"headers have more than {HEAD_BYTES_MAX} bytes")
+            raise ProtocolViolation(Code.ENHANCE_YOUR_CALM, f"headers have more than {HEAD_BYTES_MAX} bytes")
         self._spend(1)
         self._headers(first_flags | flags & END_HEADERS, stream_id, block + more)
 
@@ -213,12 +213,12 @@ class Http2(Sender):
     def _control(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         self._spend(1)
         if len(payload) != _LENGTHS.get(kind, len(payload)):
-            raise Violation(Code.FRAME_SIZE_ERROR, f"a frame of type {kind} has the wrong length")
+            raise ProtocolViolation(Code.FRAME_SIZE_ERROR, f"a frame of type {kind} has the wrong length")
         is_misplaced = stream_id and kind in (frames.PING, frames.SETTINGS, frames.GOAWAY)
         if is_misplaced or kind in (frames.PUSH_PROMISE, CONTINUATION):
-            raise Violation(Code.PROTOCOL_ERROR, f"a frame of type {kind} is not allowed here")
+            raise ProtocolViolation(Code.PROTOCOL_ERROR, f"a frame of type {kind} is not allowed here")
         if kind == frames.WINDOW_UPDATE:
-            self._widen(stream_id, NUMBER.unpack(payload)[0] & NUMBER_MAX)
+            self._update_window(stream_id, NUMBER.unpack(payload)[0] & NUMBER_MAX)
         elif kind == frames.PING and not flags & ACK:
             self._replies += frame(frames.PING, ACK, 0, payload)
             if self._pause is None:
@@ -232,12 +232,12 @@ class Http2(Sender):
         self._pause = None
         if self._replies:
             replies, self._replies = self._replies, bytearray()
-            self._pause = self.connection.worker.loop.call_later(PING_PAUSE_S, self._reply)
+            self._pause = self.connection.worker.loop.call_later(PING_REPLY_INTERVAL_S, self._reply)
             self.connection.write(bytes(replies))
 
-    def _widen(self, stream_id: int, more: int) -> None:
+    def _update_window(self, stream_id: int, more: int) -> None:
         if not more:
-            raise Violation(Code.PROTOCOL_ERROR, "a window update of 0")
+            raise ProtocolViolation(Code.PROTOCOL_ERROR, "a window update of 0")
         if not stream_id:
             self.window = _checked(self.window + more)
             self.has_moved = True
@@ -249,11 +249,11 @@ class Http2(Sender):
     def _settings(self, payload: bytes) -> None:
         self._spend(SETTINGS_COST)
         if len(payload) % SETTING.size:
-            raise Violation(Code.FRAME_SIZE_ERROR, "SETTINGS has the wrong length")
+            raise ProtocolViolation(Code.FRAME_SIZE_ERROR, "SETTINGS has the wrong length")
         theirs = dict(SETTING.iter_unpack(payload))
         frame_bytes = theirs.get(frames.MAX_FRAME_SIZE, FRAME_BYTES_MAX)
         if theirs.get(frames.ENABLE_PUSH, 0) > 1 or not FRAME_BYTES_MAX <= frame_bytes < 1 << 24:
-            raise Violation(Code.PROTOCOL_ERROR, "a setting is out of range")
+            raise ProtocolViolation(Code.PROTOCOL_ERROR, "a setting is out of range")
         more = _checked(theirs.get(frames.INITIAL_WINDOW, self.first_window)) - self.first_window
         self.first_window += more
         self.connection.flush()  # it was sent under the old settings
@@ -266,7 +266,7 @@ class Http2(Sender):
     def _stream(self, stream_id: int) -> Stream | None:
         """Return an open stream, or None for one that is closed."""
         if not stream_id & 1 or stream_id > self._last_id:
-            raise Violation(Code.PROTOCOL_ERROR, f"stream {stream_id} was never opened")
+            raise ProtocolViolation(Code.PROTOCOL_ERROR, f"stream {stream_id} was never opened")
         return self._streams.get(stream_id)
 
     def _spend(self, cost: int) -> None:
@@ -276,7 +276,7 @@ class Http2(Sender):
         before, self._credited_at = self._credited_at, self.connection.worker.loop.time()
         self.credit += min(CREDIT_MAX, int((self._credited_at - before) * CREDIT_PER_S))
         if self.credit < 0:
-            raise Violation(Code.ENHANCE_YOUR_CALM, "too many frames that ask for no answer")
+            raise ProtocolViolation(Code.ENHANCE_YOUR_CALM, "too many frames that ask for no answer")
 
     def _go_away(self, code: Code, reason: str) -> None:
         payload = NUMBER.pack(self._last_id) + NUMBER.pack(code) + reason.encode()
@@ -285,5 +285,5 @@ class Http2(Sender):
 
 def _checked(window: int) -> int:
     if window > NUMBER_MAX:
-        raise Violation(Code.FLOW_CONTROL_ERROR, "a window is too large")
+        raise ProtocolViolation(Code.FLOW_CONTROL_ERROR, "a window is too large")
     return window

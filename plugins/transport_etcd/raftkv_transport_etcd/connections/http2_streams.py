@@ -43,7 +43,7 @@ class Sender:
         self.window = self.first_window = FIRST_WINDOW
         self.credit = credit
         """See `http2.py`."""
-        self.in_line: dict[Stream, None] = {}
+        self.queue: dict[Stream, None] = {}
         """Streams that have something to send, and a window of their own for it."""
         self.has_moved = False
         """The client has opened the connection's window since the last check."""
@@ -51,16 +51,16 @@ class Sender:
         self._will_flush = self._is_ending = False
 
     def resume(self) -> None:
-        """Let the streams in line send, until the connection has no more room."""
+        """Let the queued streams send, until the connection has no more room."""
         self._will_flush = False
-        while self.in_line and self.window > 0 and not self.connection.output.is_full:
-            stream = next(iter(self.in_line))
-            del self.in_line[stream]
+        while self.queue and self.window > 0 and not self.connection.output.is_full:
+            stream = next(iter(self.queue))
+            del self.queue[stream]
             stream.flush()
 
     def flush_soon(self, stream: Stream) -> None:
         """Send the stream's data after this turn of the loop, so that many messages share a frame."""
-        self.in_line[stream] = None
+        self.queue[stream] = None
         if not self._will_flush:
             self._will_flush = True
             self.connection.worker.loop.call_soon(self.resume)
@@ -164,11 +164,11 @@ class Stream(Exchange):
             self._taken_bytes = 0
 
     def flush(self) -> None:
-        """Send as much as fits. If only the connection lacks room, get in line for it."""
+        """Send as much as fits. If only the connection lacks room, join its queue."""
         sender, connection, pending = self._sender, self.connection, self._pending
         while pending is not None and pending.size and self.window > 0:
             if connection.output.is_full or sender.window <= 0:
-                sender.in_line[self] = None
+                sender.queue[self] = None
                 break
             data = pending.take(min(self.window, sender.window, FRAME_BYTES_MAX))
             length = len(data)
@@ -177,7 +177,7 @@ class Stream(Exchange):
             sender.credit += REWARD * (length >= REWARDED_BYTES)
             self._stalled_since = None
             connection.write(frame(DATA, 0, self.id, data))
-        self.relieve()
+        self.notify_drained()
         if self.is_answered and not self.is_closed and not self.unread_bytes:
             if self._trailers is None:
                 self._finish(frame(DATA, END_STREAM, self.id))
@@ -219,4 +219,4 @@ class Stream(Exchange):
     def _discard(self) -> None:
         if self._pending is not None:
             self._pending.clear()
-        self._sender.in_line.pop(self, None)
+        self._sender.queue.pop(self, None)

@@ -41,7 +41,7 @@ class Cluster:
         response.header.CopyFrom(self._node.header(0))  # etcd leaves the revision out here
         return response
 
-    async def members_for_strangers(self, request: pb.MemberListRequest, _address: str) -> pb.MemberListResponse:
+    async def members_anonymous(self, request: pb.MemberListRequest, _address: str) -> pb.MemberListResponse:
         """List only where clients are served. etcd needs no token here, and clients ask before they log in."""
         response = await self.members(self._node.store, request)
         for member in response.members:
@@ -49,18 +49,18 @@ class Cluster:
         return response
 
     async def status(self, store: Store, _request: pb.StatusRequest) -> pb.StatusResponse:
-        said = await store.status()
+        status = await store.status()
         return pb.StatusResponse(
-            header=self._node.header(said["revision"]),
+            header=self._node.header(status["revision"]),
             version=VERSION,
-            dbSize=said["space"]["used_bytes"],
-            dbSizeInUse=said["space"]["used_bytes"],
-            leader=id_of(said["leader"]) if said["leader"] else 0,
-            raftIndex=said["commit_index"],
-            raftTerm=said["term"],
-            raftAppliedIndex=said["applied_index"],
-            errors=said["reasons"] + said["alarms"],
-            isLearner=said["role"] == "learner",
+            dbSize=status["space"]["used_bytes"],
+            dbSizeInUse=status["space"]["used_bytes"],
+            leader=id_of(status["leader"]) if status["leader"] else 0,
+            raftIndex=status["commit_index"],
+            raftTerm=status["term"],
+            raftAppliedIndex=status["applied_index"],
+            errors=status["reasons"] + status["alarms"],
+            isLearner=status["role"] == "learner",
         )
 
     async def alarm(self, store: LimitedStore, request: pb.AlarmRequest) -> pb.AlarmResponse:
@@ -69,22 +69,26 @@ class Cluster:
             store.require("admin")
         if request.action == pb.AlarmRequest.ACTIVATE:
             raise InvalidRequest("clients cannot raise alarms; a node raises its own", code="unimplemented")
-        said = await store.status()
-        response = pb.AlarmResponse(header=self._node.header(said["revision"]))
-        if request.action == pb.AlarmRequest.GET and said["space"]["low"] and request.alarm in (pb.NONE, pb.NOSPACE):
+        status = await store.status()
+        response = pb.AlarmResponse(header=self._node.header(status["revision"]))
+        if (
+            request.action == pb.AlarmRequest.GET
+            and status["space"]["low"]
+            and request.alarm in (pb.NONE, pb.NOSPACE)
+        ):
             response.alarms.add(memberID=self._node.member_id, alarm=pb.NOSPACE)
         return response
 
     async def hash(self, store: LimitedStore, _request: pb.HashRequest) -> pb.HashResponse:
         store.require("admin")
-        said = await store.status()
-        return pb.HashResponse(header=self._node.header(said["revision"]), hash=int(said["digest"][-8:], 16))
+        status = await store.status()
+        return pb.HashResponse(header=self._node.header(status["revision"]), hash=int(status["digest"][-8:], 16))
 
     async def hash_kv(self, store: LimitedStore, request: pb.HashKVRequest) -> pb.HashKVResponse:
         """Hash this node's keys as they were at a revision, so that nodes can be compared while clients write."""
         store.require("admin")
         at = request.revision if request.revision > 0 else None
-        pages = Pages(store, (b"", None), revision=at, level="stale", min_revision=self._node.newest_told)
+        pages = Pages(store, (b"", None), revision=at, level="stale", min_revision=self._node.newest_sent)
         checksum = 0
         async for rows in pages:
             for key, (created, modified, version, lease, value, _attributes) in rows:
@@ -96,7 +100,7 @@ class Cluster:
     async def defragment(self, store: LimitedStore, _request: pb.DefragmentRequest) -> pb.DefragmentResponse:
         """Do nothing: storage reuses free space by itself, and maintenance scripts expect success."""
         store.require("admin")
-        return pb.DefragmentResponse(header=self._node.header(self._node.newest_told))
+        return pb.DefragmentResponse(header=self._node.header(self._node.newest_sent))
 
     async def move_leader(self, store: LimitedStore, request: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
         store.require("admin")
@@ -105,4 +109,4 @@ class Cluster:
             raise InvalidRequest(f"no member has the id {request.targetID:x}", code="no_such_member")
         if members[request.targetID].role != "leader":
             await store.transfer_leadership(members[request.targetID].node_id)
-        return pb.MoveLeaderResponse(header=self._node.header(self._node.newest_told))
+        return pb.MoveLeaderResponse(header=self._node.header(self._node.newest_sent))

@@ -17,12 +17,12 @@ from raftkv_transport_etcd.generated.etcd_pb2 import Event, KeyValue, WatchCreat
 from raftkv_transport_etcd.services.node import FIRST_KEY
 from raftkv_transport_etcd.services.rows import key_value
 
-__all__ = ["Events", "Taste"]
+__all__ = ["EventOptions", "Events"]
 
 RUN_BYTES: Final = 1 << 20
 """A longer run is split, because clients limit the size of a message."""
-KEPT_BYTES_MAX: Final = 2 << 20
-KEPT_OVERHEAD_BYTES: Final = 200
+CACHE_BYTES_MAX: Final = 2 << 20
+CACHE_OVERHEAD_BYTES: Final = 200
 EVENT_COST: Final = 5
 """The work of encoding a small event, in the units of `Pacer`."""
 
@@ -30,7 +30,7 @@ _EVENT_TAG: Final = bytes([WatchResponse.EVENTS_FIELD_NUMBER << 3 | 2])
 _FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
 
-class Taste(NamedTuple):
+class EventOptions(NamedTuple):
     """The options of a watch that decide how its events look."""
 
     wants_puts: bool
@@ -39,32 +39,35 @@ class Taste(NamedTuple):
     takes_fragments: bool
 
     @classmethod
-    def of(cls, request: WatchCreateRequest) -> Taste:
+    def of(cls, request: WatchCreateRequest) -> EventOptions:
         filters = set(request.filters)
         puts, deletes = WatchCreateRequest.NOPUT not in filters, WatchCreateRequest.NODELETE not in filters
         return cls(puts, deletes, request.prev_kv, request.fragment)
 
 
 class Events:
-    """Remembers the latest events, for watches of overlapping ranges."""
+    """Caches the latest events, for watches of overlapping ranges."""
 
     def __init__(self) -> None:
-        self._kept: dict[tuple[int, int, bytes, bool], bytes] = {}
-        self._kept_bytes = 0
+        self._cache: dict[tuple[int, int, bytes, bool], bytes] = {}
+        self._cache_bytes = 0
 
-    async def runs(self, changes: Sequence[Change], taste: Taste, pacer: Pacer) -> list[bytes]:
+    async def runs(self, changes: Sequence[Change], options: EventOptions, pacer: Pacer) -> list[bytes]:
         """Return the events for one response each; [] if none is wanted. Only fragments split a revision."""
         runs: list[bytes] = []
         run = bytearray()
         revision = 0
-        for change in _with_etcds_previous(changes) if taste.wants_previous else changes:
+        for change in _with_etcds_previous(changes) if options.wants_previous else changes:
             if pacer.is_due(EVENT_COST):
                 await asyncio.sleep(0)
-            if not (taste.wants_deletes if change.record is None else taste.wants_puts) or change.key == FIRST_KEY:
+            if (
+                not (options.wants_deletes if change.record is None else options.wants_puts)
+                or change.key == FIRST_KEY
+            ):
                 continue
-            event = self._event(change, wants_previous=taste.wants_previous)
+            event = self._event(change, wants_previous=options.wants_previous)
             splits = change.revision == revision
-            if run and len(run) + len(event) > RUN_BYTES and (taste.takes_fragments or not splits):
+            if run and len(run) + len(event) > RUN_BYTES and (options.takes_fragments or not splits):
                 runs.append(bytes(run) + _FRAGMENT * splits)
                 run.clear()
             run += event
@@ -74,17 +77,17 @@ class Events:
     def _event(self, change: Change, *, wants_previous: bool) -> bytes:
         revision, sub, key, record, previous = change
         name = revision, sub, key, wants_previous and previous is not None
-        if (encoded := self._kept.get(name)) is not None:
+        if (encoded := self._cache.get(name)) is not None:
             return encoded
         serialized = Event(
             type=Event.DELETE if record is None else Event.PUT,
             kv=KeyValue(key=key, mod_revision=revision) if record is None else key_value(key, record),
             prev_kv=key_value(key, previous) if wants_previous and previous is not None else None,
         ).SerializeToString()
-        if self._kept_bytes > KEPT_BYTES_MAX:
-            self._kept, self._kept_bytes = {}, 0
-        encoded = self._kept[name] = _EVENT_TAG + varint(len(serialized)) + serialized
-        self._kept_bytes += len(encoded) + KEPT_OVERHEAD_BYTES
+        if self._cache_bytes > CACHE_BYTES_MAX:
+            self._cache, self._cache_bytes = {}, 0
+        encoded = self._cache[name] = _EVENT_TAG + varint(len(serialized)) + serialized
+        self._cache_bytes += len(encoded) + CACHE_OVERHEAD_BYTES
         return encoded
 
 

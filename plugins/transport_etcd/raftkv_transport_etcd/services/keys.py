@@ -42,12 +42,12 @@ class Keys:
         check_range(request)
         key, node = request.key, self._node
         level: Level = "stale" if request.serializable else "linearizable"
-        least = node.newest_told if level == "stale" else None
+        min_revision = node.newest_sent if level == "stale" else None
         at = request.revision if request.revision > 0 else None
         if request.range_end:
-            rows, count, revision = await self._rows(store, request, level, at, least)
+            rows, count, revision = await self._rows(store, request, level, at, min_revision)
         else:
-            record, info = await store.get(key, level=level, revision=at, min_revision=least)
+            record, info = await store.get(key, level=level, revision=at, min_revision=min_revision)
             rows = [] if record is None else [(key, record)]
             count, revision = len(rows), info.revision
         if not revision:
@@ -61,7 +61,7 @@ class Keys:
         return response
 
     async def _rows(
-        self, store: Store, request: pb.RangeRequest, level: Level, at: int | None, least: int | None
+        self, store: Store, request: pb.RangeRequest, level: Level, at: int | None, min_revision: int | None
     ) -> tuple[list[Row], int, int]:
         """Return the rows that `fill` needs, the count and the store's revision."""
         in_order = is_in_key_order(request)
@@ -70,7 +70,7 @@ class Keys:
             span_of(request.key, request.range_end),
             revision=at,
             level=level,
-            min_revision=least,
+            min_revision=min_revision,
             limit=0 if request.count_only else request.limit if in_order and request.limit > 0 else None,
             keys_only=request.keys_only and request.sort_target != pb.RangeRequest.VALUE,
             reverse=in_order and request.sort_order == pb.RangeRequest.DESCEND,
@@ -111,7 +111,7 @@ class Keys:
 
     async def txn(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse:
         command = transactions.command_of(request)
-        if not self._node.newest_told:  # Go's locks wait for ever if their key has revision 1
+        if not self._node.newest_sent:  # Go's locks wait for ever if their key has revision 1
             await self._node.revision()
         outcome = await transactions.execute(store.query if only_reads(command) else store.propose, command)
         header = self._node.header(outcome.revision)

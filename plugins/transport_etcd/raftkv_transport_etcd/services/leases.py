@@ -11,8 +11,8 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import LEASE_TTL_MS_MAX
 from raftkv_core.values import raise_for_status
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.services.kinds import Call
 from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.rpc_types import Call
 
 __all__ = ["Leases"]
 

@@ -9,12 +9,12 @@ from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.auth import Auth
-from raftkv_transport_etcd.services.claims import Claims
 from raftkv_transport_etcd.services.cluster import Cluster
 from raftkv_transport_etcd.services.keys import Keys
-from raftkv_transport_etcd.services.kinds import Method, Streaming, Unary
 from raftkv_transport_etcd.services.leases import Leases
+from raftkv_transport_etcd.services.locks import Locks
 from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.rpc_types import Method, Streaming, Unary
 from raftkv_transport_etcd.services.watches import Watches
 
 __all__ = ["methods_of", "remedy_for"]
@@ -30,10 +30,12 @@ _REMEDIES: Final = {
 }
 
 
-def methods_of(node: Node, door: Authenticator, settings: EtcdSettings, figures: SharedMetrics) -> list[Method]:
+def methods_of(
+    node: Node, authenticator: Authenticator, settings: EtcdSettings, metrics: SharedMetrics
+) -> list[Method]:
     keys, leases = Keys(node, settings.answers_bytes_max // 2), Leases(node)
-    watches, claims = Watches(node, settings, figures), Claims(node, leases)
-    cluster, auth = Cluster(node, settings.client_url), Auth(node, door)
+    watches, locks = Watches(node, settings, metrics), Locks(node, leases)
+    cluster, auth = Cluster(node, settings.client_url), Auth(node, authenticator)
     return [
         Unary(f"{KV}/Range", "kv/range", pb.RangeRequest, keys.range),
         Unary(f"{KV}/Put", "kv/put", pb.PutRequest, keys.put, "write"),
@@ -62,7 +64,7 @@ def methods_of(node: Node, door: Authenticator, settings: EtcdSettings, figures:
             "cluster/member/list",
             pb.MemberListRequest,
             cluster.members,
-            answer_stranger=cluster.members_for_strangers,
+            answer_anonymous=cluster.members_anonymous,
         ),
         Unary(f"{MAINTENANCE}/Status", "maintenance/status", pb.StatusRequest, cluster.status),
         Unary(f"{MAINTENANCE}/Alarm", "maintenance/alarm", pb.AlarmRequest, cluster.alarm),
@@ -81,16 +83,16 @@ def methods_of(node: Node, door: Authenticator, settings: EtcdSettings, figures:
             "auth/authenticate",
             pb.AuthenticateRequest,
             None,
-            answer_stranger=auth.authenticate,
+            answer_anonymous=auth.authenticate,
         ),
-        Unary(f"{AUTH}/AuthStatus", "auth/status", pb.AuthStatusRequest, None, answer_stranger=auth.status),
-        Unary(f"{LOCK}/Lock", "lock/lock", pb.LockRequest, claims.lock, "wait"),
-        Unary(f"{LOCK}/Unlock", "lock/unlock", pb.UnlockRequest, claims.unlock, "write"),
-        Unary(f"{ELECTION}/Campaign", "election/campaign", pb.CampaignRequest, claims.campaign, "wait"),
-        Unary(f"{ELECTION}/Proclaim", "election/proclaim", pb.ProclaimRequest, claims.proclaim, "write"),
-        Unary(f"{ELECTION}/Leader", "election/leader", pb.LeaderRequest, claims.leader),
-        Streaming(f"{ELECTION}/Observe", "election/observe", pb.LeaderRequest, pb.LeaderResponse, claims.observe),
-        Unary(f"{ELECTION}/Resign", "election/resign", pb.ResignRequest, claims.resign, "write"),
+        Unary(f"{AUTH}/AuthStatus", "auth/status", pb.AuthStatusRequest, None, answer_anonymous=auth.status),
+        Unary(f"{LOCK}/Lock", "lock/lock", pb.LockRequest, locks.lock, "wait"),
+        Unary(f"{LOCK}/Unlock", "lock/unlock", pb.UnlockRequest, locks.unlock, "write"),
+        Unary(f"{ELECTION}/Campaign", "election/campaign", pb.CampaignRequest, locks.campaign, "wait"),
+        Unary(f"{ELECTION}/Proclaim", "election/proclaim", pb.ProclaimRequest, locks.proclaim, "write"),
+        Unary(f"{ELECTION}/Leader", "election/leader", pb.LeaderRequest, locks.leader),
+        Streaming(f"{ELECTION}/Observe", "election/observe", pb.LeaderRequest, pb.LeaderResponse, locks.observe),
+        Unary(f"{ELECTION}/Resign", "election/resign", pb.ResignRequest, locks.resign, "write"),
     ]
 
 

@@ -26,28 +26,28 @@ def id_of(node_id: str) -> int:
 class Node:
     """Reads these facts from the store, without checking a client's rights."""
 
-    def __init__(self, store: Store, node_id: str, figures: SharedMetrics) -> None:
+    def __init__(self, store: Store, node_id: str, metrics: SharedMetrics) -> None:
         self.store = store
         self.member_id = id_of(node_id)
-        self._figures = figures
-        self._revision = figures["_revision"]
+        self._metrics = metrics
+        self._revision = metrics["_revision"]
         """The newest revision in this worker's responses."""
-        self._history_id = b""
+        self._epoch = b""
         self._cluster_id = 0
 
     @property
-    def newest_told(self) -> int:
+    def newest_sent(self) -> int:
         """The newest revision in any response of this node's workers. Serializable reads never go back behind it."""
-        return self._figures.highest("_revision")
+        return self._metrics.highest("_revision")
 
     def header(self, revision: int) -> ResponseHeader:
-        """Make a response's header. The cluster's id follows the history, because terms start again with a new one,
+        """Make a response's header. The cluster's id follows the epoch, because terms start again with a new one,
         and Patroni refuses a lower term from the same cluster."""
-        term, history_id, _compacted = self.store.standing()
-        if history_id != self._history_id:
-            self._history_id, self._cluster_id = history_id, xxhash.xxh3_64_intdigest(history_id)
+        term, epoch, _compacted = self.store.standing()
+        if epoch != self._epoch:
+            self._epoch, self._cluster_id = epoch, xxhash.xxh3_64_intdigest(epoch)
         if revision > self._revision:
-            self._revision = self._figures["_revision"] = revision
+            self._revision = self._metrics["_revision"] = revision
         return ResponseHeader(
             cluster_id=self._cluster_id, member_id=self.member_id, revision=revision, raft_term=term
         )
@@ -67,5 +67,5 @@ class Node:
 
     async def local_revision(self) -> int:
         """Return a recent revision, which needs no quorum."""
-        _record, info = await self.store.get(FIRST_KEY, level="stale", min_revision=self.newest_told)
+        _record, info = await self.store.get(FIRST_KEY, level="stale", min_revision=self.newest_sent)
         return info.revision or await self.revision()

@@ -15,8 +15,8 @@ from collections.abc import Callable, Collection
 from raftkv_server.auth import LimitedStore
 from raftkv_server.frontend.requests import Pacer
 from raftkv_transport_etcd.generated.etcd_pb2 import WatchRequest
-from raftkv_transport_etcd.services.kinds import Call
-from raftkv_transport_etcd.services.watch_groups import Followers, Watch
+from raftkv_transport_etcd.services.rpc_types import Call
+from raftkv_transport_etcd.services.watch_groups import Watch, WatchGroups
 
 __all__ = ["Progress"]
 
@@ -27,14 +27,14 @@ class Progress:
     def __init__(
         self,
         store: LimitedStore,
-        followers: Followers,
+        groups: WatchGroups,
         call: Call[WatchRequest],
         watches: Collection[Watch],
         answer: Callable[[int], None],
     ) -> None:
         """`watches` is a view of the stream's watches. `answer(revision)` sends the response."""
         self._store = store
-        self._followers = followers
+        self._groups = groups
         self._call = call
         self._watches = watches
         self._answer = answer
@@ -67,13 +67,13 @@ class Progress:
 
     async def _catch_up(self) -> None:
         for watch in [*self._watches]:
-            while not watch.is_following and not watch.is_ended:
+            while not watch.is_in_group and not watch.is_ended:
                 await self._wait_for_move()
 
     async def _try_to_answer(self) -> None:
         """Leaves the request open if a watch fell behind meanwhile."""
         self._is_requested = False
-        held = [watch for watch in self._watches if watch.is_following]
+        held = [watch for watch in self._watches if watch.is_in_group]
         for watch in held:
             watch.held = deque()
         revision = await self._store.progress()
@@ -84,7 +84,7 @@ class Progress:
         elif all(watch.skips <= revision for watch in self._watches):  # like etcd: none for a start in the future
             self._answer(revision)
         for watch in held:
-            await self._followers.replay(watch, sys.maxsize, self._pacer)
+            await self._groups.replay(watch, sys.maxsize, self._pacer)
             watch.held = None
 
     async def _advance(self, watch: Watch, revision: int) -> None:
@@ -92,7 +92,7 @@ class Progress:
         start, end = watch.span
         while watch.held is not None and watch.after < revision:
             if watch.held:
-                await self._followers.replay(watch, revision, self._pacer)
+                await self._groups.replay(watch, revision, self._pacer)
                 continue
             watch.after = self._store.quiet_until(watch.after, start=start, end=end)
             if watch.after < revision:

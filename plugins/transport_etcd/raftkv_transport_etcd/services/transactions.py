@@ -64,17 +64,17 @@ async def execute(send: Callable[[bytes], Awaitable[Outcome]], command: bytes) -
     return raise_for_status(outcome)
 
 
-def _count(request: pb.TxnRequest, most: int) -> int:
+def _count(request: pb.TxnRequest, operations_max: int) -> int:
     """Return the number of all compares and operations, after checking the limits."""
     lengths = len(request.compare), len(request.success), len(request.failure)
-    if max(lengths) > most:
+    if max(lengths) > operations_max:
         raise InvalidRequest(
             f"a transaction has at most {OPERATIONS_MAX} operations in a branch", code="txn_too_large"
         )
     total = sum(lengths)
     for each in (*request.success, *request.failure):
         if each.HasField("request_txn"):
-            total += _count(each.request_txn, most - max(lengths))
+            total += _count(each.request_txn, operations_max - max(lengths))
         if total > WIDE_PARTS_MAX:
             raise InvalidRequest(f"a transaction has at most {WIDE_PARTS_MAX} parts in all", code="txn_too_large")
     return total
@@ -214,20 +214,20 @@ def _answer(
     """Fill the response. Add each operation's header to `steps`, with whether it changed something."""
     response.succeeded, results = payload
     for each, result in zip(request.success if response.succeeded else request.failure, results, strict=True):
-        said = response.responses.add()
+        answer = response.responses.add()
         match each.WhichOneof("request"):
             case "request_put":
                 if result is not None:
-                    said.response_put.prev_kv.CopyFrom(key_value(each.request_put.key, decode_record(result)))
-                steps.append((said.response_put.header, True))
+                    answer.response_put.prev_kv.CopyFrom(key_value(each.request_put.key, decode_record(result)))
+                steps.append((answer.response_put.header, True))
             case "request_delete_range":
-                said.response_delete_range.deleted, rows = result
-                add_rows(said.response_delete_range.prev_kvs, decoded(rows))
-                steps.append((said.response_delete_range.header, said.response_delete_range.deleted > 0))
+                answer.response_delete_range.deleted, rows = result
+                add_rows(answer.response_delete_range.prev_kvs, decoded(rows))
+                steps.append((answer.response_delete_range.header, answer.response_delete_range.deleted > 0))
             case "request_range":
                 rows, _more, count = (result, False, len(result)) if _is_one_key(each.request_range) else result
-                fill(said.response_range, each.request_range, decoded(rows), count)
-                steps.append((said.response_range.header, False))
+                fill(answer.response_range, each.request_range, decoded(rows), count)
+                steps.append((answer.response_range.header, False))
             case _:
-                said.response_txn.header.SetInParent()  # etcd leaves it empty
-                _answer(said.response_txn, each.request_txn, result, steps)
+                answer.response_txn.header.SetInParent()  # etcd leaves it empty
+                _answer(answer.response_txn, each.request_txn, result, steps)

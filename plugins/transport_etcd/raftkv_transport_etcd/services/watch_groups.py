@@ -19,11 +19,11 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import ChangesPage
 from raftkv_server.frontend.requests import Pacer, Range
 from raftkv_transport_etcd.generated.etcd_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
-from raftkv_transport_etcd.services.events import Events, Taste
-from raftkv_transport_etcd.services.kinds import Call
+from raftkv_transport_etcd.services.events import EventOptions, Events
 from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.rpc_types import Call
 
-__all__ = ["Followers", "Watch"]
+__all__ = ["Watch", "WatchGroups"]
 
 SEND_COST: Final = 10
 """The work of sending a small response, in the units of `Pacer`. Each KiB costs one more."""
@@ -37,17 +37,17 @@ class Watch:
     __slots__ = (
         "after",
         "call",
+        "encoded_id",
         "held",
         "is_ended",
-        "is_following",
+        "is_in_group",
         "left",
         "moved",
-        "name",
+        "options",
         "quiet_since",
         "sent",
         "skips",
         "span",
-        "taste",
         "wants_progress",
     )
 
@@ -65,9 +65,9 @@ class Watch:
         self.call = call
         self.span = span
         self.moved = moved
-        self.taste = Taste.of(request)
+        self.options = EventOptions.of(request)
         self.wants_progress = request.progress_notify
-        self.name = WatchResponse(watch_id=watch_id).SerializeToString()
+        self.encoded_id = WatchResponse(watch_id=watch_id).SerializeToString()
         self.skips = request.start_revision - 1
         """The client wants no event up to this revision, which may lie in the future."""
         self.after = self.skips if request.start_revision > 0 else revision
@@ -77,7 +77,7 @@ class Watch:
         self.quiet_since = monotonic()
         self.held: deque[ChangesPage] | None = None
         """While a progress request is answered, the group puts its pages here instead of sending them."""
-        self.is_following = False
+        self.is_in_group = False
         self.is_ended = False
         self.left: asyncio.Future[None]
         """Done when it has left its group."""
@@ -92,7 +92,7 @@ class Watch:
         """Leave the group, and read the history or fail with `error`."""
         if self.held:
             self.skip_quiet_part(self.held[0])
-        self.is_following, self.held = False, None
+        self.is_in_group, self.held = False, None
         self.moved.set()
         if self.left.done():
             return
@@ -111,7 +111,7 @@ class _Group:
         self.task: asyncio.Task[None]
 
 
-class Followers:
+class WatchGroups:
     """Clients with different credentials never share a group, so the store checks the rights of each."""
 
     def __init__(self, node: Node, progress_s: float) -> None:
@@ -120,7 +120,7 @@ class Followers:
         self._events = Events()
         self._groups: dict[tuple[Store, Range], _Group] = {}
 
-    async def follow(self, store: Store, watch: Watch, revision: int) -> None:
+    async def join(self, store: Store, watch: Watch, revision: int) -> None:
         """Deliver changes as they happen. Returns when the watch must read by itself; raises the store's errors.
 
         `revision` is a recent one of this node. A watch that starts beyond it gets a group of its own, which the
@@ -131,11 +131,11 @@ class Followers:
         # Under steady writes, a watch that reads never overtakes a group with early pages, so it begins a new one.
         if is_ahead or group is None or watch.after < group.revision:
             group = _Group(watch.after)
-            group.task = asyncio.ensure_future(self._lead(store, watch.span, group, is_ahead=is_ahead))
+            group.task = asyncio.ensure_future(self._run_group(store, watch.span, group, is_ahead=is_ahead))
             if not is_ahead:
                 self._groups[name] = group
         watch.left = asyncio.get_running_loop().create_future()
-        watch.is_following = True
+        watch.is_in_group = True
         watch.moved.set()
         group.watches[watch] = None
         try:
@@ -152,22 +152,22 @@ class Followers:
         header = WatchResponse(header=self._node.header(page.revision)).SerializeToString()
         changes, now = page.changes, monotonic()
         first, last = (changes[0].revision, changes[-1].revision) if changes else (0, 0)
-        shared: dict[tuple[Taste, int], list[bytes]] = {}
+        shared: dict[tuple[EventOptions, int], list[bytes]] = {}
         for watch in watches:
             while True:  # the watch may move on while its events are encoded
                 known = 0
                 if watch.after >= first:
                     known = bisect_right(changes, watch.after, key=_revision_of)
-                if (runs := shared.get((watch.taste, known))) is not None:
+                if (runs := shared.get((watch.options, known))) is not None:
                     break
-                shared[watch.taste, known] = await self._events.runs(changes[known:], watch.taste, pacer)
+                shared[watch.options, known] = await self._events.runs(changes[known:], watch.options, pacer)
             if watch.is_ended:
                 continue
             cost = SEND_COST
             if runs:
                 watch.sent, watch.quiet_since = last, now
                 for run in runs:
-                    watch.call.send(header + watch.name + run)
+                    watch.call.send(header + watch.encoded_id + run)
                     cost += len(run) >> 10
             elif (
                 watch.wants_progress
@@ -175,7 +175,7 @@ class Followers:
                 and now - watch.quiet_since >= self._progress_s / 2
             ):
                 watch.sent, watch.quiet_since = page.revision, now
-                watch.call.send(header + watch.name)
+                watch.call.send(header + watch.encoded_id)
             if page.revision > watch.after:  # noqa: PLR1730 - each event passes here, and `max` is slower
                 watch.after = page.revision
             if watch.held is not None:
@@ -195,7 +195,7 @@ class Followers:
                 part = page.changes[: bisect_right(page.changes, revision, key=_revision_of)]
                 await self.deliver(ChangesPage(part, revision), [watch], pacer)
 
-    async def _lead(self, store: Store, span: Range, group: _Group, *, is_ahead: bool) -> None:
+    async def _run_group(self, store: Store, span: Range, group: _Group, *, is_ahead: bool) -> None:
         (start, end), pacer = span, Pacer()
         future = group.revision if is_ahead else -1
         try:
@@ -208,7 +208,7 @@ class Followers:
                 if page.revision == future:  # a heartbeat; no response may name a revision that the node lacks
                     continue
                 group.revision = page.revision
-                await self.deliver(page, _keeping_up(group, page), pacer)
+                await self.deliver(page, _synced_watches(group, page), pacer)
         except Exception as error:  # noqa: BLE001 - each watch reports it to its client
             self._dissolve(store, span, group)
             for watch in group.watches:  # after a compaction, a watch that is further ahead may go on
@@ -219,11 +219,11 @@ class Followers:
             del self._groups[store, span]
 
 
-def _keeping_up(group: _Group, page: ChangesPage) -> Iterator[Watch]:
+def _synced_watches(group: _Group, page: ChangesPage) -> Iterator[Watch]:
     """Yield the watches that take the page at that moment. Hold it for others, or dismiss them if their clients have
     no room."""
     for watch in [*group.watches]:
-        if not watch.is_following or watch not in group.watches:
+        if not watch.is_in_group or watch not in group.watches:
             continue
         if watch.held is None and not watch.call.is_congested:
             yield watch

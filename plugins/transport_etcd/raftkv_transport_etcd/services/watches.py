@@ -1,4 +1,4 @@
-"""The Watch service: many watches on one stream. Each first catches up by itself, then joins its `Followers`."""
+"""The Watch service: many watches on one stream. Each first catches up by itself, then joins its group."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from raftkv_server.frontend.requests import Pacer
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
-from raftkv_transport_etcd.services.kinds import Call
 from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.progress import Progress
 from raftkv_transport_etcd.services.rows import span_of
-from raftkv_transport_etcd.services.watch_groups import Followers, Watch
+from raftkv_transport_etcd.services.rpc_types import Call
+from raftkv_transport_etcd.services.watch_groups import Watch, WatchGroups
 
 __all__ = ["Watches"]
 
@@ -30,11 +30,11 @@ _DENIED: Final = "rpc error: code = PermissionDenied desc = etcdserver: permissi
 class Watches:
     """The state that the streams of one process share."""
 
-    def __init__(self, node: Node, settings: EtcdSettings, figures: SharedMetrics) -> None:
+    def __init__(self, node: Node, settings: EtcdSettings, metrics: SharedMetrics) -> None:
         self.node = node
-        self.followers = Followers(node, settings.progress_s)
-        self.figures = figures
-        self.most = settings.watches_max
+        self.groups = WatchGroups(node, settings.progress_s)
+        self.metrics = metrics
+        self.watches_max = settings.watches_max
 
     async def serve(self, store: LimitedStore, call: Call[pb.WatchRequest]) -> None:
         await _Stream(self, store, call).serve()
@@ -48,7 +48,7 @@ class _Stream:
         self._call = call
         self._watches: dict[int, Watch] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._progress = Progress(store, shared.followers, call, self._watches.values(), self._tell_progress)
+        self._progress = Progress(store, shared.groups, call, self._watches.values(), self._send_progress)
         self._pacer = Pacer()
         self._next_id = 0
         self._reading = asyncio.Lock()
@@ -105,15 +105,15 @@ class _Stream:
         self._send(revision, pb.WatchResponse(watch_id=watch_id, created=True))
         self._watches[watch_id] = watch
         self._tasks[watch_id] = asyncio.ensure_future(self._run(watch_id, watch, revision))
-        self._shared.figures["watches"] += 1
+        self._shared.metrics["watches"] += 1
 
     def _refusal(self, watch_id: int, start: bytes, end: bytes | None) -> str:
         if start == end:
             return "mvcc: watcher range is empty"
         if watch_id and (watch_id in self._watches or watch_id == NO_WATCH):
             return "mvcc: duplicate watch ID provided on the WatchStream"
-        if self._shared.figures["watches"] >= self._shared.most:
-            return f"raftkv: this worker has {self._shared.most} watches; retry later, or raise watches_max"
+        if self._shared.metrics["watches"] >= self._shared.watches_max:
+            return f"raftkv: this worker has {self._shared.watches_max} watches; retry later, or raise watches_max"
         try:
             self._store.require_range("read", start, end)
         except Forbidden:
@@ -129,9 +129,9 @@ class _Stream:
     def _cancel(self, watch_id: int) -> None:
         if watch_id in self._watches:
             self._forget(watch_id).cancel()
-            self._send(self._node.newest_told, pb.WatchResponse(watch_id=watch_id, canceled=True))
+            self._send(self._node.newest_sent, pb.WatchResponse(watch_id=watch_id, canceled=True))
 
-    def _tell_progress(self, revision: int) -> None:
+    def _send_progress(self, revision: int) -> None:
         self._send(revision, pb.WatchResponse(watch_id=NO_WATCH))
 
     # ---------------------------------------------------------------- one watch
@@ -142,18 +142,18 @@ class _Stream:
             while True:
                 while await self._read(watch) and watch.after < revision:  # noqa: ASYNC110 - no polling
                     await asyncio.sleep(0)  # reading may never have had to wait
-                await self._shared.followers.follow(self._store, watch, revision)
+                await self._shared.groups.join(self._store, watch, revision)
                 revision = await self._node.local_revision()
         except Compacted as error:
             self._forget(watch_id)
             # Clients resume at this revision, so it must be one that this node can serve.
             oldest = max(error.compacted, watch.after + 2)
             ended = pb.WatchResponse(watch_id=watch_id, canceled=True, compact_revision=oldest)
-            self._send(self._node.newest_told, ended)
+            self._send(self._node.newest_sent, ended)
         except Forbidden:
             self._forget(watch_id)
             self._send(
-                self._node.newest_told, pb.WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=_DENIED)
+                self._node.newest_sent, pb.WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=_DENIED)
             )
         except Exception as error:  # noqa: BLE001 - clients resume all their watches on a new stream
             self._call.fail(error)
@@ -166,11 +166,11 @@ class _Stream:
             after, (start, end) = watch.after, watch.span
             page = await self._store.changes(after, start=start, end=end, from_compacted=True)
             if page.revision > after:
-                await self._shared.followers.deliver(page, [watch], self._pacer)
+                await self._shared.groups.deliver(page, [watch], self._pacer)
             return page.revision > after
 
     def _forget(self, watch_id: int) -> asyncio.Task[None]:
-        self._shared.figures["watches"] -= 1
+        self._shared.metrics["watches"] -= 1
         self._watches.pop(watch_id).is_ended = True
         self._progress.moved.set()
         return self._tasks.pop(watch_id)

@@ -24,10 +24,10 @@ from raftkv_transport_etcd.services.node import Node
 
 __all__ = ["EtcdTransport"]
 
-LOOK_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 """Maximum time between checks of the deadlines."""
-TELL_S: Final = 1.0
-FAREWELL_S: Final = 1.0
+REPORT_INTERVAL_S: Final = 1.0
+DRAIN_S: Final = 1.0
 """Time that clients get at a stop to read the last answers, once no request is running."""
 
 
@@ -47,10 +47,10 @@ class EtcdTransport(InProcessTransport):
     async def start(self) -> None:
         settings = self._settings
         node = Node(self._store, self.node_id or resolved_config().node.id, self.figures)
-        door = self._access.door(token_file=settings.token_file, names=settings.access == "names")
+        authenticator = self._access.door(token_file=settings.token_file, names=settings.access == "names")
         if self.listener is None:
             (self.listener,) = listen("transport.etcd.bind", settings.bind)
-        router = Router(methods_of(node, door, settings, self.figures), node, door)
+        router = Router(methods_of(node, authenticator, settings, self.figures), node, authenticator)
         self._worker = Worker(settings, self.figures)
         connect = partial(ClientSocket, self._worker, partial(Http1, router.route), partial(Http2, router.route))
         self.figures["connections"] = self.figures["watches"] = 0  # a killed worker left its own
@@ -64,7 +64,7 @@ class EtcdTransport(InProcessTransport):
             alpn=["h2", "http/1.1"],  # gRPC's clients refuse a server that does not offer h2
         )
         self._acceptor.start(self.listener)
-        self._tasks = [*map(asyncio.ensure_future, (self._look(), self._tell()))]
+        self._tasks = [*map(asyncio.ensure_future, (self._check_deadlines(), self._report_metrics()))]
 
     async def stop(self, deadline_s: float) -> None:
         worker, clock = self._worker, asyncio.get_running_loop().time
@@ -76,7 +76,7 @@ class EtcdTransport(InProcessTransport):
             connection.shut_down()
         if worker.running:
             await asyncio.wait(worker.running.values(), timeout=deadline_s)
-        until = min(until, clock() + FAREWELL_S)
+        until = min(until, clock() + DRAIN_S)
         while worker.connections and clock() < until:  # noqa: ASYNC110 - once in a process's life
             await asyncio.sleep(DISCONNECT_DELAY_S)
         for connection in [*worker.connections]:
@@ -84,22 +84,22 @@ class EtcdTransport(InProcessTransport):
         await _cancel([*worker.running.values()])
         await self._access.close()
 
-    async def _look(self) -> None:
+    async def _check_deadlines(self) -> None:
         """Check all deadlines with one timer: one for each request would cost more than the request."""
         settings, worker = self._settings, self._worker
         shortest_s = min(settings.keepalive_s, settings.request_timeout_s, settings.write_timeout_s)
         while True:
-            await asyncio.sleep(min(LOOK_S, shortest_s / 4))
+            await asyncio.sleep(min(CHECK_INTERVAL_S, shortest_s / 4))
             now = worker.loop.time()
             for connection in [*worker.connections]:
                 connection.expire(now)
 
-    async def _tell(self) -> None:
+    async def _report_metrics(self) -> None:
         while True:
             with suppress(RequestError):  # the node is down
                 await self._store.tell_figures(self._settings.transport, self.figures.totals())
                 await self._store.advertise(self._settings.transport, [self._settings.client_url])
-            await asyncio.sleep(TELL_S)
+            await asyncio.sleep(REPORT_INTERVAL_S)
 
 
 async def _cancel(tasks: list[asyncio.Task[None]]) -> None:

@@ -42,10 +42,10 @@ class Unary(Generic[RequestT]):
     """Paths of the JSON gateway, after `/v3/`, separated by spaces."""
     request: type[RequestT]
     answer: Callable[[LimitedStore, RequestT], Awaitable[Message]] | None
-    """None: credentials do not matter, and everybody is a stranger."""
+    """None: credentials do not matter, and every client is anonymous."""
     kind: Literal["read", "write", "wait"] = "read"
     """A write runs on when its client leaves. A wait may take any time."""
-    answer_stranger: Callable[[RequestT, str], Awaitable[Message]] | None = None
+    answer_anonymous: Callable[[RequestT, str], Awaitable[Message]] | None = None
     """Answers a client without valid credentials, given its address. None: such a client is refused."""
 
 

@@ -18,7 +18,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from raftkv_core.errors import InvalidRequest
-from raftkv_transport_etcd.services.kinds import RequestT
+from raftkv_transport_etcd.services.rpc_types import RequestT
 
 __all__ = ["PART_BYTES", "document_of", "message_of", "parts_of"]
 

@@ -19,26 +19,26 @@ from raftkv_core.values import Outcome, Record, raise_for_status
 from raftkv_server.auth import LimitedStore
 from raftkv_server.locks import CLAIMS_MAX
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.services.kinds import Call
 from raftkv_transport_etcd.services.leases import Leases
 from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.rows import key_value, span_of
+from raftkv_transport_etcd.services.rpc_types import Call
 
-__all__ = ["Claims"]
+__all__ = ["Locks"]
 
-FEW_CLAIMS: Final = 128
+FIRST_PAGE_CLAIMS: Final = 128
 """The largest page that the store reads without a thread."""
 SESSION_S: Final = 60
 """Time to live of the lease that a client gets if it names none, as in etcd."""
 
 
-class Claims:
+class Locks:
     def __init__(self, node: Node, leases: Leases) -> None:
         self._node = node
         self._leases = leases
 
     async def lock(self, store: LimitedStore, request: pb.LockRequest) -> pb.LockResponse:
-        claim, revision = await self._hold(store, request.name, request.lease, b"")
+        claim, revision = await self._acquire(store, request.name, request.lease, b"")
         return pb.LockResponse(header=self._node.header(revision), key=claim.key)
 
     async def unlock(self, store: Store, request: pb.UnlockRequest) -> pb.UnlockResponse:
@@ -46,23 +46,23 @@ class Claims:
         return pb.UnlockResponse(header=self._node.header(outcome.revision))
 
     async def campaign(self, store: LimitedStore, request: pb.CampaignRequest) -> pb.CampaignResponse:
-        claim, revision = await self._hold(store, request.name, request.lease, request.value)
+        claim, revision = await self._acquire(store, request.name, request.lease, request.value)
         return pb.CampaignResponse(header=self._node.header(revision), leader=claim)
 
     async def proclaim(self, store: Store, request: pb.ProclaimRequest) -> pb.ProclaimResponse:
-        claim = _named(request.leader)
-        outcome = await _if_standing(store, claim, commands.op_put(claim.key, request.value, lease=claim.lease))
+        claim = _checked(request.leader)
+        outcome = await _if_held(store, claim, commands.op_put(claim.key, request.value, lease=claim.lease))
         if not outcome.payload[0]:
             raise Refused("this claim has ended; campaign again", code="not_elected")
         return pb.ProclaimResponse(header=self._node.header(outcome.revision))
 
     async def resign(self, store: Store, request: pb.ResignRequest) -> pb.ResignResponse:
-        claim = _named(request.leader)
-        outcome = await _if_standing(store, claim, commands.op_delete(claim.key))
+        claim = _checked(request.leader)
+        outcome = await _if_held(store, claim, commands.op_delete(claim.key))
         return pb.ResignResponse(header=self._node.header(outcome.revision))
 
     async def leader(self, store: Store, request: pb.LeaderRequest) -> pb.LeaderResponse:
-        claims, revision = await _look(store, request.name)
+        claims, revision = await _read_claims(store, request.name)
         if not claims:
             raise Refused("nobody campaigns for this name", code="nobody_elected")
         return self._leader(claims, revision)
@@ -72,15 +72,15 @@ class Claims:
         if not (requests := await call.receive()):
             raise InvalidRequest("the request is missing", code="malformed")
         name = requests[0].name
-        claims, after = await _look(store, name)
-        told = pb.KeyValue()
+        claims, after = await _read_claims(store, name)
+        sent = pb.KeyValue()
 
-        def tell(revision: int) -> None:
-            if claims and (response := self._leader(claims, revision)).kv != told:
-                told.CopyFrom(response.kv)
+        def send_leader(revision: int) -> None:
+            if claims and (response := self._leader(claims, revision)).kv != sent:
+                sent.CopyFrom(response.kv)
                 call.send(response.SerializeToString())
 
-        tell(after)
+        send_leader(after)
         async for page in store.watch(after, start=name + b"/", end=name + b"0", is_patient=False):
             for revision, changes in groupby(page.changes, lambda change: change.revision):
                 for change in changes:
@@ -88,14 +88,14 @@ class Claims:
                         del claims[change.key]
                     else:
                         claims[change.key] = change.record
-                tell(revision)
+                send_leader(revision)
                 await call.drained()
 
     def _leader(self, claims: dict[bytes, Record], revision: int) -> pb.LeaderResponse:
         key = min(claims, key=lambda key: claims[key].create_revision)
         return pb.LeaderResponse(header=self._node.header(revision), kv=key_value(key, claims[key]))
 
-    async def _hold(self, store: LimitedStore, name: bytes, lease: int, value: bytes) -> tuple[pb.LeaderKey, int]:
+    async def _acquire(self, store: LimitedStore, name: bytes, lease: int, value: bytes) -> tuple[pb.LeaderKey, int]:
         """Claim a name and wait until the claim holds it. Returns the claim, and the revision at which it does.
 
         A claim that is given up is removed, unless a later request has put it again, or it may hold the name for an
@@ -110,7 +110,7 @@ class Claims:
             outcome = raise_for_status(await asyncio.shield(put))
             token = outcome.revision if outcome.payload is None else decode_record(outcome.payload).create_revision
             while True:
-                claims, revision = await _look(store, name)
+                claims, revision = await _read_claims(store, name)
                 if key not in claims or claims[key].create_revision != token:
                     raise Refused("the claim was removed, or its lease ended, while it waited", code="claim_lost")
                 older = [
@@ -130,9 +130,9 @@ class Claims:
             raise
 
 
-async def _look(store: Store, name: bytes) -> tuple[dict[bytes, Record], int]:
+async def _read_claims(store: Store, name: bytes) -> tuple[dict[bytes, Record], int]:
     """Return the claims on a name, and the revision of that state."""
-    found = await store.range(name + b"/", name + b"0", limit=FEW_CLAIMS)
+    found = await store.range(name + b"/", name + b"0", limit=FIRST_PAGE_CLAIMS)
     if found.more:
         found = await store.range(name + b"/", name + b"0", limit=CLAIMS_MAX)
     if found.more:
@@ -150,12 +150,12 @@ async def _until_deleted(store: Store, key: bytes, after: int) -> None:
                 return
 
 
-def _named(claim: pb.LeaderKey) -> pb.LeaderKey:
+def _checked(claim: pb.LeaderKey) -> pb.LeaderKey:
     if not claim.key or claim.rev <= 0:
         raise InvalidRequest('"leader" must be what the campaign returned', code="malformed")
     return claim
 
 
-async def _if_standing(store: Store, claim: pb.LeaderKey, operation: Operation) -> Outcome:
-    stands = commands.compare(claim.key, Target.CREATE, Operator.EQUAL, claim.rev)
-    return raise_for_status(await store.propose(commands.txn([stands], [operation])))
+async def _if_held(store: Store, claim: pb.LeaderKey, operation: Operation) -> Outcome:
+    is_held = commands.compare(claim.key, Target.CREATE, Operator.EQUAL, claim.rev)
+    return raise_for_status(await store.propose(commands.txn([is_held], [operation])))
