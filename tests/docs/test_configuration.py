@@ -109,13 +109,13 @@ def test_each_combination_has_its_file_and_no_other() -> None:
 @pytest.mark.http
 @pytest.mark.parametrize("name", INSTALLED)
 def test_each_file_is_right_for_the_real_plugins(name: str) -> None:
-    """The plugins' own schemas accept each file, and it has all their keys."""
+    """The plugins' own schemas accept each file, and a first node's file has all their keys."""
     registry = Registry.discover()
     file = ROOT / "config" / f"{name}.toml"
     config = load_config(file, environ={}, options={}, registry=registry).config
     assert [transport.name for transport in config.transports] == ["http"]
     text = file.read_text("utf-8")
-    for kind, plugin in COMBINATIONS[name].plugins:
+    for kind, plugin in COMBINATIONS[name].plugins if config.node.id == "node1" else ():
         for path, _field in leaves(registry.plugin(kind, plugin).settings, (kind, plugin)):
             assert re.search(rf"^(# )?{path[-1]} = ", text, re.MULTILINE), path
 

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -65,7 +66,9 @@ RAFTKV_<SECTION>__<KEY> override it, for example RAFTKV_LOG__SYNC or RAFTKV_NODE
 Relative paths start from this file's folder.
 
     raftkv config check {file}
-    raftkv serve {file}"""
+    raftkv serve {file}
+
+To serve etcd's clients too, add "etcd" to transport.use; see docs/etcd.md."""
 
 
 def _solo(storage: str, why: str) -> Combination:
@@ -90,7 +93,7 @@ _NODES = 3
 
 
 _RAFT: Mapping[str, str] = {
-    "pysyncobj": "Raft by PySyncObj",
+    "pysyncobj": "Raft in the node's process (leader election by PySyncObj)",
     "sidecar": "HashiCorp Raft in a separate process",
 }
 
@@ -99,10 +102,10 @@ def _one_of_three(engine: str, number: int) -> Combination:
     """Configure one node of a cluster, with the ports of `raftkv up`, so that all three can run on one machine."""
     name = f"lmdb-{engine}-node{number}"
     place = number - 1
+    first = f"The cluster survives the loss of any one node.\n{_THREE}{_HOW.format(file=f'config/{name}.toml')}"
+    other = f"lmdb-{engine}-node1.toml explains every key.\n\n    raftkv serve config/{name}.toml"
     return Combination(
-        f"Node {number} of {_NODES}, with LMDB and {_RAFT[engine]}. The cluster survives the loss of any one node.\n"
-        + _THREE
-        + _HOW.format(file=f"config/{name}.toml"),
+        f"Node {number} of {_NODES}, with LMDB and {_RAFT[engine]}.\n{first if number == 1 else other}",
         {
             "cluster.name": "raftkv",
             "cluster.members": {f"node{each}": f"127.0.0.1:{8087 + each}" for each in range(1, _NODES + 1)},
@@ -128,7 +131,7 @@ COMBINATIONS: Mapping[str, Combination] = {
     ),
     "memory-solo": _solo(
         "memory",
-        "One node that keeps its data in memory: not replicated, but durable through its log and stream files. For "
+        "One node that keeps its data in memory: not replicated, but durable through its log and snapshots. For "
         "data that fits into memory, as each start reads all of it.",
     ),
     **{
@@ -140,10 +143,16 @@ COMBINATIONS: Mapping[str, Combination] = {
 
 
 def files(registry: Registry) -> Iterator[tuple[str, str]]:
-    """Yield name and text of each file under config/ whose plugins are installed."""
+    """Yield name and text of each file under config/ whose plugins are installed. Only a first node's file
+    lists and explains the keys that it does not set."""
     for name, combination in COMBINATIONS.items():
         if all(plugin in registry.names(kind) for kind, plugin in combination.plugins):
-            yield f"config/{name}.toml", render(registry, combination.values, title=combination.title)
+            text = render(registry, combination.values, title=combination.title)
+            if combination.values["node.id"] != "node1":
+                title, _, body = text.partition("\n\n")
+                tables = re.findall(r"^\[.+\n(?:\w.+\n)+", re.sub(r"(?m)^#.*\n", "", body), re.MULTILINE)
+                text = "\n".join([f"{title}\n", *tables])
+            yield f"config/{name}.toml", text
 
 
 def table(name: str, registry: Registry) -> str | None:
