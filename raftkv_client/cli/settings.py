@@ -28,6 +28,7 @@ _PATH = "/v1/settings"
 @managing
 def settings(
     connect: Connect,
+    context: typer.Context,
     changes: Annotated[
         list[str] | None,
         typer.Argument(
@@ -49,18 +50,9 @@ def settings(
         typer.echo(json.dumps(found, indent=2))
         return
     found.pop("format", None)  # it has only one value
-    meanings = _meanings()
+    meanings = context.obj() if context.obj else {}  # only the server has them
     rows = [(name, str(value), meanings.get(name, "")) for name, value in found.items()]
     print_table(rows, ("setting", "value", "meaning" if meanings else ""))
-
-
-def _meanings() -> dict[str, str]:
-    """The descriptions of the settings, if the server is installed."""
-    try:
-        from raftkv_core.commands.cluster_settings import SETTINGS  # noqa: PLC0415
-    except ModuleNotFoundError:
-        return {}
-    return {name: setting.doc for name, setting in SETTINGS.items()}
 
 
 def _parse(changes: Sequence[str]) -> dict[str, int]:

@@ -1,7 +1,8 @@
 """`raftkv token`: names, their rights and their tokens.
 
 Each command asks the management listener of any node. With --config it uses the socket of a node on this machine
-instead, which needs no token; that is how the first admin gets one.
+instead, which needs no token; that is how the first admin gets one. Only the server can do that, so it passes
+a `Local` function as the object of the command's context.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import shlex
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final, cast
 from urllib.parse import urlencode
 
 import typer
@@ -22,15 +23,15 @@ from raftkv_client.cli.printing import print_table, printable, tell
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown
 from raftkv_client.operations import quoted
 
-if TYPE_CHECKING:
-    from raftkv_server.auth import Administration
-
 __all__ = ["app"]
 
 _TIMEOUT_S: Final = 45.0
 """A node waits up to 30 s for the other members to confirm a removal."""
 
 app = typer.Typer(name="token", help="Give callers names, rights and tokens.", no_args_is_help=True)
+
+Local = Callable[[Path, Callable[[Any], Awaitable[dict[str, Any]]]], Any]
+"""Runs a call on the `Administration` of the node with this configuration, and returns its answer."""
 
 Name = Annotated[str, typer.Argument(help="The caller's name.", show_default=False)]
 Config = Annotated[
@@ -58,6 +59,7 @@ Metrics = Annotated[bool, typer.Option("--metrics", help="The right to read /met
 @managing
 def add(
     connect: Connect,
+    context: typer.Context,
     name: Name,
     *,
     read: Read = None,
@@ -80,7 +82,7 @@ def add(
     given: dict[str, Any] = {"read": read or [], "write": write or [], "admin": admin, "metrics": metrics}
     given |= {"subject": subject, "token": not no_token}
     if config:
-        done = _on_this_machine(config, lambda names: names.add(name, **given))
+        done = _local(context)(config, lambda names: names.add(name, **given))
     else:
         done = _ask(connect, "POST", f"/v1/names/{quoted(name)}", json.dumps(given).encode())
     if not (no_token or as_json):
@@ -92,9 +94,9 @@ def add(
 
 @app.command("list")
 @managing
-def list_names(connect: Connect, *, config: Config = None, as_json: Json = False) -> None:
+def list_names(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
     """Show all names with their rights, and the ids of their tokens."""
-    found = _on_this_machine(config, lambda names: names.list()) if config else _ask(connect, "GET", "/v1/names")
+    found = _local(context)(config, lambda names: names.list()) if config else _ask(connect, "GET", "/v1/names")
     if as_json:
         typer.echo(json.dumps(found["names"], indent=2))
     elif found["names"]:
@@ -116,6 +118,7 @@ def _row(known: dict[str, Any]) -> tuple[str, str, str]:
 @managing
 def remove(
     connect: Connect,
+    context: typer.Context,
     name: Name,
     *,
     token_id: Annotated[
@@ -138,7 +141,7 @@ def remove(
     given: dict[str, Any] = {"read": read or [], "write": write or []}
     given |= {"admin": admin, "metrics": metrics, "subject": subject}
     if config:
-        done = _on_this_machine(config, lambda names: names.remove(name, token_id=token_id or "", **given))
+        done = _local(context)(config, lambda names: names.remove(name, token_id=token_id or "", **given))
     else:
         parts = {key: "true" if part is True else part for key, part in {"id": token_id, **given}.items() if part}
         options = urlencode(parts, doseq=True, errors="surrogateescape")
@@ -155,6 +158,7 @@ def remove(
 @managing
 def can(
     connect: Connect,
+    context: typer.Context,
     name: Name,
     right: Annotated[str, typer.Argument(help="read, write, admin or metrics.", show_default=False)],
     key: Annotated[str, typer.Argument(help="The key, for read and write.", show_default=False)] = "",
@@ -164,7 +168,7 @@ def can(
 ) -> None:
     """Say whether a name has a right, and by which rule. Exit code 1 if it does not."""
     if config:
-        found = _on_this_machine(config, lambda names: names.can(name, right, os.fsencode(key)))
+        found = _local(context)(config, lambda names: names.can(name, right, os.fsencode(key)))
     else:
         asked = {"name": name, "right": right, **({"key": key} if key else {})}
         found = _ask(connect, "GET", f"/v1/can?{urlencode(asked, errors='surrogateescape')}")
@@ -182,19 +186,7 @@ def _ask(connect: Connect, method: str, target: str, body: bytes = b"") -> Any:
         )
 
 
-def _on_this_machine(path: Path, call: Callable[[Administration], Awaitable[dict[str, Any]]]) -> Any:
-    """Return the answer of the local node with this configuration. The server's `raftkv` reports the errors."""
-    import asyncio  # noqa: PLC0415 - slow to import
-
-    try:
-        from raftkv_core.config import load_config  # noqa: PLC0415 - the client can be installed without the server
-        from raftkv_core.registry import Registry  # noqa: PLC0415
-        from raftkv_server.frontend.worker import administration  # noqa: PLC0415
-    except ModuleNotFoundError as error:
-        raise InvalidRequest("--config needs the server's `raftkv`, on the node's machine; use --url here") from error
-
-    async def run() -> dict[str, Any]:
-        async with administration(load_config(path, registry=Registry.discover()).config) as names:
-            return await call(names)
-
-    return asyncio.run(run())
+def _local(context: typer.Context) -> Local:
+    if context.obj is None:
+        raise InvalidRequest("--config needs the server's `raftkv`, on the node's machine; use --url here")
+    return cast(Local, context.obj)

@@ -10,11 +10,16 @@ import warnings
 __all__ = ["COMMANDS"]
 
 try:
-    from raftkv_client.cli import COMMANDS
+    from raftkv_client.cli import COMMANDS as CLIENT_COMMANDS
 except ModuleNotFoundError:  # a node must start whichever client is installed beside it
     warnings.warn(
         "`raftkv get` and the other client commands are missing, because the installed raftkv-client is older than "
         "raftkv; upgrade or uninstall raftkv-client",
         stacklevel=1,
     )
-    COMMANDS = ()  # type: ignore[misc]
+    CLIENT_COMMANDS = ()  # type: ignore[misc]
+
+COMMANDS = tuple(
+    (name, f"{__package__}.local_commands:{name}" if name in ("settings", "token") else load, summary)
+    for name, load, summary in CLIENT_COMMANDS
+)
