@@ -57,7 +57,6 @@ __all__ = [
     "StreamInvalid",
     "StreamNeeded",
     "Unavailable",
-    "node_stopping",
 ]
 
 RequestOutcome = Literal["not_applied", "unknown"]

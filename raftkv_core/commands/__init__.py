@@ -95,7 +95,6 @@ __all__ = [
     "compare",
     "decode_record",
     "delete",
-    "genesis",
     "lease_grant",
     "lease_keepalive",
     "lease_revoke",
@@ -111,10 +110,7 @@ __all__ = [
     "op_range",
     "op_txn",
     "put",
-    "report",
-    "seal",
     "settings",
-    "tick",
     "txn",
 ]
 

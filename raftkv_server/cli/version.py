@@ -9,7 +9,7 @@ import typer
 
 from raftkv_core import __version__
 from raftkv_core.hookspecs import API_VERSION
-from raftkv_server.cli.build_info import installed_commit
+from raftkv_server.process.build_info import installed_commit
 from raftkv_server.process.python_build import this_python
 
 __all__ = ["version"]

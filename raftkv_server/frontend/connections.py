@@ -5,6 +5,7 @@ control; one `UnreadBudget` limits the memory of them all. `state_of` and a `Pau
 may have given up. `StreamTransport` is easier if the protocol answers one request after the other.
 """
 
+from raftkv_core.errors import node_stopping
 from raftkv_server._util.pause_detector import DISTRUST_S, PAUSE_MIN_S, PauseDetector
 from raftkv_server.frontend.accepting import DISCONNECT_DELAY_S, Acceptor
 from raftkv_server.frontend.flow import STEP_BYTES, TIME_SLICE_S, Input, Output
@@ -32,5 +33,6 @@ __all__ = [
     "head_without_upgrade",
     "listen",
     "listen_again",
+    "node_stopping",
     "state_of",
 ]

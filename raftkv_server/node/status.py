@@ -13,12 +13,12 @@ import msgspec
 from raftkv_core import __version__
 from raftkv_core.config import Config
 from raftkv_core.interfaces.consensus import Consensus
-from raftkv_server.cli.build_info import installed_commit
 from raftkv_server.fsm.apply import SEALED
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.space import SpaceMonitor
+from raftkv_server.process.build_info import installed_commit
 from raftkv_server.process.python_build import this_python
 
 __all__ = ["NodeStatus"]

@@ -12,7 +12,8 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Final, Protocol
 
-from raftkv_core.errors import InvalidRequest, Overloaded, RequestError, node_stopping
+from raftkv_core.errors import InvalidRequest, Overloaded, RequestError
+from raftkv_server.frontend.connections import node_stopping
 from raftkv_transport_etcd.connections.client_socket import ClientSocket
 from raftkv_transport_etcd.connections.heads import Fields, Head
 

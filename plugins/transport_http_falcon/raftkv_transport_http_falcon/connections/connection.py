@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, cast
 
-from raftkv_core.errors import RequestOutcome, node_stopping
+from raftkv_core.errors import RequestOutcome
 from raftkv_server.auth import subject_of
 from raftkv_server.frontend.connections import (
     ESTABLISHED,
@@ -25,6 +25,7 @@ from raftkv_server.frontend.connections import (
     Input,
     Output,
     PauseDetector,
+    node_stopping,
     state_of,
 )
 from raftkv_transport_http_falcon.connections.common import Application, Common

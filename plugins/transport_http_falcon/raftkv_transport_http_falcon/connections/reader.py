@@ -25,9 +25,8 @@ from urllib.parse import quote, unquote
 
 import httptools
 
-from raftkv_core.errors import node_stopping
 from raftkv_core.limits import VALUE_BYTES_MAX
-from raftkv_server.frontend.connections import head_without_upgrade
+from raftkv_server.frontend.connections import head_without_upgrade, node_stopping
 from raftkv_transport_http_falcon.connections.common import Common
 from raftkv_transport_http_falcon.connections.exchange import Scope
 from raftkv_transport_http_falcon.connections.inflow import INFLOW, Inflow, Source
