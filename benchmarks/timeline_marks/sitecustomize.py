@@ -33,10 +33,10 @@ MARKS: Final[dict[str, list[tuple[str, str]]]] = {
     "raftkv_server.wal.disk": [("_RealFile.write", "write begins"), ("ThreadExecutor.call_soon", "write ended")],
     "raftkv_server.node.machine": [("NodeMachine.apply", "applied")],
     _RAFT + "wire": [("Wire.send", "to a peer")],
-    _RAFT + "guard": [
-        ("Guard.begin_round", "send entries"),
-        ("Guard._on_append", "entry read"),
-        ("Guard._on_ack", "acknowledgement read"),
+    _RAFT + "replication": [
+        ("Replicator.begin_round", "send entries"),
+        ("Replicator._on_append", "entry read"),
+        ("Replicator._on_ack", "acknowledgement read"),
     ],
     _RAFT + "pysyncobj_consensus": [("PySyncObjConsensus._turn", "turn"), ("PySyncObjConsensus._apply_run", "apply")],
 }

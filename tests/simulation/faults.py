@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from tests.simulation.node import Host
     from tests.simulation.world import World
 
-MEMBERS_LEAST = 3
-HOSTS_MOST = 7
+MEMBERS_MIN = 3
+HOSTS_MAX = 7
 CHANGE_S = 3.0
 RAFT = (Ack, Append, Beat, Newer, PreVote, PreVoted, Takeover, Vote, VoteRequest)
 """Messages that Raft must tolerate being lost, duplicated or late. Requests are sent only once."""
@@ -334,7 +334,7 @@ class Faults:
     def add(self) -> None:
         """Add a new node. It gets the store or the log before it votes."""
         host = self._up()
-        if host is None or self._changing or len(self._world.hosts) >= HOSTS_MOST:
+        if host is None or self._changing or len(self._world.hosts) >= HOSTS_MAX:
             return
         added = self._world.add_host()
         added.start()
@@ -346,7 +346,7 @@ class Faults:
         if host is None or self._changing:
             return
         now = sorted(host.parts.engine.membership.now)  # type: ignore[union-attr]
-        if len(now) <= MEMBERS_LEAST:
+        if len(now) <= MEMBERS_MIN:
             return
         removed = self._world.hosts[self._random.choice(now)]
 

@@ -102,7 +102,7 @@ class Holdings:
         """Allow the lease to end from now on."""
         self._alive.pop(lease, None)
 
-    def look(self, machine: StateMachine) -> None:
+    def check_machine(self, machine: StateMachine) -> None:
         """Check the state right after the newest entry was first applied."""
         now = self._world.loop.time()
         for lease, until_s in list(self._alive.items()):

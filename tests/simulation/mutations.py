@@ -20,9 +20,9 @@ import msgspec
 from raftkv_consensus_pysyncobj.changes import Changes
 from raftkv_consensus_pysyncobj.membership import encode_members
 from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
-from raftkv_consensus_pysyncobj.replication import Guard
+from raftkv_consensus_pysyncobj.replication import Replicator
 from raftkv_consensus_pysyncobj.rounds import Rounds
-from raftkv_consensus_pysyncobj.snapshot_transfer import Streams
+from raftkv_consensus_pysyncobj.snapshot_transfer import SnapshotTransfer
 from raftkv_consensus_pysyncobj.votes import Votes
 
 from raftkv_client import attempts
@@ -99,10 +99,10 @@ def mutated(name: str | None) -> Iterator[Mutation | None]:
 
 @bug("ack-before-sync", "promises leave before the log is synced", seeds=10)
 def _() -> Patches:
-    def once_synced(guard: Any, work: Callable[[], object]) -> None:
+    def once_synced(replicator: Any, work: Callable[[], object]) -> None:
         work()
 
-    return [(Guard, "_once_synced", once_synced)]
+    return [(Replicator, "_once_synced", once_synced)]
 
 
 @bug("no-sync", "F: the log is written and never synced", seeds=60, faults=("power_of_all", "power_loss"))
@@ -152,14 +152,14 @@ def _() -> Patches:
 
 @bug("commit-unmatched", "A: what a leader calls committed is, whether or not the logs match", seeds=20)
 def _() -> Patches:
-    on_append = Guard._on_append
+    on_append = Replicator._on_append
 
-    def believing(guard: Any, peer: str, append: Any) -> None:
-        on_append(guard, peer, append)
-        if guard.raft.leader == peer and append.term == guard.raft.term:
-            guard.raft.commit = max(guard.raft.commit, min(append.commit, guard._log.last_index))
+    def believing(replicator: Any, peer: str, append: Any) -> None:
+        on_append(replicator, peer, append)
+        if replicator.raft.leader == peer and append.term == replicator.raft.term:
+            replicator.raft.commit = max(replicator.raft.commit, min(append.commit, replicator._log.last_index))
 
-    return [(Guard, "_on_append", believing)]
+    return [(Replicator, "_on_append", believing)]
 
 
 @bug(
@@ -175,16 +175,16 @@ def _() -> Patches:
     """A leader's first entry is sent and acknowledged together with the entries before it. Only if they exceed one
     message can a majority have an entry of an earlier term and none of the leader's own.
     """
-    tick = Guard.tick
+    tick = Replicator.tick
 
-    def counting(guard: Any) -> None:
-        raft = guard.raft
+    def counting(replicator: Any) -> None:
+        raft = replicator.raft
         if raft.leads:
-            have = sorted((guard._log.last_index, *(raft.match(voter.node_id) for voter in raft.voters)))
+            have = sorted((replicator._log.last_index, *(raft.match(voter.node_id) for voter in raft.voters)))
             raft.commit = max(raft.commit, have[(len(have) - 1) // 2])
-        tick(guard)
+        tick(replicator)
 
-    return [(Guard, "tick", counting)]
+    return [(Replicator, "tick", counting)]
 
 
 @bug(
@@ -200,28 +200,28 @@ def _() -> Patches:
     """With three members, the leader and one follower are a majority, so acknowledged entries stay and counting them
     late is harmless. With five they are not: the entries are truncated, yet still counted.
     """
-    on_ack = Guard._on_ack
+    on_ack = Replicator._on_ack
 
-    def counting(guard: Any, peer: str, ack: Any) -> None:
-        on_ack(guard, peer, msgspec.structs.replace(ack, term=max(ack.term, guard.raft.term)))
+    def counting(replicator: Any, peer: str, ack: Any) -> None:
+        on_ack(replicator, peer, msgspec.structs.replace(ack, term=max(ack.term, replicator.raft.term)))
 
-    return [(Guard, "_on_ack", counting)]
+    return [(Replicator, "_on_ack", counting)]
 
 
 @bug("cut-what-matches", "C: entries that come again cut the log behind them", seeds=100, unreliable=0.2)
 def _() -> Patches:
-    on_append = Guard._on_append
+    on_append = Replicator._on_append
 
-    def taking(guard: Any, peer: str, append: Any) -> None:
-        log, prev = guard._log, append.prev_index
+    def taking(replicator: Any, peer: str, append: Any) -> None:
+        log, prev = replicator._log, append.prev_index
         known = prev <= log.last_index and prev >= log.base.index and log.term_at(prev) == append.prev_term
-        if append.entries and known and append.term >= guard.raft.term and not guard.installing:
+        if append.entries and known and append.term >= replicator.raft.term and not replicator.installing:
             first = append.entries[0][0]
-            if first <= log.last_index and guard._follow(peer, append.term):
-                guard.raft.cut(first)
-        on_append(guard, peer, append)
+            if first <= log.last_index and replicator._follow(peer, append.term):
+                replicator.raft.cut(first)
+        on_append(replicator, peer, append)
 
-    return [(Guard, "_on_append", taking)]
+    return [(Replicator, "_on_append", taking)]
 
 
 @bug(
@@ -234,8 +234,8 @@ def _() -> Patches:
     faults=("kill_leader", "isolate_leader", "heal", "power_of_all"),
 )
 def _() -> Patches:
-    def counting(guard: Any, peer: str, vote: Any) -> None:
-        raft = guard.raft
+    def counting(replicator: Any, peer: str, vote: Any) -> None:
+        raft = replicator.raft
         if vote.term == raft.term and raft.role == "candidate":
             raft.election.on_vote(peer, vote)
 
@@ -286,13 +286,13 @@ def _() -> Patches:
 )
 def _() -> Patches:
     restore = NodeMachine.restore
-    installed = Streams._installed
-    on_append = Guard._on_append
+    installed = SnapshotTransfer._installed
+    on_append = Replicator._on_append
 
-    def taking(guard: Any, peer: str, append: Any) -> None:
-        installing, guard.installing = guard.installing, False
-        on_append(guard, peer, append)
-        guard.installing = installing
+    def taking(replicator: Any, peer: str, append: Any) -> None:
+        installing, replicator.installing = replicator.installing, False
+        on_append(replicator, peer, append)
+        replicator.installing = installing
 
     class Before:
         """A view of the machine in which nothing is applied yet."""
@@ -317,19 +317,19 @@ def _() -> Patches:
             machine._machine = real
             del machine._switch
 
-    async def ending(streams: Any, peer: str, index: int) -> None:
-        streams._engine.guard.installed(peer, index)
-        streams._engine.wake()
+    async def ending(snapshots: Any, peer: str, index: int) -> None:
+        snapshots._engine.replicator.installed(peer, index)
+        snapshots._engine.wake()
 
-    def rewinding(streams: Any, position: Position) -> None:
-        streams._engine.log.reset(position)
-        installed(streams, position)
+    def rewinding(snapshots: Any, position: Position) -> None:
+        snapshots._engine.log.reset(position)
+        installed(snapshots, position)
 
     return [
         (NodeMachine, "restore", replacing),
-        (Streams, "_installed", rewinding),
-        (Streams, "_acknowledge", ending),
-        (Guard, "_on_append", taking),
+        (SnapshotTransfer, "_installed", rewinding),
+        (SnapshotTransfer, "_acknowledge", ending),
+        (Replicator, "_on_append", taking),
     ]
 
 
@@ -357,13 +357,13 @@ def _() -> Patches:
     """A node that has missed the leader for an election timeout usually lacks the latest entries, and so gets no
     votes. The bug therefore needs a second without any write, not even a tick.
     """
-    init = Guard.__init__
+    init = Replicator.__init__
 
-    def forgetful(guard: Any, *context: Any, **wired: Any) -> None:
-        init(guard, *context, **wired)
-        guard._heard_at = float("-inf")
+    def forgetful(replicator: Any, *context: Any, **wired: Any) -> None:
+        init(replicator, *context, **wired)
+        replicator._heard_at = float("-inf")
 
-    return [(Guard, "__init__", forgetful)]
+    return [(Replicator, "__init__", forgetful)]
 
 
 @bug("kept-lease", "a leader that hands over keeps its lease", seeds=40)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 RUN_BYTES = 256 << 10
 TRIM_EVERY_ENTRIES = 10
 SEGMENTS_SPARE = 4
-REQUESTS_MOST = 200
+REQUESTS_MAX = 200
 
 
 class Complaint(AssertionError):
@@ -40,7 +40,7 @@ class Referee:
 
     def __init__(self, world: World) -> None:
         self.complaints: list[str] = []
-        self.applied_most = 0
+        self.applied_max = 0
         """The highest index that any node ever applied."""
         self._world = world
         self._leaders: dict[int, tuple[str, int]] = {}
@@ -150,7 +150,7 @@ class Referee:
         if known is None:
             self._world.trace("apply", host.node_id, entry.index, entry.term)
             self._applied[entry.index] = mine
-            self.applied_most = max(self.applied_most, entry.index)
+            self.applied_max = max(self.applied_max, entry.index)
             self._first(host, entry)
         elif known != mine:
             self.complain(
@@ -164,8 +164,8 @@ class Referee:
 
     def applied(self, host: Host, machine: StateMachine, entry: Entry) -> None:
         self._same_state(host, machine)
-        if entry.index == self.applied_most:
-            self._world.holdings.look(machine)
+        if entry.index == self.applied_max:
+            self._world.holdings.check_machine(machine)
 
     def restored(self, host: Host, machine: StateMachine) -> None:
         self._world.trace("stream", host.node_id, machine.applied.index)
@@ -253,29 +253,29 @@ class Referee:
             plan, engine, log = self._world.plan, parts.engine, self._logs[host]
             if engine.leads:  # type: ignore[attr-defined]
                 self._check_matches(host)
-            flying = [each.flight_bytes for each in engine.raft.followers.values()]  # type: ignore[attr-defined]
+            flying = [each.inflight_bytes for each in engine.raft.followers.values()]  # type: ignore[attr-defined]
             entry_bytes = max([len(data) for _before, _kind, data in self._entries.values()], default=0)
             batch_bytes = max(plan.batch_bytes, entry_bytes)  # one entry is sent, however large
             held = {
-                "bytes fly to a member": (max(flying, default=0), plan.flight_bytes + batch_bytes),
+                "bytes fly to a member": (max(flying, default=0), plan.inflight_bytes + batch_bytes),
                 "bytes wait for a storage commit": (parts.machine.pending_bytes, plan.buffer_bytes + RUN_BYTES),
-                "commands wait": (parts.proposer.waiting_commands, REQUESTS_MOST),
-                "waits in the engine": (len(engine._waits), REQUESTS_MOST),  # type: ignore[attr-defined]
-                "segments in the log": (log.figures()["segments"], self._segments_most(parts, log)),
+                "commands wait": (parts.proposer.waiting_commands, REQUESTS_MAX),
+                "waits in the engine": (len(engine._waits), REQUESTS_MAX),  # type: ignore[attr-defined]
+                "segments in the log": (log.figures()["segments"], self._segments_max(parts, log)),
             }
             for what, (found, most) in held.items():
                 if found > most:
                     self.complain(f"{host}: {found} {what}, {most} at the most")
 
-    def _segments_most(self, parts: Assembly, log: Any) -> int:
+    def _segments_max(self, parts: Assembly, log: Any) -> int:
         """Return how many segments the log may have.
 
         Each group and each change of term takes at least a block, and only whole segments are dropped. Entries after
         a snapshot that is being sent are kept for its receiver.
         """
-        plan, streams = self._world.plan, parts.engine.streams  # type: ignore[attr-defined]
+        plan, snapshots = self._world.plan, parts.engine.snapshots  # type: ignore[attr-defined]
         droppable = parts.machine.durable.index - plan.keep_entries - TRIM_EVERY_ENTRIES
-        droppable = min([droppable, *streams._labels.values()])
+        droppable = min([droppable, *snapshots._labels.values()])
         needed = FRAME_ALIGN * (log.term + 1) + sum(
             len(self._applied.get(index, (0, 0, b""))[2]) + FRAME_ALIGN
             for index in range(max(log.first_index, droppable), log.last_index + 1)

@@ -26,7 +26,7 @@ CLIENTS_FROM = 100
 WRITES = 20
 WRITE_S = 0.03
 """Pause between two writes, which would otherwise share an entry."""
-LOOK_S = 0.005
+POLL_INTERVAL_S = 0.005
 ELECTED_S = 0.8
 CHANGE_S = 3.0
 MISSED_S = 4.0
@@ -59,7 +59,7 @@ async def restart_backer(world: World, choice: random.Random) -> None:
     backer.start()
     ends = world.loop.time() + ELECTED_S
     while world.loop.time() < ends:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
         newest = _leader(world)
         if newest is not None and newest is not leader:
             client = Client(world, CLIENTS_FROM + world.faults.counted.total())

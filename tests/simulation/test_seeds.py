@@ -120,7 +120,7 @@ def test_a_seed_that_failed_once_fails_no_more(seed: int, what: str) -> None:
 
 def test_an_engine_that_fails_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its node ends by itself, as a real one does."""
-    monkeypatch.delattr(PySyncObjConsensus, "_look")
+    monkeypatch.delattr(PySyncObjConsensus, "_advance")
     assert "the engine failed" in run_seed(0).complaint
 
 

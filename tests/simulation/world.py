@@ -12,7 +12,7 @@ from importlib import import_module
 from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
-from raftkv_consensus_pysyncobj import replication as guard
+from raftkv_consensus_pysyncobj import replication
 
 from raftkv_client import attempts, turns
 from raftkv_core.interfaces.consensus import Member
@@ -42,10 +42,10 @@ SECONDS = 10.0
 LIVELY_S = 20.0
 """Simulated time after the faults within which the cluster must recover."""
 CLIENTS = 4
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 PORT = 7_000
 SYNC_EVERY_LOG_BYTES = 2_000
-OPERATIONS_LEAST = 50
+OPERATIONS_MIN = 50
 NO_CONDITIONS: Mapping[str, Any] = MappingProxyType({})
 WRITERS: Mapping[str, Any] = MappingProxyType(
     {"writers": 8, "think_s": 0.2, "step_s": 4.0, "faults": ("stand_still", "isolate_leader", "heal", "kill")}
@@ -94,11 +94,11 @@ class Plan:
         """Maximum delay of such a message."""
         self.faults: tuple[str, ...] = ()
         """Names of the faults to inject; empty: all."""
-        self.batch_bytes = guard.BATCH_BYTES
+        self.batch_bytes = replication.BATCH_BYTES_MAX
         """Bytes of entries in one message. With few, a member may have only a part of its leader's entries."""
         self.digest_every = state.DIGEST_EVERY_INDEXES
         """Indexes between two comparisons of the nodes' digests."""
-        self.flight_bytes = choice.choice((300, guard.FLIGHT_BYTES))
+        self.inflight_bytes = choice.choice((300, replication.INFLIGHT_BYTES_MAX))
         """Limit on the bytes of entries that a member was sent and has not acknowledged."""
         self.engine = {"heartbeat_ms": 180, "election_min_ms": 600, "election_max_ms": 1_100}
         self.watchers = 0
@@ -223,7 +223,7 @@ class World:
         for host in self.hosts.values():
             host.start()
         end = self.loop.time() + self.seconds
-        looking = asyncio.ensure_future(self._look())
+        polling = asyncio.ensure_future(self._poll())
         clients = [Client(self, number) for number in range(1, CLIENTS + 1)]
         working = [asyncio.ensure_future(client.run(end)) for client in (*clients, self.holdings, *self.writers)]
         if self.plan.watchers:
@@ -236,16 +236,16 @@ class World:
         if self.plan.holders:
             await self.holdings.check(self.hosts[min(members)])
         for writer in self.writers:
-            await writer.look(self.hosts[min(members)])
+            await writer.check(self.hosts[min(members)])
         await self.watchers.check(members)
         await check_told(self, self.hosts[min(members)])
-        looking.cancel()
+        polling.cancel()
         self.undecided = self.history.check()
         self.referee.check()
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
             self.referee.check_bounds()
 
     # ---------------------------------------------------------------- the end
@@ -258,7 +258,7 @@ class World:
         )
         for number, node_id in enumerate(sorted(members)):
             await self._write_at(self.hosts[node_id], b"end.%d" % number, deadline)
-        while self.history.done < OPERATIONS_LEAST or self.loop.time() < self.seconds:
+        while self.history.done < OPERATIONS_MIN or self.loop.time() < self.seconds:
             await asyncio.gather(*(client.one() for client in clients))
         await self._until(lambda: self._all_applied(members), deadline, "not every member has applied everything")
         return members
@@ -286,9 +286,9 @@ class World:
         self.referee.complain(f"nothing could be written at {host} after the faults: {self._where()}")
 
     def _all_applied(self, members: set[str]) -> bool:
-        most = self.referee.applied_most
+        applied_max = self.referee.applied_max
         return all(
-            (parts := self.hosts[node_id].parts) is not None and parts.machine.applied.index >= most
+            (parts := self.hosts[node_id].parts) is not None and parts.machine.applied.index >= applied_max
             for node_id in members
         )
 
@@ -308,7 +308,7 @@ class World:
             else:
                 status = host.parts.engine.status()
                 members = sorted(member.node_id for member in host.parts.engine.members())
-                applied = f"{host.parts.machine.applied.index} of {self.referee.applied_most} applied"
+                applied = f"{host.parts.machine.applied.index} of {self.referee.applied_max} applied"
                 places.append(
                     f"{host} is {status.role} in term {status.term}, follows {status.leader}, has "
                     f"{status.last_index} entries, {applied}, members {members}"
@@ -321,8 +321,8 @@ def small(world: World) -> Iterator[None]:
     """Shrink thresholds so that rare events come within ten seconds, and take all randomness from the seed."""
     plan = world.plan
     constants: list[tuple[Any, str, Any]] = [
-        (guard, "BATCH_BYTES", plan.batch_bytes),
-        (guard, "FLIGHT_BYTES", plan.flight_bytes),
+        (replication, "BATCH_BYTES_MAX", plan.batch_bytes),
+        (replication, "INFLIGHT_BYTES_MAX", plan.inflight_bytes),
         (assembly, "TRIM_EVERY_ENTRIES", TRIM_EVERY_ENTRIES),
         (committer, "SYNC_EVERY_LOG_BYTES", SYNC_EVERY_LOG_BYTES),
         (runtime, "POLL_INTERVAL_S", plan.poll_s),

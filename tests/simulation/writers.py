@@ -63,7 +63,7 @@ class Writer:
                 await self._write()
             else:
                 hosts = list(self._world.hosts.values())
-                await self.look(self._random.choice(hosts))
+                await self.check(self._random.choice(hosts))
 
     async def _write(self) -> None:
         number = len(self._sent) + 1
@@ -86,7 +86,7 @@ class Writer:
             self._world.trace(self._key, "wrote", number)
             self._newest, self._known_s = number, self._world.loop.time()
 
-    async def look(self, host: Host) -> None:
+    async def check(self, host: Host) -> None:
         """Read the key, and complain of an older value."""
         began = self._world.loop.time()
         try:

@@ -61,7 +61,7 @@ class SavesAtClose(MemoryStorage):
         write_file(self._file, msgpack.packb((self._generation, tables)))
 
     def close(self) -> None:
-        if not self._life.ended:
+        if not self._lifetime.ended:
             self.save()
         super().close()
 
@@ -141,7 +141,7 @@ class Journal(MemoryStorage):
         self._journal = os.open(self._path, os.O_RDWR | os.O_APPEND)
 
     def close(self) -> None:
-        if not self._life.ended:
+        if not self._lifetime.ended:
             os.close(self._journal)
         super().close()
 

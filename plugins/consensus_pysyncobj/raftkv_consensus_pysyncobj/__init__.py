@@ -3,15 +3,15 @@
 PySyncObj elects the leader; entries bypass it. A write, at the leader and at a peer
 (`engine` is `pysyncobj_consensus`):
 
-    engine.place ─► guard.append ─► log                          once on disk, this member counts it
-                    guard.begin_round ─► wire ─► guard._on_append ─► log
-    engine._look ◄─ guard.count ◄─ guard._on_ack ◄─ wire ◄─ guard._acknowledge        once on the peer's disk
+    engine.place ─► replicator.append ─► log                     once on disk, this member counts it
+                    replicator.begin_round ─► wire ─► replicator._on_append ─► log
+    engine._advance ◄─ replicator._on_ack ◄─ wire ◄─ replicator._acknowledge          once on the peer's disk
         └─► machine.apply                                        committed once a majority has it
 
 A follower forwards entries to the leader (`forwards`). A read needs no entry: the leader notes its commit index, then
 waits until a majority has answered a round that began later:
 
-    reads.read_index ─► guard.begin_round ─► … ─► rounds.agreed
+    reads.read_index ─► replicator.begin_round ─► … ─► rounds.agreed
 
 Read the modules in this order:
 
@@ -22,9 +22,9 @@ Read the modules in this order:
 and then as needed:
 
     election, votes                  all contact with PySyncObj; pre-votes and the other rules that it lacks
-    wire, greeting, messages         links to peers, their handshake and their messages
-    snapshot_transfer, pace          snapshots for members that are far behind, and their rate limit
-    beginning, changes, membership   checks before bootstrap; membership changes and leadership transfer
+    wire, handshake, messages        links to peers, their handshake and their messages
+    snapshot_transfer, throttle      snapshots for members that are far behind, and their rate limit
+    bootstrap, changes, membership   checks before bootstrap; membership changes and leadership transfer
     statuses                         status of the members
 """
 

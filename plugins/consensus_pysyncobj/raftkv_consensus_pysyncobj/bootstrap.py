@@ -13,19 +13,19 @@ from typing import Final
 
 import msgspec
 
-from raftkv_consensus_pysyncobj.handshake import replacement
+from raftkv_consensus_pysyncobj.handshake import lost_disk_message
 from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
-from raftkv_consensus_pysyncobj.wire import GREETING_S, RETRY_S
+from raftkv_consensus_pysyncobj.wire import BACKOFF_S, HANDSHAKE_TIMEOUT_S
 from raftkv_core.errors import IdentityMismatch
 from raftkv_core.interfaces.consensus import Member
 
-__all__ = ["STANDING_BYTES_MAX", "Beginning", "Standing"]
+__all__ = ["STANDING_BYTES_MAX", "BootstrapCheck", "Standing"]
 
 STANDING_BYTES_MAX: Final = 64 << 10
-AGAIN_S: Final = 0.2
-SAY_EVERY_S: Final = 5.0
-LISTEN_S: Final = 2 * RETRY_S[1]
+RETRY_INTERVAL_S: Final = 0.2
+LOG_INTERVAL_S: Final = 5.0
+LISTEN_S: Final = 2 * BACKOFF_S[1]
 """Long enough for every member that knows this node to call it."""
 
 
@@ -44,7 +44,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _decoder: Final = msgspec.msgpack.Decoder(Standing)
 
 
-class Beginning:
+class BootstrapCheck:
     """Asks the other members before a bootstrap, and answers their questions."""
 
     def __init__(self, engine: RaftNode) -> None:
@@ -76,10 +76,10 @@ class Beginning:
         if not waiting:
             await clock.sleep(LISTEN_S)
             if peer := engine.wire.greeting.missed_by:
-                raise IdentityMismatch(f"cannot bootstrap: {peer} calls this node, and {replacement(me)}")
+                raise IdentityMismatch(f"cannot bootstrap: {peer} calls this node, and {lost_disk_message(me)}")
             return True
         log.info("told to begin a cluster: the others are asked whether they belong to one", peers=list(waiting))
-        say_at = clock.monotonic() + SAY_EVERY_S
+        log_at = clock.monotonic() + LOG_INTERVAL_S
         while waiting:
             for node_id in list(waiting):
                 try:
@@ -93,17 +93,19 @@ class Beginning:
                     return False
                 log.info("a peer belongs to no cluster", peer=node_id, still_asked=list(waiting))
             if waiting:
-                if clock.monotonic() >= say_at:
-                    say_at = clock.monotonic() + SAY_EVERY_S
+                if clock.monotonic() >= log_at:
+                    log_at = clock.monotonic() + LOG_INTERVAL_S
                     log.info("no cluster is begun before every one of cluster.members answers", waiting_for=waiting)
-                await clock.sleep(AGAIN_S)
+                await clock.sleep(RETRY_INTERVAL_S)
         return True
 
     async def _ask(self, node_id: str) -> Standing:
         wire = self._engine.wire
         connection = await wire.connect(node_id, self._wanted[node_id], "ask")
         try:
-            return _decoder.decode(await wire.in_time(connection.receive_bytes(STANDING_BYTES_MAX), GREETING_S))
+            return _decoder.decode(
+                await wire.with_timeout(connection.receive_bytes(STANDING_BYTES_MAX), HANDSHAKE_TIMEOUT_S)
+            )
         except msgspec.MsgspecError as error:
             raise WireError(f"{node_id} does not say whether it belongs to a cluster: {error}") from error
         finally:
@@ -117,8 +119,8 @@ class Beginning:
             if standing.members and standing.members != self._wanted:
                 raise IdentityMismatch(
                     f"{node_id} is set to bootstrap with different members than this node: there "
-                    f"{_shown(standing.members)}, here {_shown(self._wanted)}; give every node the same "
-                    "cluster.members"
+                    f"{_format_members(standing.members)}, here {_format_members(self._wanted)}; give every node "
+                    "the same cluster.members"
                 )
             if node_id in standing.directories:
                 self.directories[node_id] = standing.directories[node_id]
@@ -126,13 +128,13 @@ class Beginning:
         if me in standing.members and standing.directories.get(me, mine) == mine:
             return False
         if me in standing.members:
-            raise IdentityMismatch(f"cannot bootstrap: at {node_id}, {replacement(me)}")
+            raise IdentityMismatch(f"cannot bootstrap: at {node_id}, {lost_disk_message(me)}")
         raise IdentityMismatch(
             f"cannot bootstrap: {node_id} is already in a cluster, whose members are "
-            f"{_shown(standing.members)}; to join it, set node.bootstrap = false, and node.join_addr (JOIN_ADDR) to "
-            "the management address of a member"
+            f"{_format_members(standing.members)}; to join it, set node.bootstrap = false, and node.join_addr "
+            "(JOIN_ADDR) to the management address of a member"
         )
 
 
-def _shown(members: dict[str, str]) -> str:
+def _format_members(members: dict[str, str]) -> str:
     return ", ".join(f"{node_id} ({address})" for node_id, address in sorted(members.items()))

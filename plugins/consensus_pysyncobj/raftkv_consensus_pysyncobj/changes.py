@@ -1,4 +1,4 @@
-"""Change members, one at a time, and transfer leadership. Any node takes the request; the leader carries it out."""
+"""Change members, one at a time, and transfer leadership. Any node takes the request; the leader executes it."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ REMOVE: Final = "remove"
 TRANSFER: Final = "transfer"
 MOVED: Final = "moved"
 """Code of a refusal that changed nothing because leadership has moved: ask the new leader."""
-PAUSE_S: Final = 5.0
+TRANSFER_TIMEOUT_S: Final = 5.0
 """Limit for another member to take over. No entries are appended meanwhile, so writes wait this long at most."""
-AGAIN_S: Final = 0.3
+RETRY_INTERVAL_S: Final = 0.3
 """Interval before repeating a takeover request that had no effect."""
-ROUND_S: Final = 1.0
+CATCH_UP_ROUND_S: Final = 1.0
 """A new member counts as caught up once it copies the leader's backlog within this time."""
-REACH_S: Final = 10.0
+REACH_TIMEOUT_S: Final = 10.0
 """Limit for connecting to a new member, whose address may be wrong. Other changes may proceed meanwhile."""
-ANSWER_S: Final = 0.2
+ANSWER_MARGIN_S: Final = 0.2
 """Part of a change's timeout that is reserved for the leader's answer to travel back."""
 
 
@@ -43,7 +43,7 @@ class Changes:
     # ---------------------------------------------------------------- requests from this node
 
     async def ask(self, what: str, node_id: str, address: str, timeout_s: float) -> None:
-        """Carry out `what` for a member. For a transfer, `node_id` may be "" to let any member take over."""
+        """Execute `what` for a member. For a transfer, `node_id` may be "" to let any member take over."""
         engine = self._engine
         deadline = engine.deadline(timeout_s)
         while True:
@@ -58,12 +58,12 @@ class Changes:
             if answer.code != MOVED:
                 _raise(answer)
                 return
-            await engine.context.clock.sleep(AGAIN_S)  # this node may not know the new leader yet
+            await engine.context.clock.sleep(RETRY_INTERVAL_S)  # this node may not know the new leader yet
 
     async def _ask(self, leader: str, what: str, node_id: str, address: str, deadline: float) -> Answer:
         engine = self._engine
         left_s = deadline - engine.context.clock.monotonic()
-        left_ms = max(1, int(max(left_s / 2, left_s - ANSWER_S) * 1_000))
+        left_ms = max(1, int(max(left_s / 2, left_s - ANSWER_MARGIN_S) * 1_000))
         answer = await engine.ask(leader, lambda number: Change(number, what, node_id, address, left_ms), deadline)
         if answer is None:
             raise OutcomeUnknown(
@@ -100,12 +100,12 @@ class Changes:
         if what == TRANSFER:
             await self.hand_over(node_id or None, deadline - self._engine.context.clock.monotonic())
             return
-        await self._settled(deadline)
+        await self._wait_until_settled(deadline)
         now = self._engine.membership.now
         if what == ADD:
             await self._add(node_id, address, deadline)
             return
-        with self._alone():
+        with self._exclusive():
             if node_id not in now:
                 raise InvalidRequest(
                     f"{node_id} is not a member; the members are {', '.join(now)}", code="no_such_member"
@@ -116,10 +116,10 @@ class Changes:
             await self._commit(left, self._engine.membership.directories, deadline)
 
     @contextmanager
-    def _alone(self) -> Iterator[None]:
+    def _exclusive(self) -> Iterator[None]:
         """Refuse a second membership change while one is running."""
         if self._changing:
-            raise _another()
+            raise _busy_error()
         self._changing = True
         try:
             yield
@@ -132,48 +132,50 @@ class Changes:
         now = engine.membership.now
         if node_id == engine.me:
             if address not in engine.addresses(node_id):
-                raise _is_elsewhere(node_id, engine.addresses(node_id)[0])
+                raise _address_error(node_id, engine.addresses(node_id)[0])
             return
         if node_id in now:
             await self._check_member(node_id, address, deadline)
             return
         if self._changing or node_id in engine.adding:
-            raise _another()
+            raise _busy_error()
         raft, term = engine.raft, engine.raft.term
         link = engine.wire.link(node_id, address)
         engine.adding[node_id] = address
         raft.add_learner(node_id)
-        engine.tell_alone()
+        engine.report_alone()
         raft.set_connected(node_id, link.connected)
         try:
-            if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(REACH_S))):
+            if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(REACH_TIMEOUT_S))):
                 raise Unavailable(f"{node_id} at {address} is unreachable: {link.refusal or 'no answer'}; retry")
-            with self._alone():
+            with self._exclusive():
                 while True:
                     began = engine.context.clock.monotonic()
-                    caught_up = await self._fed(link, partial(self._has, node_id, raft.commit, term), deadline)
+                    caught_up = await self._wait_for_catch_up(
+                        link, partial(self._has, node_id, raft.commit, term), deadline
+                    )
                     if not caught_up or not engine.leads_in(term):
                         raise Unavailable(
                             f"{node_id} at {address} did not catch up in time; {link.refusal or 'retry'}"
                         )
-                    if engine.context.clock.monotonic() - began <= ROUND_S:
+                    if engine.context.clock.monotonic() - began <= CATCH_UP_ROUND_S:
                         break
                 directories = {**engine.membership.directories, node_id: link.directory_id}
                 await self._commit({**engine.membership.now, node_id: address}, directories, deadline)
         finally:
             engine.adding.pop(node_id, None)
             raft.drop_learner(node_id)
-            engine.tell_alone()
+            engine.report_alone()
             if node_id not in engine.membership.now:
                 engine.wire.drop(node_id)
 
-    async def _fed(self, link: Link, has: Callable[[], bool], deadline: float) -> bool:
+    async def _wait_for_catch_up(self, link: Link, has: Callable[[], bool], deadline: float) -> bool:
         """Wait until a new member satisfies `has`; a member that disconnects gets some time to return."""
         engine = self._engine
         while await engine.until(lambda: has() or not link.connected, deadline):
             if has():
                 return True
-            if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(REACH_S))):
+            if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(REACH_TIMEOUT_S))):
                 break
         return False
 
@@ -190,9 +192,9 @@ class Changes:
             raise InvalidRequest(link.refusal, code="member_exists")
         if is_there:
             raise Unavailable(f"{node_id} is a member already, but not reached: {link.refusal or 'no answer'}")
-        raise _is_elsewhere(node_id, link.address)
+        raise _address_error(node_id, link.address)
 
-    async def _settled(self, deadline: float) -> None:
+    async def _wait_until_settled(self, deadline: float) -> None:
         """Wait until the newest membership and this leader's first entry are committed: until then the next leader
         may know other members."""
         engine = self._engine
@@ -207,7 +209,7 @@ class Changes:
 
     async def _commit(self, members: dict[str, str], directories: dict[str, str], deadline: float) -> None:
         """Append a membership once the one before it is committed, and wait until it is applied."""
-        await self._settled(deadline)
+        await self._wait_until_settled(deadline)
         engine = self._engine
         term = engine.raft.term
         position = engine.append(EntryKind.CONFIG, encode_members(members, directories))
@@ -229,7 +231,7 @@ class Changes:
             raise InvalidRequest("there is no other member to lead", code="last_member")
         if engine.handing_over:
             raise Unavailable("a leadership transfer is already in progress; retry")
-        deadline = engine.deadline(min(timeout_s, PAUSE_S))
+        deadline = engine.deadline(min(timeout_s, TRANSFER_TIMEOUT_S))
         asked: set[str] = set()
         engine.handing_over = True
         try:
@@ -240,7 +242,9 @@ class Changes:
                 if engine.leads_in(term) and self._has_everything(target, term):
                     engine.send(target, Takeover(term))
                     asked.add(target)  # members that did not take over come last in the next try
-                    await engine.until(lambda: not engine.leads_in(term), min(deadline, engine.deadline(AGAIN_S)))
+                    await engine.until(
+                        lambda: not engine.leads_in(term), min(deadline, engine.deadline(RETRY_INTERVAL_S))
+                    )
             if not engine.leads_in(term):
                 await self._check_leader(node_id, deadline)
                 return
@@ -274,11 +278,11 @@ class Changes:
         return self._has(target, self._engine.log.last_index, term)
 
 
-def _another() -> Unavailable:
+def _busy_error() -> Unavailable:
     return Unavailable("another change of the members is under way; retry when it is done")
 
 
-def _is_elsewhere(node_id: str, address: str) -> InvalidRequest:
+def _address_error(node_id: str, address: str) -> InvalidRequest:
     return InvalidRequest(
         f"{node_id} is a member already, at {address}; give the newcomer another id, or remove {node_id} first",
         code="member_exists",

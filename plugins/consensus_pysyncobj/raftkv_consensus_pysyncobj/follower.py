@@ -22,16 +22,16 @@ class Follower:
         self.answered = 0
         """The newest round that it has answered."""
         self.heard_at = heard_at
-        self.flight_bytes = 0
+        self.inflight_bytes = 0
         """Size of the entries sent but not acknowledged: the peer holds them in memory until they are on its disk."""
-        self.flight: deque[tuple[int, int]] = deque()
+        self.inflight: deque[tuple[int, int]] = deque()
         """(index of the last entry, bytes) of each message, in order."""
 
-    def wants(self, index: int) -> None:
+    def rewind(self, index: int) -> None:
         """Resend from `index`, which the peer reports missing: later entries were lost too. Without synced writes, a
         power loss can take entries that the peer had acknowledged."""
         self.acknowledged = min(self.acknowledged, index - 1)
         if index <= self.next:
-            self.flight.clear()
-            self.flight_bytes = 0
+            self.inflight.clear()
+            self.inflight_bytes = 0
             self.next = index

@@ -5,7 +5,7 @@
     welcome ->     proof for the second nonce, or the reason for a refusal
 
 Each of the three is a few hundred bytes, and nothing else is read before they are complete. The hello also says
-whether the connection is for a stream.
+whether the connection is for a snapshot.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ import msgspec
 from raftkv_consensus_pysyncobj.peer_connection import PeerConnection, WireError
 from raftkv_core.interfaces.consensus import ConsensusContext
 
-__all__ = ["Greeting", "Hello", "Kind", "OtherDirectory", "replacement"]
+__all__ = ["Greeting", "Hello", "Kind", "OtherDirectory", "lost_disk_message"]
 
 PROTOCOL: Final = 1
 PROTOCOL_NAME: Final = "raftkv-pysyncobj"
 NONCE_BYTES: Final = 16
-GREETING_BYTES_MAX: Final = 1_024
+HANDSHAKE_BYTES_MAX: Final = 1_024
 
 Kind = Literal["messages", "stream", "ask"]
 """Purpose of a connection. "ask" asks whether the node belongs to a cluster; nodes answer that before they start."""
@@ -37,7 +37,7 @@ class OtherDirectory(WireError):
     acknowledgements that the member had given."""
 
 
-def replacement(node_id: str) -> str:
+def lost_disk_message(node_id: str) -> str:
     """Error for a node whose data directory is not the member's."""
     return (
         f"{node_id} is a member with another data directory. A node that lost its disk needs a new id: "
@@ -91,7 +91,7 @@ class Greeting:
     closed: str = ""
     """If set, the reason for refusing every connection except those of kind "ask"."""
     missed_by: str = ""
-    """A member with a history that called while this node was closed. It evidently counts this node as a member."""
+    """A member with an epoch that called while this node was closed. It evidently counts this node as a member."""
     refusal: str = ""
     """Why the latest caller was refused; empty if it was admitted, or only called before this node had started."""
 
@@ -103,13 +103,13 @@ class Greeting:
     async def greet(self, connection: PeerConnection, node_id: str, kind: Kind) -> str:
         """Run the handshake as the connecting side; return the other end's data directory id. Raises WireError."""
         me = self.context.identity
-        challenge = _NONCE.decode(await connection.receive_bytes(GREETING_BYTES_MAX))
+        challenge = _NONCE.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
         nonce = self.context.random.randbytes(NONCE_BYTES)
-        history = self.history_id()
-        proof = self.proof("hello", challenge, nonce, me.node_id, node_id, kind, me.directory_id, history)
+        epoch = self.history_id()
+        proof = self.proof("hello", challenge, nonce, me.node_id, node_id, kind, me.directory_id, epoch)
         mine = PROTOCOL, me.cluster_name, me.cluster_id, me.node_id, self.context.advertise
-        connection.send_bytes(_encode(Hello(*mine, node_id, kind, me.directory_id, history, nonce, proof)))
-        welcome = _WELCOME.decode(await connection.receive_bytes(GREETING_BYTES_MAX))
+        connection.send_bytes(_encode(Hello(*mine, node_id, kind, me.directory_id, epoch, nonce, proof)))
+        welcome = _WELCOME.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
         if welcome.refused:
             raise WireError(f"{node_id} refused: {welcome.refused}")
         directory = welcome.directory_id
@@ -117,7 +117,7 @@ class Greeting:
         if not hmac.compare_digest(welcome.proof, proof):
             raise WireError(f"{node_id} does not know the cluster's secret")
         if kind != "ask" and self.is_other(node_id, directory):
-            raise OtherDirectory(replacement(node_id))
+            raise OtherDirectory(lost_disk_message(node_id))
         return directory
 
     def is_other(self, node_id: str, directory_id: str) -> bool:
@@ -125,10 +125,10 @@ class Greeting:
         known = self.directory_of(node_id)
         return bool(known and directory_id and known != directory_id)
 
-    def _is_strange(self, history_id: bytes) -> bool:
-        """Whether a peer has a different history than this node.
+    def _has_other_epoch(self, history_id: bytes) -> bool:
+        """Whether a peer has a different epoch than this node.
 
-        A lone member without a history must begin one itself, so it refuses any peer that has one.
+        A lone member without an epoch must begin one itself, so it refuses any peer that has one.
         """
         mine = self.history_id()
         return bool(history_id) and (history_id != mine if mine else self.is_alone())
@@ -138,7 +138,7 @@ class Greeting:
         me = self.context.identity
         challenge = self.context.random.randbytes(NONCE_BYTES)
         connection.send_bytes(_encode(challenge))
-        hello = _HELLO.decode(await connection.receive_bytes(GREETING_BYTES_MAX))
+        hello = _HELLO.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
         said = hello.nonce, hello.node_id, hello.to, hello.kind, hello.directory_id, hello.history_id
         proof = self.proof("hello", challenge, *said)
         refused = ""
@@ -153,7 +153,7 @@ class Greeting:
         elif hello.to != me.node_id:
             refused = f"this is node {me.node_id}"
         elif hello.kind != "ask":
-            refused = self._why_not(hello)
+            refused = self._refusal_reason(hello)
         self.refusal = "" if refused == self.closed else refused
         parts = hello.nonce, challenge, me.node_id, hello.node_id, me.directory_id
         connection.send_bytes(
@@ -163,14 +163,14 @@ class Greeting:
             raise WireError(f"{hello.node_id or 'somebody'} was refused: {refused}")
         return hello
 
-    def _why_not(self, hello: Hello) -> str:
+    def _refusal_reason(self, hello: Hello) -> str:
         if self.closed:
             if hello.history_id:
                 self.missed_by = hello.node_id
             return self.closed
-        if self._is_strange(hello.history_id):
+        if self._has_other_epoch(hello.history_id):
             return (
                 f"this cluster's history is not {hello.history_id.hex()}: a cluster that was restored or recovered "
                 "refuses nodes with older data; start the node with an empty data directory and a new node.id"
             )
-        return replacement(hello.node_id) if self.is_other(hello.node_id, hello.directory_id) else ""
+        return lost_disk_message(hello.node_id) if self.is_other(hello.node_id, hello.directory_id) else ""

@@ -45,7 +45,7 @@ class Append(_Message, tag="append"):
 
 
 class Beat(_Message, tag="beat"):
-    """Heartbeat for a peer that is receiving a stream; says nothing about logs."""
+    """Heartbeat for a peer that is receiving a snapshot; says nothing about logs."""
 
     term: int
     round: int

@@ -13,7 +13,7 @@ from raftkv_consensus_pysyncobj.messages import Answer, Message
 from raftkv_consensus_pysyncobj.peer_connection import FRAME_BYTES_MAX
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
-from raftkv_consensus_pysyncobj.replication import Guard
+from raftkv_consensus_pysyncobj.replication import Replicator
 from raftkv_consensus_pysyncobj.rounds import Rounds
 from raftkv_consensus_pysyncobj.wire import Link, Wire
 from raftkv_core.addresses import Address
@@ -22,8 +22,8 @@ from raftkv_core.interfaces.consensus import ConsensusContext, EntryKind, Machin
 
 __all__ = ["RaftNode"]
 
-SILENCE_LEAST_S: Final = 2.0
-QUEUES_MOST: Final = 2
+SILENCE_MIN_S: Final = 2.0
+QUEUE_FACTOR_MAX: Final = 2
 """Messages other than entries may exceed `send_buffer_bytes`, up to this many times its size plus one frame."""
 
 
@@ -31,7 +31,7 @@ class RaftNode(ABC):
     """Base class of the engine. Attributes declared without a value exist once the node has started."""
 
     raft: Raft
-    guard: Guard
+    replicator: Replicator
     rounds: Rounds
     machine: Machine
     append: Callable[[EntryKind, bytes], Position]
@@ -43,13 +43,13 @@ class RaftNode(ABC):
         self.me = context.identity.node_id
         self.log = context.open_log()
         self.membership = Membership()
-        self.silence_s = max(SILENCE_LEAST_S, 2 * settings.election_max_ms / 1_000)
+        self.silence_s = max(SILENCE_MIN_S, 2 * settings.election_max_ms / 1_000)
         """A peer that is silent for this long counts as unreachable."""
         self.wire = Wire(
             context,
             context.secret,
             silence_s=self.silence_s,
-            queue_bytes_max=QUEUES_MOST * settings.send_buffer_bytes + FRAME_BYTES_MAX,
+            queue_bytes_max=QUEUE_FACTOR_MAX * settings.send_buffer_bytes + FRAME_BYTES_MAX,
         )
         self.send = self.wire.send
         self.handing_over = False
@@ -62,7 +62,7 @@ class RaftNode(ABC):
         self._role: Role = "starting"
         self._alone = False
         self._configured = {member.node_id: member.address for member in context.members}
-        self._said: dict[str, str] = {}
+        self._advertised: dict[str, str] = {}
         """Addresses that peers gave for themselves when they connected."""
         self._ids = itertools.count(int(context.clock.boottime() * 1e6))
         """Ids of requests. They start from the clock, so that a late answer to an earlier process matches none."""
@@ -85,7 +85,7 @@ class RaftNode(ABC):
 
     @abstractmethod
     def wake(self) -> None:
-        """Schedule a turn of the engine, which looks at everything that may have changed."""
+        """Schedule a turn of the engine, which checks everything that may have changed."""
 
     async def until(self, condition: Callable[[], bool], deadline: float) -> bool:
         """Wait until `condition` holds; False if `deadline` (monotonic) passes first. Checked whenever something
@@ -120,7 +120,7 @@ class RaftNode(ABC):
 
     def send_soon(self) -> None:
         """As the leader, begin a new round: send every peer the entries that it lacks, or a heartbeat."""
-        self.guard.unsent = True
+        self.replicator.unsent = True
         self.wake()
 
     async def find_leader(self, deadline: float) -> str:
@@ -176,12 +176,12 @@ class RaftNode(ABC):
         """Apply the current membership to Raft, and connect to the members."""
         self.raft.set_members(self.me, self.membership.now)
         self.wire.check_directories()
-        self.tell_alone()
+        self.report_alone()
         for node_id in self.others():
             self.link(node_id)
 
-    def tell_alone(self) -> None:
-        """Tell the core whether this node is the only member. Also called before a new member catches up, as it
+    def report_alone(self) -> None:
+        """Report to the core whether this node is the only member. Also called before a new member catches up, as it
         announces writes to its clients from then on."""
         raft, applied = self.raft, self.machine.applied.index
         alone = self.leads and not raft.followers and applied >= max(raft.term_start, self.membership.index)
@@ -198,9 +198,9 @@ class RaftNode(ABC):
         because ports move with it. But it may be out of date for a member that was removed and added again, and so
         may the log.
         """
-        known = self._configured.get(node_id), self.membership.now.get(node_id), self._said.get(node_id)
+        known = self._configured.get(node_id), self.membership.now.get(node_id), self._advertised.get(node_id)
         found = list(dict.fromkeys(address for address in known if address is not None))
-        return [address for address in found if _is_place(address)] or found
+        return [address for address in found if _is_dialable(address)] or found
 
     def _address(self, node_id: str) -> str:
         """Address to show for a member."""
@@ -208,7 +208,7 @@ class RaftNode(ABC):
         return self.addresses(node_id)[0] if link is None else link.address
 
 
-def _is_place(address: str) -> bool:
+def _is_dialable(address: str) -> bool:
     """False for a wildcard address, which a node sends if it listens everywhere and no `raft_advertise` is set, and
     for any invalid text that a peer sends."""
     try:

@@ -96,7 +96,7 @@ class PeerConnection:
         await self._writer.drain()
 
     async def read_some(self) -> bool:
-        """Wait for any data, as sent by `show_life`; False at the end of the stream."""
+        """Wait for any data, as sent by `send_keepalive`; False at the end of the stream."""
         if self._unread:
             self._unread.clear()
             return True
@@ -107,7 +107,7 @@ class PeerConnection:
         while await self.read_some():
             pass
 
-    def show_life(self) -> None:
+    def send_keepalive(self) -> None:
         """Send a byte to a peer that waits in `read_some`."""
         self._writer.write(b".")
 

@@ -20,7 +20,7 @@ from raftkv_core.interfaces.consensus import ConsensusCapability
 
 __all__ = ["PYSYNCOBJ", "PySyncObjSettings"]
 
-_HEARTBEATS_MISSED_LEAST: Final = 3
+_HEARTBEATS_MISSED_MIN: Final = 3
 """With fewer heartbeats than this per election timeout, normal jitter would trigger elections."""
 
 
@@ -64,8 +64,8 @@ class PySyncObjSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only
     ] = 8 << 20
 
     def __post_init__(self) -> None:
-        if self.election_min_ms <= _HEARTBEATS_MISSED_LEAST * self.heartbeat_ms:
-            raise ValueError(f"election_min_ms must be above {_HEARTBEATS_MISSED_LEAST} x heartbeat_ms")
+        if self.election_min_ms <= _HEARTBEATS_MISSED_MIN * self.heartbeat_ms:
+            raise ValueError(f"election_min_ms must be above {_HEARTBEATS_MISSED_MIN} x heartbeat_ms")
         if self.election_max_ms <= self.election_min_ms:
             raise ValueError("election_max_ms must be above election_min_ms, or elections collide")
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from raftkv_consensus_pysyncobj.bootstrap import Beginning
+from raftkv_consensus_pysyncobj.bootstrap import BootstrapCheck
 from raftkv_consensus_pysyncobj.changes import ADD, REMOVE, TRANSFER, Changes
 from raftkv_consensus_pysyncobj.election import PySyncObjElection
 from raftkv_consensus_pysyncobj.forwards import forward, forwarded
@@ -17,9 +17,9 @@ from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
 from raftkv_consensus_pysyncobj.reads import answer_read, read_index
-from raftkv_consensus_pysyncobj.replication import Guard
+from raftkv_consensus_pysyncobj.replication import Replicator
 from raftkv_consensus_pysyncobj.rounds import Rounds
-from raftkv_consensus_pysyncobj.snapshot_transfer import Streams
+from raftkv_consensus_pysyncobj.snapshot_transfer import SnapshotTransfer
 from raftkv_consensus_pysyncobj.statuses import Statuses
 from raftkv_core.commands import check_entry
 from raftkv_core.errors import MachineFault, NotApplied, RequestError, Unavailable
@@ -40,16 +40,16 @@ from raftkv_core.limits import ENTRY_BYTES_MAX
 
 __all__ = ["PySyncObjConsensus"]
 
-RUN_BYTES: Final = 16 << 10
+APPLY_BATCH_BYTES: Final = 16 << 10
 """Size of entries applied in one go; the event loop serves other tasks between two runs. That is about two hundred
 small entries. Applying thousands at once would silence the leader for longer than an election timeout when all nodes
 replay at the same time, as after a start with storage in memory.
 """
 SCAN_BYTES: Final = 1 << 20
-DISK_PATIENCE: Final = 3
+DISK_STALL_TIMEOUTS: Final = 3
 """Election timeouts for which a leader's disk may stall before it steps down. A busy disk stalls for one of them now
 and then, and the next leader may well share it."""
-HAND_OVER_S: Final = 2.0
+HAND_OVER_TIMEOUT_S: Final = 2.0
 """Limit for handing over leadership at a stop; after it the others elect a leader themselves."""
 
 
@@ -60,17 +60,17 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
     def __init__(self, context: ConsensusContext, settings: PySyncObjSettings) -> None:
         super().__init__(context, settings)
-        self.streams = Streams(self)
+        self.snapshots = SnapshotTransfer(self)
         self.changes = Changes(self)
         self.statuses = Statuses(self)
-        self.beginning = Beginning(self)
+        self.bootstrap_check = BootstrapCheck(self)
         self.wire.greeting.directory_of = lambda peer: self.membership.directories.get(peer, "")
         self.wire.greeting.is_alone = lambda: list(self.membership.now) == [self.me]
         self.wire.greeting.history_id = lambda: self.log.history_id
-        self.wire.standing = self.beginning.standing
+        self.wire.standing = self.bootstrap_check.standing
         self.wire.is_wanted = self._is_wanted
         self._handlers: Mapping[type[Any], Callable[[str, Any], object]]
-        self._stood: tuple[Any, ...] = ()
+        self._reported: tuple[Any, ...] = ()
         """The role, term and leader last reported to the core."""
         self._turn_is_due = False
         self._time_passed = False
@@ -81,14 +81,14 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self._leaving = False
         """Whether this node is handing over leadership because it may not lead."""
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     async def ask_before_bootstrap(self, members: Sequence[Member]) -> bool:
         if self.log.last_index:
             return False  # an earlier bootstrap was interrupted after its first entry
         self.wire.greeting.closed = f"{self.me} is starting"
         await self.wire.listen()
-        return await self.beginning.ask(members)
+        return await self.bootstrap_check.ask(members)
 
     async def surviving_members(self, engine_state: bytes) -> Sequence[Member]:
         addresses, directories = decode_members(engine_state)
@@ -102,7 +102,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             return  # an earlier bootstrap was interrupted after its first entry
         term = max(1, base.term)
         log.set_state(term, self.me)
-        directories = self.beginning.directories
+        directories = self.bootstrap_check.directories
         if base.index:  # every member writes this entry itself, so it holds only what all of them were given
             directories = {member.node_id: member.directory_id for member in members}
         state = encode_members({member.node_id: member.address for member in members}, directories)
@@ -120,24 +120,24 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self.me, self.log, self.settings, choice=self.context.random, monotonic=monotonic
         )
         self.raft = Raft(election, self.log, monotonic, machine.applied.index)
-        self.guard = Guard(
+        self.replicator = Replicator(
             self.context,
             self.log,
             self.raft,
             self.settings,
             send=self.send,
             queued_bytes=self.wire.queued_bytes,
-            needs_stream=self.streams.needed,
+            needs_snapshot=self.snapshots.needed,
             changed=self.wake,
             fatal=machine.fatal,
         )
-        self.append = self.guard.append
+        self.append = self.replicator.append
         self.rounds = Rounds(self.raft, self.context.clock, self.settings)
         election.on_timeout = self._on_election_due
         self.raft.on_config = self._on_config
         self.raft.on_cut = self._on_cut
         self._handlers = {
-            **self.guard.handlers,
+            **self.replicator.handlers,
             Answer: self._answered,
             Forward: partial(forwarded, self),
             ReadIndex: lambda peer, asked: self.context.spawn(answer_read(self, peer, asked), "read for a peer"),
@@ -148,24 +148,24 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.wire.on_connected = self._connected
         self.wire.on_message = self._received
         self.wire.on_known = self._known
-        self.wire.on_stream = self.streams.receive
+        self.wire.on_snapshot = self.snapshots.receive
         self._role = "follower"
         await self.wire.listen()  # peers connect back when they are called, perhaps only once
         self.use_members()
         self.wire.greeting.closed = ""
         election.reset_timer()
         self.context.spawn(self._ticks(), "ticks")
-        self._tell()
+        self._report_role()
 
     async def stop(self, *, transfer: bool, deadline_s: float) -> None:
         if transfer and self.leads and self.others():
             with suppress(RequestError):  # without a successor, the others elect
-                await self.changes.hand_over(None, min(HAND_OVER_S, deadline_s / 2))
+                await self.changes.hand_over(None, min(HAND_OVER_TIMEOUT_S, deadline_s / 2))
         started = self._role != "starting"
         self._role = "stopped"
         if started:
-            self.guard.stop()
-            self._tell()
+            self.replicator.stop()
+            self._report_role()
         for _condition, _deadline, future in self._waits:
             if not future.done():
                 future.set_result(False)
@@ -189,7 +189,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         deadline."""
         heartbeat = self.settings.heartbeat_ms / 1_000
         while True:
-            left = self.guard.next_deadline - self.context.clock.monotonic()
+            left = self.replicator.next_deadline - self.context.clock.monotonic()
             await self.context.clock.sleep(min(heartbeat, max(0.001, left)))
             self._time_passed = True
             self.wake()
@@ -207,35 +207,35 @@ class PySyncObjConsensus(RaftNode, Consensus):
             if self._time_passed:
                 self._time_passed = False
                 self._tick()
-            self._look()
-            guard = self.guard
+            self._advance()
+            replicator = self.replicator
             if not self.raft.leads:
                 return
-            if not guard.may_lead and not self._leaving:
+            if not replicator.may_lead and not self._leaving:
                 self._leaving = True
                 self.context.spawn(self._leave(), "handing over")
-            if guard.unsent:
-                guard.begin_round()
-            elif self.raft.commit != guard.told_commit:
-                guard.tell_commit()
-            if guard.lagging:
-                guard.serve_lagging()
+            if replicator.unsent:
+                replicator.begin_round()
+            elif self.raft.commit != replicator.sent_commit:
+                replicator.send_commit()
+            if replicator.lagging:
+                replicator.serve_lagging()
         except Exception as error:  # noqa: BLE001 - `failed` logs it
-            self.guard.failed("a turn", error)
+            self.replicator.failed("a turn", error)
 
     def _tick(self) -> None:
         raft = self.raft
-        if raft.leads and self.log.waiting_s > DISK_PATIENCE * self.settings.election_max_ms / 1_000:
+        if raft.leads and self.log.waiting_s > DISK_STALL_TIMEOUTS * self.settings.election_max_ms / 1_000:
             self.context.logger.warning("the log's disk does not answer, so this node leads no more")
             raft.election.step_down(raft.term)
-        self.guard.tick()
+        self.replicator.tick()
 
-    def _look(self) -> None:
+    def _advance(self) -> None:
         """Apply committed entries and wake tasks whose condition holds, without waiting for the next turn. Whatever
         is left is done in a turn."""
         raft = self.raft
-        if raft.election.state != self._stood:
-            self._tell()
+        if raft.election.state != self._reported:
+            self._report_role()
         if raft.commit > self._applied and not self._applies and self._apply_run():
             self._applies = True
             self.context.spawn(self._apply_rest(), "apply")
@@ -243,16 +243,16 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self._check_waits()
 
     def _on_election_due(self) -> None:
-        self.guard.ask_for_election()
+        self.replicator.ask_for_election()
         self.statuses.election_due()
 
     def _synced(self, _index: int) -> None:
         if self.raft.leads:
             try:
-                self.guard.count()  # acknowledgements that were ahead of this disk count now
-                self._look()
+                self.replicator.count()  # acknowledgements that were ahead of this disk count now
+                self._advance()
             except Exception as error:  # noqa: BLE001 - `failed` logs it
-                self.guard.failed("a sync of the log", error)
+                self.replicator.failed("a sync of the log", error)
         elif self.raft.commit > self._applied:
             self.wake()  # acknowledgements to the leader leave before entries are applied
 
@@ -261,11 +261,11 @@ class PySyncObjConsensus(RaftNode, Consensus):
         raft, machine = self.raft, self.machine
         before, end = machine.applied.index, min(raft.commit, self.log.synced_index)
         self._applied = before
-        if before >= end or self.guard.installing:
+        if before >= end or self.replicator.installing:
             return False
         if not machine.room:
             return True
-        entries = self.log.read(before + 1, RUN_BYTES)
+        entries = self.log.read(before + 1, APPLY_BATCH_BYTES)
         if entries[-1].index > end:
             entries = [entry for entry in entries if entry.index <= end]
         for entry in entries:
@@ -275,9 +275,9 @@ class PySyncObjConsensus(RaftNode, Consensus):
         machine.apply(before, entries)
         self._applied = entries[-1].index
         if raft.leads and raft.followers:
-            self.wake()  # tell the followers after the local waiters
+            self.wake()  # notify the followers after the local waiters
         elif raft.leads and not self._alone:
-            self.tell_alone()
+            self.report_alone()
         return self._applied < end
 
     async def _apply_rest(self) -> None:
@@ -292,17 +292,17 @@ class PySyncObjConsensus(RaftNode, Consensus):
                 await self.context.clock.sleep(0)
         self._applies = False
 
-    def _tell(self) -> None:
+    def _report_role(self) -> None:
         """Report role, term and leader to the core."""
         raft = self.raft
-        self._stood = raft.election.state
+        self._reported = raft.election.state
         role = self._role if self._role == "stopped" else raft.role
         leader = None if role == "stopped" else raft.leader
-        self.streams.led_by(leader)
+        self.snapshots.led_by(leader)
         if leader is not None:
             self.statuses.led()
         self.machine.on_role(role, raft.term, leader)
-        self.tell_alone()
+        self.report_alone()
 
     # ---------------------------------------------------------------- requests
 
@@ -341,11 +341,11 @@ class PySyncObjConsensus(RaftNode, Consensus):
         try:
             self._handlers[type(message)](peer, message)
             if self.raft.leads:
-                self._look()
-            elif self.raft.commit > self._applied or self._waits or self.raft.election.state != self._stood:
+                self._advance()
+            elif self.raft.commit > self._applied or self._waits or self.raft.election.state != self._reported:
                 self.wake()  # other messages of this batch first: on a follower nobody waits for a majority
         except Exception as error:  # noqa: BLE001 - `failed` logs it
-            self.guard.failed(f"a message of {peer}", error)
+            self.replicator.failed(f"a message of {peer}", error)
 
     def _answered(self, peer: str, answer: Answer) -> None:
         asked = self._asked.get(answer.id)
@@ -366,8 +366,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
         """Connect back to a node that has proved that it knows the secret, unless its link works already."""
         if self._role == "stopped":
             return
-        self._said = {each: at for each, at in self._said.items() if each in self.wire.links}
-        self._said[node_id] = address
+        self._advertised = {each: at for each, at in self._advertised.items() if each in self.wire.links}
+        self._advertised[node_id] = address
         if node_id not in self.adding:  # `add_member` names the address of a new member
             self.link(node_id)
 
@@ -409,12 +409,12 @@ class PySyncObjConsensus(RaftNode, Consensus):
             return ConsensusStatus(self._role, self.log.term, None, 0, self.log.last_index, self.log.figures())
         raft = self.raft
         role: Role = self._role if self._role == "stopped" else raft.role
-        figures = {**self.log.figures(), **self.statuses.figures()}
+        metrics = {**self.log.figures(), **self.statuses.metrics()}
         leader = None if role == "stopped" else raft.leader
-        reason = "" if leader is not None else self._why_alone()
-        return ConsensusStatus(role, raft.term, leader, raft.commit, self.log.last_index, figures, reason)
+        reason = "" if leader is not None else self._explain_no_leader()
+        return ConsensusStatus(role, raft.term, leader, raft.commit, self.log.last_index, metrics, reason)
 
-    def _why_alone(self) -> str:
+    def _explain_no_leader(self) -> str:
         """Explain why no leader is known. A member that lost its disk learns here what to do."""
         if self.statuses.removed_from:
             return (
@@ -436,17 +436,17 @@ class PySyncObjConsensus(RaftNode, Consensus):
     def refuse_to_lead(self, reason: str) -> None:
         self.context.logger.warning("this node never leads again", reason=reason)
         if self.started:  # during `raftkv recover` the log is only read, and nobody leads
-            self.guard.may_lead = False
+            self.replicator.may_lead = False
             self.wake()
 
     async def _leave(self) -> None:
         """Hand over leadership, as this node must not lead."""
         term = self.raft.term
         with suppress(RequestError):  # without a successor, the others elect
-            await self.changes.hand_over(None, HAND_OVER_S)
+            await self.changes.hand_over(None, HAND_OVER_TIMEOUT_S)
         if self.leads_in(term):
             self.raft.election.step_down(term)
         self._leaving = False
 
     def trim(self, index: int) -> None:
-        self.log.trim(self.streams.trimmable(index))
+        self.log.trim(self.snapshots.trimmable(index))

@@ -15,7 +15,7 @@ from raftkv_core.interfaces.consensus import Level
 
 __all__ = ["answer_read", "read_index"]
 
-AGAIN_S: Final = 0.05
+RETRY_INTERVAL_S: Final = 0.05
 """Wait before asking the same leader again after a refusal, unless another one is elected earlier."""
 
 
@@ -32,7 +32,7 @@ async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
                 return await _lead(engine, level, deadline)
             return await _ask(engine, leader, level, deadline, over)
         except Unavailable:
-            await engine.until(over, min(deadline, engine.deadline(AGAIN_S)))
+            await engine.until(over, min(deadline, engine.deadline(RETRY_INTERVAL_S)))
             if engine.deadline(0) >= deadline:
                 raise
 
@@ -58,7 +58,7 @@ async def _lead(engine: RaftNode, level: Level, deadline: float) -> int:
     index = raft.commit
     if level == "lease" and rounds.has_lease():
         return index
-    engine.guard.begin_round()  # begin at once: waiting for the next turn would delay the read
+    engine.replicator.begin_round()  # begin at once: waiting for the next turn would delay the read
     asked = raft.round
     await engine.until(lambda: not engine.leads_in(term) or rounds.agreed() >= asked, deadline)
     if not engine.leads_in(term) or rounds.agreed() < asked:

@@ -16,36 +16,36 @@ from typing import Any, Final, TypeVar
 
 from raftkv_consensus_pysyncobj.follower import Follower
 from raftkv_consensus_pysyncobj.messages import Ack, Append, Beat, Commit, Message, Newer
-from raftkv_consensus_pysyncobj.pace import Pace
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
+from raftkv_consensus_pysyncobj.throttle import Throttle
 from raftkv_consensus_pysyncobj.votes import Votes
 from raftkv_core.interfaces.consensus import ConsensusContext, Entry, EntryKind, Position
 from raftkv_core.interfaces.log import Log
 
-__all__ = ["ROUNDS_A_SECOND", "Guard", "of_majority"]
+__all__ = ["ROUNDS_PER_SECOND", "Replicator", "quorum_value"]
 
-FLIGHT_BYTES: Final = 16 << 20
+INFLIGHT_BYTES_MAX: Final = 16 << 20
 """Most bytes of entries sent to a peer but not acknowledged: enough for any network, without filling the memory of a
 peer whose disk is slow."""
 
-BATCH_BYTES: Final = 256 << 10
+BATCH_BYTES_MAX: Final = 256 << 10
 """Most bytes of entries in one message."""
 
-ROUNDS_A_SECOND: Final = 10**9
+ROUNDS_PER_SECOND: Final = 10**9
 """A round's number is its start time by CLOCK_BOOTTIME, in this unit."""
 
 N = TypeVar("N", int, float)
 
 
-def of_majority(others: Sequence[N], mine: N) -> N:
+def quorum_value(others: Sequence[N], mine: N) -> N:
     """The highest value that a majority has reached. The leader counts as one of them, as its own value is the
     highest."""
     needed = (len(others) + 1) // 2
     return sorted(others, reverse=True)[needed - 1] if needed else mine
 
 
-class Guard(Votes):
+class Replicator(Votes):
     """Handles messages about entries, as a follower and as the leader. The leader's part begins at `_on_elected`."""
 
     def __init__(
@@ -57,7 +57,7 @@ class Guard(Votes):
         *,
         send: Callable[[str, Message], bool],
         queued_bytes: Callable[[str], int],
-        needs_stream: Callable[[str], None],
+        needs_snapshot: Callable[[str], None],
         changed: Callable[[], None],
         fatal: Callable[[str], None],
     ) -> None:
@@ -66,23 +66,23 @@ class Guard(Votes):
         self._heartbeat_s = settings.heartbeat_ms / 1_000
         self._queued_bytes = queued_bytes
         self._queue_bytes_max = settings.send_buffer_bytes
-        self._needs_stream = needs_stream
+        self._needs_snapshot = needs_snapshot
         self._changed = changed
         self._fatal = fatal
         self._election_max_s = settings.election_max_ms / 1_000
-        self.pace = Pace(context.clock, settings.catch_up_rate_bytes, burst_s=2 * self._heartbeat_s)
+        self.throttle = Throttle(context.clock, settings.catch_up_rate_bytes, burst_s=2 * self._heartbeat_s)
         self._stopped = False
         self.terms_led = 0
         self.rounds_begun = 0
         """Number of rounds begun since the start."""
         self.unsent = False
         """Whether a round is due because there are unsent entries."""
-        self.told_commit = 0
+        self.sent_commit = 0
         self._led_by: tuple[Any, ...] = ()
         """The leader, its term, and the election's `state` after it learned of them."""
         self._agreed_term = self._agreed_index = 0
         """In that term, this log matches the leader's up to that index."""
-        self._promised = Ack(0, 0, True, 0)
+        self._newest_ack = Ack(0, 0, True, 0)
         """The newest acknowledgement; it may still wait for the disk."""
         self.lagging: set[str] = set()
         """Peers with entries left to send."""
@@ -154,7 +154,7 @@ class Guard(Votes):
         raft.commit = max(raft.commit, min(append.commit, end))
         if log.waiting_s > self._election_max_s / 4:  # a sign of life that does not wait for the slow disk
             self._send(peer, Ack(append.term, append.round, False, 0))
-        ack = self._promised = Ack(append.term, append.round, True, end)
+        ack = self._newest_ack = Ack(append.term, append.round, True, end)
         self._once_synced(partial(self._acknowledge, peer, ack))
 
     def _compare(self, peer: str, append: Append) -> list[Entry] | None:
@@ -165,7 +165,7 @@ class Guard(Votes):
             if prev <= raft.commit:
                 self._fatal(f"entry {prev} of the leader is not the one that was committed here: logs have diverged")
             else:
-                self._send(peer, Ack(append.term, append.round, False, self._wish(prev)))
+                self._send(peer, Ack(append.term, append.round, False, self._conflict_index(prev)))
             return None
         for index, term, _kind, _data in append.entries:
             if index > log.base.index and log.term_at(index) != term:
@@ -181,19 +181,19 @@ class Guard(Votes):
 
     def _acknowledge(self, peer: str, ack: Ack) -> None:
         """Send an acknowledgement, unless the same sync also allows a newer one."""
-        newest = self._promised
+        newest = self._newest_ack
         if ack is newest or not ack.index <= newest.index <= self._log.synced_index:
             self._send(peer, ack)
 
-    def _wish(self, prev: int) -> int:
+    def _conflict_index(self, prev: int) -> int:
         """Return the index to send from when the entry at `prev` does not match. Skips whole terms."""
         log = self._log
         if prev > log.last_index:
             return log.last_index + 1
-        wish, other = prev, log.term_at(prev)
-        while wish - 1 > max(self.raft.commit, log.base.index) and log.term_at(wish - 1) == other:
-            wish -= 1
-        return wish
+        index, other = prev, log.term_at(prev)
+        while index - 1 > max(self.raft.commit, log.base.index) and log.term_at(index - 1) == other:
+            index -= 1
+        return index
 
     def _on_beat(self, peer: str, beat: Beat) -> None:
         if self._follow(peer, beat.term):
@@ -247,8 +247,8 @@ class Guard(Votes):
         if kind == EntryKind.CONFIG:
             raft.on_config(entry)
         if raft.followers:
-            if self.pace.accounts:
-                self.pace.written(len(data))
+            if self.throttle.accounts:
+                self.throttle.written(len(data))
             self.unsent = True
             self._changed()
         return position
@@ -258,16 +258,16 @@ class Guard(Votes):
         raft, clock = self.raft, self._context.clock
         self.rounds_begun += 1
         self.unsent = False
-        self.told_commit = raft.commit  # the messages below carry it
+        self.sent_commit = raft.commit  # the messages below carry it
         raft.sent_at = clock.monotonic()
-        raft.round = max(raft.round + 1, int(clock.boottime() * ROUNDS_A_SECOND))
+        raft.round = max(raft.round + 1, int(clock.boottime() * ROUNDS_PER_SECOND))
         append, size = None, 0
         for peer, follower in raft.followers.items():
             if not follower.connected:
                 continue
-            if (follower.flight_bytes or follower.next <= raft.commit) and self._must_wait(follower):
+            if (follower.inflight_bytes or follower.next <= raft.commit) and self._must_wait(follower):
                 self.lagging.add(peer)  # serve it once it may be sent more
-                self._send(peer, self._question(follower) or Beat(raft.term, raft.round))
+                self._send(peer, self._probe(follower) or Beat(raft.term, raft.round))
                 continue
             if append is None or append.prev_index != follower.next - 1:  # most followers lack the same entries
                 append, size = self._entries(follower.next)
@@ -290,7 +290,7 @@ class Guard(Votes):
         prev_term = log.term_at(first - 1)
         if prev_term is None:
             return None, 0
-        entries = log.read(first, BATCH_BYTES) if first <= log.last_index else []
+        entries = log.read(first, BATCH_BYTES_MAX) if first <= log.last_index else []
         size = sum([len(entry.data) for entry in entries])
         return Append(raft.term, raft.round, first - 1, prev_term, raft.commit, entries), size
 
@@ -298,25 +298,25 @@ class Guard(Votes):
         peer = follower.node_id
         if append is None:
             self._send(peer, Beat(self.raft.term, self.raft.round))
-            self._needs_stream(peer)
+            self._needs_snapshot(peer)
             return
         if append.entries:
             last_index = append.entries[-1].index
             follower.next = last_index + 1
-            follower.flight.append((last_index, size))
-            follower.flight_bytes += size
+            follower.inflight.append((last_index, size))
+            follower.inflight_bytes += size
             if append.prev_index < self.raft.commit:
-                self.pace.sent(peer, size)
+                self.throttle.sent(peer, size)
             if last_index < self._log.last_index:
                 self.lagging.add(peer)
                 self._changed()
         self._send(peer, append)
 
-    def _question(self, follower: Follower) -> Append | None:
+    def _probe(self, follower: Follower) -> Append | None:
         """Ask a follower with too much in flight whether its entries arrived. If they were lost, nothing else would
         make it answer.
         """
-        if not self._flies_enough(follower):
+        if not self._inflight_is_full(follower):
             return None
         prev = follower.next - 1
         term = self._log.term_at(prev)
@@ -326,18 +326,18 @@ class Guard(Votes):
     def _must_wait(self, follower: Follower) -> bool:
         return (
             self._queued_bytes(follower.node_id) > self._queue_bytes_max
-            or self._flies_enough(follower)
-            or (follower.next <= self.raft.commit and self.pace_wait_s(follower.node_id) > 0)
+            or self._inflight_is_full(follower)
+            or (follower.next <= self.raft.commit and self.throttle_wait_s(follower.node_id) > 0)
         )
 
-    def _flies_enough(self, follower: Follower) -> bool:
+    def _inflight_is_full(self, follower: Follower) -> bool:
         """Whether too much is in flight. Does not apply to a follower that needs a snapshot, as the log no longer has
         its next entry."""
-        return follower.flight_bytes > FLIGHT_BYTES and follower.next > self._log.base.index
+        return follower.inflight_bytes > INFLIGHT_BYTES_MAX and follower.next > self._log.base.index
 
-    def pace_wait_s(self, peer: str) -> float:
+    def throttle_wait_s(self, peer: str) -> float:
         """Seconds until a peer may be sent more committed entries; 0.0 if the cluster needs it for a majority."""
-        wait_s = self.pace.wait_s(peer)
+        wait_s = self.throttle.wait_s(peer)
         if wait_s:
             voters, commit = self.raft.voters, self.raft.commit
             lately = self._context.clock.monotonic() - self._election_max_s
@@ -364,12 +364,12 @@ class Guard(Votes):
             follower.acknowledged_at = follower.heard_at
             follower.acknowledged = max(follower.acknowledged, ack.index)
             follower.next = max(follower.next, follower.acknowledged + 1)
-            while follower.flight and follower.flight[0][0] <= ack.index:
-                follower.flight_bytes -= follower.flight.popleft()[1]
+            while follower.inflight and follower.inflight[0][0] <= ack.index:
+                follower.inflight_bytes -= follower.inflight.popleft()[1]
             if ack.index > raft.commit:
                 self.count()
         elif ack.index:
-            follower.wants(ack.index)
+            follower.rewind(ack.index)
         if follower.next <= self._log.last_index and (ack.matched or ack.index):
             self.lagging.add(peer)
             self._changed()
@@ -378,17 +378,17 @@ class Guard(Votes):
         """Commit entries that are durable on a majority, this node included. A leader counts only from its own first
         entry on; that one commits all entries before it."""
         raft, synced_index = self.raft, self._log.synced_index
-        agreed = min(synced_index, of_majority([each.acknowledged for each in raft.voters], synced_index))
+        agreed = min(synced_index, quorum_value([each.acknowledged for each in raft.voters], synced_index))
         if agreed > raft.commit and agreed >= raft.term_start:
             raft.commit = agreed
 
     def _hears_majority(self, now: float) -> bool:
         """Whether a majority has answered within an election timeout."""
-        return of_majority([each.heard_at for each in self.raft.voters], now) > now - self._election_max_s
+        return quorum_value([each.heard_at for each in self.raft.voters], now) > now - self._election_max_s
 
-    def tell_commit(self) -> None:
+    def send_commit(self) -> None:
         """Send the commit index to followers that have the entries already."""
-        self.told_commit = self.raft.commit
+        self.sent_commit = self.raft.commit
         commit = Commit(self.raft.term, self.raft.commit)
         for peer in self.raft.followers:
             self._send(peer, commit)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
-from raftkv_consensus_pysyncobj.replication import ROUNDS_A_SECOND, of_majority
+from raftkv_consensus_pysyncobj.replication import ROUNDS_PER_SECOND, quorum_value
 from raftkv_core.interfaces.consensus import Clock
 
 __all__ = ["Rounds"]
@@ -26,13 +26,13 @@ class Rounds:
 
     def agreed(self) -> int:
         """Return the newest round that a majority, this node included, has answered."""
-        return of_majority([voter.answered for voter in self._raft.voters], self._raft.round)
+        return quorum_value([voter.answered for voter in self._raft.voters], self._raft.round)
 
     def has_lease(self) -> bool:
         """Whether no other leader can have been elected yet."""
         if self._given_up_in == self._raft.term:
             return False
-        return not self._raft.voters or self._clock.boottime() < self.agreed() / ROUNDS_A_SECOND + self._lease_s
+        return not self._raft.voters or self._clock.boottime() < self.agreed() / ROUNDS_PER_SECOND + self._lease_s
 
     def give_up_lease(self) -> None:
         """Serve no more lease reads in this term, so that a successor need not wait for the lease to end."""

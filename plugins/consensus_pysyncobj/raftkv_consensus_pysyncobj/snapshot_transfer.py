@@ -1,5 +1,4 @@
-"""Send whole stores to members that are too far behind, on separate connections, so that heartbeats are not
-delayed."""
+"""Send snapshots to members that are too far behind, on separate connections, so that heartbeats are not delayed."""
 
 from __future__ import annotations
 
@@ -15,24 +14,24 @@ from raftkv_consensus_pysyncobj.peer_connection import BROKEN, FRAME_BYTES_MAX, 
 from raftkv_core.errors import DataDirectoryError, RaftkvError
 from raftkv_core.interfaces.consensus import Position
 
-__all__ = ["Streams"]
+__all__ = ["SnapshotTransfer"]
 
-PAUSE_S: Final = 0.2
-"""Pause between two streams to one member."""
+RETRY_INTERVAL_S: Final = 0.2
+"""Pause between two snapshots to one member."""
 HEADER_BYTES_MAX: Final = 256
-LIFE_S: Final = 1.0
-"""Interval of the receiver's signs of life; installing the store at the end may take long."""
+KEEPALIVE_INTERVAL_S: Final = 1.0
+"""Interval of the receiver's keepalives; installing the snapshot at the end may take long."""
 SILENCE_S: Final = 10.0
 """The other end counts as dead after this long without data: TCP alone would wait forever."""
-MAKING_S: Final = 60.0
-"""Limit for the leader to begin sending: it may have to write the stream to a file first."""
-PACED_S: Final = 240.0
-"""Longest duration that the rate limit may impose on a stream: it reads from a pinned transaction, and the caller of
-`add_member` waits for it."""
-LOOK_S: Final = 0.1
+PREPARE_TIMEOUT_S: Final = 60.0
+"""Limit for the leader to begin sending: it may have to write the snapshot to a file first."""
+THROTTLED_MAX_S: Final = 240.0
+"""Longest duration that the rate limit may impose on a snapshot: it reads from a pinned transaction, and the caller
+of `add_member` waits for it."""
+CHECK_INTERVAL_S: Final = 0.1
 """Longest wait of a sender before it checks the rate limit again."""
 KEPT_BYTES_MAX: Final = 1 << 30
-"""Most bytes of the log that are kept for members that receive a store."""
+"""Most bytes of the log that are kept for members that receive a snapshot."""
 
 
 class _Header(msgspec.Struct, array_like=True, frozen=True):
@@ -43,21 +42,21 @@ class _Header(msgspec.Struct, array_like=True, frozen=True):
 _header: Final = msgspec.msgpack.Decoder(_Header)
 
 
-class Streams:
-    """Sends stores as the leader and receives them as a follower, at most one at a time per peer."""
+class SnapshotTransfer:
+    """Sends snapshots as the leader and receives them as a follower, at most one at a time per peer."""
 
     def __init__(self, engine: RaftNode) -> None:
         self._engine = engine
         self._sending: set[str] = set()
         self._labels: dict[str, int] = {}
-        """Index of the store last sent to each member that has not caught up yet."""
+        """Index of the snapshot last sent to each member that has not caught up yet."""
         self._source: tuple[str, PeerConnection] | None = None
-        """The sender of the store that is being received, and its connection."""
+        """The sender of the snapshot that is being received, and its connection."""
 
     # ---------------------------------------------------------------- the leader
 
     def needed(self, peer: str) -> None:
-        """Send a store to a peer whose next entry is no longer in the log."""
+        """Send a snapshot to a peer whose next entry is no longer in the log."""
         if peer not in self._sending:
             self._sending.add(peer)
             self._engine.context.spawn(self._send(peer), f"stream to {peer}")
@@ -70,9 +69,9 @@ class Streams:
                 return
             term = engine.raft.term
             connection = await engine.wire.connect(peer, link.address, "stream")
-            sending = asyncio.ensure_future(self._send_store(connection, term, peer))
+            sending = asyncio.ensure_future(self._send_snapshot(connection, term, peer))
             try:
-                while await engine.wire.in_time(connection.read_some(), SILENCE_S):
+                while await engine.wire.with_timeout(connection.read_some(), SILENCE_S):
                     pass
             finally:
                 sending.cancel()
@@ -84,11 +83,11 @@ class Streams:
             engine.context.logger.warning("a stream to a peer failed", peer=peer, reason=str(error) or repr(error))
         finally:
             with suppress(asyncio.CancelledError):
-                await engine.context.clock.sleep(PAUSE_S)
+                await engine.context.clock.sleep(RETRY_INTERVAL_S)
             self._sending.discard(peer)
 
-    async def _send_store(self, connection: PeerConnection, term: int, peer: str) -> None:
-        """Send the store. The receiver shows signs of life meanwhile, and closes the connection when it has installed
+    async def _send_snapshot(self, connection: PeerConnection, term: int, peer: str) -> None:
+        """Send the snapshot. The receiver sends keepalives meanwhile, and closes the connection when it has installed
         it."""
         engine = self._engine
         try:
@@ -97,10 +96,10 @@ class Streams:
             try:
                 engine.context.logger.info("a peer gets a stream", peer=peer, bytes=snapshot.length_bytes)
                 connection.send_bytes(msgspec.msgpack.encode(_Header(term, snapshot.length_bytes)))
-                counted = min(1.0, PACED_S * engine.settings.catch_up_rate_bytes / snapshot.length_bytes)
+                counted = min(1.0, THROTTLED_MAX_S * engine.settings.catch_up_rate_bytes / snapshot.length_bytes)
                 async for chunk in snapshot.chunks():
                     await self._wait_for_turn(peer)
-                    engine.guard.pace.sent(peer, round(counted * len(chunk)))
+                    engine.replicator.throttle.sent(peer, round(counted * len(chunk)))
                     connection.send_bytes(chunk)
                     await connection.drain()
                 connection.send_bytes(b"")
@@ -112,12 +111,12 @@ class Streams:
             raise
 
     async def _wait_for_turn(self, peer: str) -> None:
-        while (wait_s := self._engine.guard.pace_wait_s(peer)) > 0:
-            await self._engine.context.clock.sleep(min(wait_s, LOOK_S))
+        while (wait_s := self._engine.replicator.throttle_wait_s(peer)) > 0:
+            await self._engine.context.clock.sleep(min(wait_s, CHECK_INTERVAL_S))
 
     def trimmable(self, index: int) -> int:
-        """Return how far the log may be trimmed, at most to `index`. A member that is receiving a store needs the
-        entries after it: without them it would need another store, and under load would never catch up."""
+        """Return how far the log may be trimmed, at most to `index`. A member that is receiving a snapshot needs the
+        entries after it: without them it would need another one, and under load would never catch up."""
         engine, trimmable = self._engine, index
         for peer, label in list(self._labels.items()):
             if peer in self._sending or self._catches_up(peer):
@@ -135,30 +134,32 @@ class Streams:
     # ---------------------------------------------------------------- the follower
 
     async def receive(self, peer: str, connection: PeerConnection) -> None:
-        living = asyncio.ensure_future(self._show_life(connection))
+        keepalives = asyncio.ensure_future(self._send_keepalives(connection))
         try:
             await self._receive(peer, connection)
         finally:
-            living.cancel()
+            keepalives.cancel()
 
     def led_by(self, leader: str | None) -> None:
-        """Stop receiving a store when another node leads: the old sender may be dead, and no entries are accepted
+        """Stop receiving a snapshot when another node leads: the old sender may be dead, and no entries are accepted
         meanwhile."""
         if self._source is not None and leader not in (None, self._source[0]):
             self._source[1].abort()
 
-    async def _show_life(self, connection: PeerConnection) -> None:
+    async def _send_keepalives(self, connection: PeerConnection) -> None:
         while not connection.closing:
-            connection.show_life()
-            await self._engine.context.clock.sleep(LIFE_S)
+            connection.send_keepalive()
+            await self._engine.context.clock.sleep(KEEPALIVE_INTERVAL_S)
 
     async def _receive(self, peer: str, connection: PeerConnection) -> None:
         engine = self._engine
-        header = _header.decode(await engine.wire.in_time(connection.receive_bytes(HEADER_BYTES_MAX), MAKING_S))
-        guard, machine = engine.guard, engine.machine
-        if guard.installing or header.term < engine.raft.term or engine.raft.leads:
+        header = _header.decode(
+            await engine.wire.with_timeout(connection.receive_bytes(HEADER_BYTES_MAX), PREPARE_TIMEOUT_S)
+        )
+        replicator, machine = engine.replicator, engine.machine
+        if replicator.installing or header.term < engine.raft.term or engine.raft.leads:
             return
-        guard.installing = True
+        replicator.installing = True
         self._source = peer, connection
         before = machine.applied
         try:
@@ -167,17 +168,17 @@ class Streams:
             engine.context.logger.warning("a stream was not taken", peer=peer, reason=str(error) or repr(error))
             return
         finally:
-            guard.installing = False
+            replicator.installing = False
             self._source = None
             engine.installs += machine.applied != before  # counts even if a full disk kept it from becoming durable
         self._installed(position)
         await self._acknowledge(peer, position.index)
 
     async def _acknowledge(self, peer: str, index: int) -> None:
-        """Acknowledge a store and wait until that was sent, which takes a sync. A peer that saw the stream end before
-        would send another store."""
+        """Acknowledge a snapshot and wait until that was sent, which takes a sync. A peer that saw the transfer end
+        before would send another snapshot."""
         engine = self._engine
-        engine.guard.installed(peer, index)
+        engine.replicator.installed(peer, index)
         engine.wake()
         with suppress(DataDirectoryError):  # the node reports a failed log elsewhere
             await engine.log.wait_flushed()
@@ -193,5 +194,5 @@ class Streams:
 
     async def _chunks(self, connection: PeerConnection) -> AsyncIterator[bytes]:
         wire = self._engine.wire
-        while chunk := await wire.in_time(connection.receive_bytes(FRAME_BYTES_MAX), SILENCE_S):
+        while chunk := await wire.with_timeout(connection.receive_bytes(FRAME_BYTES_MAX), SILENCE_S):
             yield chunk

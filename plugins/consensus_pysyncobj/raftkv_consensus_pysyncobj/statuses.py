@@ -17,7 +17,7 @@ __all__ = ["Statuses"]
 
 ALONE_ELECTIONS: Final = 5
 """Failed elections in a row before a node asks whether it was removed."""
-ASKED_S: Final = 2.0
+ASK_TIMEOUT_S: Final = 2.0
 
 _decoder: Final = msgspec.msgpack.Decoder(list[MemberStatus])
 
@@ -72,13 +72,13 @@ class Statuses:
         heard_at = 0.0 if follower is None else follower.heard_at
         return engine.leads and engine.context.clock.monotonic() - heard_at > engine.silence_s
 
-    def figures(self) -> dict[str, int | float]:
+    def metrics(self) -> dict[str, int | float]:
         """Metrics of the engine."""
         engine = self._engine
         return {
-            "round": engine.guard.rounds_begun,
-            "elections": engine.guard.elections,
-            "terms_led": engine.guard.terms_led,
+            "round": engine.replicator.rounds_begun,
+            "elections": engine.replicator.elections,
+            "terms_led": engine.replicator.terms_led,
             "committed_unapplied": max(0, engine.raft.commit - engine.machine.applied.index),
             "send_queue_bytes": sum(map(engine.wire.queued_bytes, engine.wire.links)),
             "streams_installed": engine.installs,
@@ -89,10 +89,10 @@ class Statuses:
         engine = self._engine
         leader = engine.raft.leader if engine.started else None
         if leader is not None and leader != engine.me:
-            return await self._said_by(leader, timeout_s) or self.here()
+            return await self._ask_peer(leader, timeout_s) or self.here()
         return self.here()
 
-    async def _said_by(self, peer: str, timeout_s: float) -> list[MemberStatus]:
+    async def _ask_peer(self, peer: str, timeout_s: float) -> list[MemberStatus]:
         """Return a peer's view; empty if it does not lead or does not answer."""
         engine = self._engine
         with suppress(Unavailable):
@@ -116,7 +116,7 @@ class Statuses:
                 engine.context.spawn(self._ask_if_removed(peer), f"question to {peer}")
 
     async def _ask_if_removed(self, peer: str) -> None:
-        members = [each.node_id for each in await self._said_by(peer, ASKED_S)]
+        members = [each.node_id for each in await self._ask_peer(peer, ASK_TIMEOUT_S)]
         if members and self._engine.me not in members and self._alone:
             self.removed_from = members
 

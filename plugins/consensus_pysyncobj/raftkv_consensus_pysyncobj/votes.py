@@ -102,9 +102,9 @@ class Votes(ABC):
     def _prevoted(self, peer: str) -> None:
         self._prevotes.add(peer)
         if len(self._prevotes) == (len(self._voters()) + 1) // 2 + 1:
-            self._stand(self._asked_term, takeover=False)
+            self._campaign(self._asked_term, takeover=False)
 
-    def _stand(self, term: int, *, takeover: bool) -> None:
+    def _campaign(self, term: int, *, takeover: bool) -> None:
         self._takeover = takeover
         self.elections += 1
         self._votes = {self._me}
@@ -143,7 +143,7 @@ class Votes(ABC):
         raft = self.raft
         is_asked = takeover.term == raft.term and raft.leader == peer
         if is_asked and self._election.voter and self.may_lead and not self.installing:
-            self._stand(raft.term + 1, takeover=True)
+            self._campaign(raft.term + 1, takeover=True)
 
     def _voters(self) -> list[str]:
         """Ids of the voting members except this node."""

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from raftkv_consensus_pysyncobj.handshake import Greeting, Hello, Kind, OtherDirectory, replacement
+from raftkv_consensus_pysyncobj.handshake import Greeting, Hello, Kind, OtherDirectory, lost_disk_message
 from raftkv_consensus_pysyncobj.messages import DECODER, Message
 from raftkv_consensus_pysyncobj.peer_connection import (
     BROKEN,
@@ -28,11 +28,11 @@ from raftkv_server.ipc.frames import FrameProtocol
 
 __all__ = ["Link", "Wire"]
 
-GREETING_S: Final = 2.0
-CONNECT_S: Final = 1.0
-RETRY_S: Final = (0.02, 0.5)
+HANDSHAKE_TIMEOUT_S: Final = 2.0
+CONNECT_TIMEOUT_S: Final = 1.0
+BACKOFF_S: Final = (0.02, 0.5)
 """Shortest and longest delay between attempts to connect."""
-SAID_FOR_S: Final = 10.0
+LOG_INTERVAL_S: Final = 10.0
 """How long to suppress a repeated log line about a refusal: a refused node keeps trying."""
 ACCEPTED_MAX: Final = 256
 
@@ -78,7 +78,7 @@ class Link:
         return self._closed
 
     async def _keep(self) -> None:
-        delay = RETRY_S[0]
+        delay = BACKOFF_S[0]
         while not self._is_closed():
             try:
                 connection = await self._connect()
@@ -91,12 +91,12 @@ class Link:
                     self._wire.links.pop(self.node_id, None)
                     return
                 await self._wire.context.clock.sleep(delay)
-                delay = min(2 * delay, RETRY_S[1])
+                delay = min(2 * delay, BACKOFF_S[1])
                 continue
             if self._is_closed():
                 connection.close()
                 return
-            delay = RETRY_S[0]
+            delay = BACKOFF_S[0]
             self.refusal = ""
             self.lost_disk = False
             self.directory_id = connection.directory_id
@@ -174,7 +174,7 @@ class Wire:
         self._silence_s = silence_s
         self.on_connected: Callable[[str, bool], None] = lambda _node_id, _connected: None
         self.on_message: Callable[[str, Message], None] = lambda _node_id, _message: None
-        self.on_stream: Callable[[str, PeerConnection], Awaitable[None]]
+        self.on_snapshot: Callable[[str, PeerConnection], Awaitable[None]]
         self.on_known: Callable[[str, str], None] = lambda _node_id, _address: None
         """Called when a node connects, with the address that it gives for itself."""
         self.standing: Callable[[], bytes] = lambda: b""
@@ -186,7 +186,7 @@ class Wire:
         self._server: Any = None
         self._accepted: dict[PeerConnection, asyncio.Task[Any] | None] = {}
         self._inboxes: list[_Inbox] = []
-        self._said_at: dict[str, float] = {}
+        self._logged_at: dict[str, float] = {}
 
     async def listen(self) -> None:
         """Start listening. Later calls do nothing."""
@@ -246,19 +246,21 @@ class Wire:
         """Disconnect nodes whose data directory is not the member's, after the members have changed."""
         for inbox in self._inboxes:
             if self.greeting.is_other(inbox.hello.node_id, inbox.hello.directory_id):
-                inbox.end(WireError(replacement(inbox.hello.node_id)))
+                inbox.end(WireError(lost_disk_message(inbox.hello.node_id)))
 
     async def connect(self, node_id: str, address: str, kind: Kind) -> PeerConnection:
         """Open a connection and run the handshake. Raises WireError or an error in BROKEN."""
         try:
-            reader, writer = await self.context.network.connect(address, CONNECT_S)
+            reader, writer = await self.context.network.connect(address, CONNECT_TIMEOUT_S)
         except (ValueError, ConfigError) as error:  # the name cannot be looked up
             raise WireError(f"{address!r} is not a valid address ({error}); correct it") from error
         connection = PeerConnection(reader, writer)
-        if kind == "messages":  # on a stream, both ends show signs of life themselves
+        if kind == "messages":  # with a snapshot, both ends send keepalives themselves
             connection.end_when_silent(self._silence_s)
         try:
-            connection.directory_id = await self.in_time(self.greeting.greet(connection, node_id, kind), GREETING_S)
+            connection.directory_id = await self.with_timeout(
+                self.greeting.greet(connection, node_id, kind), HANDSHAKE_TIMEOUT_S
+            )
         except msgspec.MsgspecError as error:
             connection.close()
             raise WireError(f"the server at {address} is not a RaftKV member: {error}") from error
@@ -273,15 +275,15 @@ class Wire:
         try:
             if len(self._accepted) > ACCEPTED_MAX:
                 raise WireError("too many connections")
-            hello = await self.in_time(self.greeting.receive(connection), GREETING_S)
+            hello = await self.with_timeout(self.greeting.receive(connection), HANDSHAKE_TIMEOUT_S)
             if hello.kind == "ask":
                 connection.send_bytes(self.standing())
                 await connection.drain()
-                await self.in_time(connection.until_closed(), GREETING_S)
+                await self.with_timeout(connection.until_closed(), HANDSHAKE_TIMEOUT_S)
                 return
             self.on_known(hello.node_id, hello.address)
             if hello.kind == "stream":
-                await self.on_stream(hello.node_id, connection)
+                await self.on_snapshot(hello.node_id, connection)
             else:
                 connection.end_when_silent(self._silence_s)
                 await self._receive(connection, hello)
@@ -290,7 +292,7 @@ class Wire:
         except asyncio.CancelledError:
             pass  # cancelled by `close`; asyncio before Python 3.12 would report a cancelled handler as an error
         except (WireError, msgspec.MsgspecError, RecursionError) as error:
-            self._say_ended(str(error))
+            self._log_ended(str(error))
         finally:
             del self._accepted[connection]
             connection.close()
@@ -305,14 +307,14 @@ class Wire:
         finally:
             self._inboxes.remove(inbox)
 
-    def _say_ended(self, reason: str) -> None:
+    def _log_ended(self, reason: str) -> None:
         now = self.context.clock.monotonic()
-        self._said_at = {each: at for each, at in self._said_at.items() if now - at < SAID_FOR_S}
-        if reason not in self._said_at:
-            self._said_at[reason] = now
+        self._logged_at = {each: at for each, at in self._logged_at.items() if now - at < LOG_INTERVAL_S}
+        if reason not in self._logged_at:
+            self._logged_at[reason] = now
             self.context.logger.warning("a peer connection was ended", reason=reason)
 
-    async def in_time(self, work: Coroutine[Any, Any, T], seconds: float) -> T:
+    async def with_timeout(self, work: Coroutine[Any, Any, T], seconds: float) -> T:
         """Wait for `work` by the node's own clock. Raises WireError after `seconds`."""
         task = asyncio.ensure_future(work)
         timer = asyncio.ensure_future(self.context.clock.sleep(seconds))

@@ -49,6 +49,6 @@ def test_every_message_exists() -> None:
 def test_every_number_is_explained() -> None:
     """The table has exactly the numbers that this engine adds."""
     table = PAGE.partition("## Numbers")[2].partition("\n## ")[0]
-    source = SOURCES.partition("def figures(self)")[2].partition("async def")[0]
-    assert Statuses.figures.__doc__ in source
+    source = SOURCES.partition("def metrics(self)")[2].partition("async def")[0]
+    assert Statuses.metrics.__doc__ in source
     assert set(re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)) == set(re.findall(r"\"(\w+)\":", source))

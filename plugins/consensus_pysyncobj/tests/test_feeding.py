@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import msgspec
 import pytest
-from raftkv_consensus_pysyncobj import replication as guard
+from raftkv_consensus_pysyncobj import replication
 from raftkv_consensus_pysyncobj.follower import Follower
 from raftkv_consensus_pysyncobj.messages import (
     Ack,
@@ -21,7 +21,7 @@ from raftkv_consensus_pysyncobj.messages import (
     Forward,
 )
 from raftkv_consensus_pysyncobj.plugin import PYSYNCOBJ, PySyncObjSettings
-from raftkv_consensus_pysyncobj.replication import BATCH_BYTES
+from raftkv_consensus_pysyncobj.replication import BATCH_BYTES_MAX
 
 from plugins.consensus_pysyncobj.tests.rig import (
     PART,
@@ -51,7 +51,7 @@ async def test_a_slow_peer_is_sent_no_entries(rig: Rig) -> None:
     rig.engine.append(EntryKind.COMMAND, entry(8, 8)[3])
     await asyncio.sleep(0.02)
     waiting = {"node2": PySyncObjSettings().send_buffer_bytes + 1}
-    rig.engine.guard._queued_bytes = lambda peer: waiting.get(peer, 0)
+    rig.engine.replicator._queued_bytes = lambda peer: waiting.get(peer, 0)
     rig.sent.clear()
     position = rig.engine.append(EntryKind.COMMAND, entry(9, 9)[3])
     await asyncio.sleep(0.02)
@@ -76,7 +76,9 @@ async def test_a_slow_disk_is_sent_no_more_than_its_memory_should_hold(rig: Rig)
     await node3_answers(rig, term, 0.5)
     sent = [index for index, *_rest in entries_to(rig, "node2")]
     assert sent == list(range(last + 1, sent[-1] + 1))
-    assert guard.FLIGHT_BYTES < len(sent) * len(PART) < guard.FLIGHT_BYTES + 2 * BATCH_BYTES
+    assert (
+        replication.INFLIGHT_BYTES_MAX < len(sent) * len(PART) < replication.INFLIGHT_BYTES_MAX + 2 * BATCH_BYTES_MAX
+    )
     assert rig.engine.raft.commit == rig.engine.log.last_index
     assert [append.entries for append in rig.to("node2", Append)[-3:]] == [[], [], []]
     assert rig.to("node2", Append)[-1].prev_index == sent[-1]
@@ -190,7 +192,7 @@ async def test_a_stream_that_cannot_be_made_ends_at_once(rig: Rig) -> None:
     rig.engine.wire.connect = connect  # type: ignore[method-assign, assignment]
     rig.machine.snapshot = snapshot  # type: ignore[method-assign, assignment]
     for _ in range(2):
-        rig.engine.streams.needed("node2")
+        rig.engine.snapshots.needed("node2")
         await asyncio.sleep(0.3)
     assert len(made) == 2
     assert made[0].closed.is_set()
@@ -254,7 +256,7 @@ async def test_nothing_is_read_for_who_must_wait(rig: Rig) -> None:
     read = rig.engine.log.read
 
     def counting(index: int, bytes_max: int) -> list[Any]:
-        if bytes_max == BATCH_BYTES:
+        if bytes_max == BATCH_BYTES_MAX:
             reads.append(index)
         return read(index, bytes_max)
 
@@ -297,10 +299,10 @@ def test_members_that_are_fed_do_not_hold_each_other_up(silent: str) -> None:
     leader: Any = SimpleNamespace(
         raft=SimpleNamespace(commit=10, voters=voters),
         _context=SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: 100.0)),
-        pace=SimpleNamespace(wait_s=lambda _peer: 1.0),
+        throttle=SimpleNamespace(wait_s=lambda _peer: 1.0),
         _election_max_s=0.6,
     )
-    assert guard.Guard.pace_wait_s(leader, "node4") == (0.0 if silent else 1.0)
+    assert replication.Replicator.throttle_wait_s(leader, "node4") == (0.0 if silent else 1.0)
 
 
 @on_rig
@@ -356,7 +358,7 @@ class Given:
     async def receive_bytes(self, _bytes_max: int) -> bytes:
         return self._header
 
-    def show_life(self) -> None:
+    def send_keepalive(self) -> None:
         pass
 
 
@@ -440,7 +442,7 @@ async def test_a_stream_ends_once_it_is_acknowledged(rig: Rig) -> None:
 
     rig.machine.restore = restore  # type: ignore[method-assign, assignment]
     rig.sent.clear()
-    await rig.engine.streams.receive("node2", Given(msgspec.msgpack.encode([5, 0])))  # type: ignore[arg-type]
+    await rig.engine.snapshots.receive("node2", Given(msgspec.msgpack.encode([5, 0])))  # type: ignore[arg-type]
     assert rig.to("node2", Ack) == [Ack(5, 0, True, position.index)]
 
 
@@ -467,7 +469,7 @@ class Unfinished(Given):
 async def test_who_leads_next_does_not_wait_for_the_stream_of_a_dead_leader(rig: Rig) -> None:
     """A member that was receiving a stream accepts the new leader's entries at once, as a majority may need it."""
     await rig.follow(entry(2, 5), commit=2)
-    taking = asyncio.ensure_future(rig.engine.streams.receive("node2", Unfinished(5)))  # type: ignore[arg-type]
+    taking = asyncio.ensure_future(rig.engine.snapshots.receive("node2", Unfinished(5)))  # type: ignore[arg-type]
     await asyncio.sleep(0.01)
     assert Ack(5, 2, False, 0) in await rig.hear("node2", Append(5, 2, 2, 5, 2, []))
     await rig.hear("node3", Beat(6, 1))
@@ -483,7 +485,7 @@ async def test_the_log_waits_for_nobody_who_is_gone(rig: Rig) -> None:
     taken.close()
     await node3_answers(rig, term, 15.0)
     last = rig.engine.log.last_index
-    assert rig.engine.streams.trimmable(last) == last
+    assert rig.engine.snapshots.trimmable(last) == last
 
 
 @on_rig
@@ -492,8 +494,8 @@ async def test_the_log_waits_with_a_bound(rig: Rig) -> None:
     term, label, _taken = await begin_stream(rig)
     await node3_answers(rig, term, 0.1)
     rig.engine.log.index_behind = lambda size_bytes: label.index + 5 if size_bytes == 1 << 30 else 0  # type: ignore[method-assign]
-    assert rig.engine.streams.trimmable(label.index + 9) == label.index + 5
-    assert rig.engine.streams.trimmable(label.index + 2) == label.index + 2
+    assert rig.engine.snapshots.trimmable(label.index + 9) == label.index + 5
+    assert rig.engine.snapshots.trimmable(label.index + 2) == label.index + 2
 
 
 class Incoming:
@@ -529,7 +531,7 @@ async def test_what_a_stream_brought_may_have_been_applied(rig: Rig) -> None:
 
     rig.machine.restore = full  # type: ignore[method-assign]
     stream = Incoming(6, Position(5, 6), (3, 5, kind, data))
-    await rig.engine.streams.receive("node3", stream)  # type: ignore[arg-type]
+    await rig.engine.snapshots.receive("node3", stream)  # type: ignore[arg-type]
     assert await waiting == Position(0, 5), "it may be anywhere, as of that term"
 
 

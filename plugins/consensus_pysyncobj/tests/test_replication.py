@@ -332,12 +332,12 @@ async def test_a_bug_after_a_sync_stops_the_node_too(rig: Rig) -> None:
     def broken() -> None:
         raise KeyError("a bug")
 
-    rig.engine.guard.count = broken  # type: ignore[method-assign]
+    rig.engine.replicator.count = broken  # type: ignore[method-assign]
     rig.engine.append(EntryKind.COMMAND, entry(9, term)[3])
     await asyncio.sleep(0.02)
     assert rig.machine.faults == ["the engine failed on a sync of the log: KeyError('a bug')"]
     rig.machine.faults.clear()
-    rig.engine.guard._once_synced(broken)
+    rig.engine.replicator._once_synced(broken)
     await asyncio.sleep(0.02)
     assert rig.machine.faults == ["the engine failed on a sync of the log: KeyError('a bug')"]
 

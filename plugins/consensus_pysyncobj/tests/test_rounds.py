@@ -8,7 +8,7 @@ from typing import Any
 from raftkv_consensus_pysyncobj.follower import Follower
 from raftkv_consensus_pysyncobj.messages import Ack
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
-from raftkv_consensus_pysyncobj.replication import ROUNDS_A_SECOND
+from raftkv_consensus_pysyncobj.replication import ROUNDS_PER_SECOND
 from raftkv_consensus_pysyncobj.rounds import Rounds
 
 from plugins.consensus_pysyncobj.tests.rig import Rig, on_rig
@@ -20,7 +20,7 @@ LEASE_S = 0.27
 def leader_of(others: int) -> Any:
     """A leader at 100 s, with one round that has just begun."""
     voters = [Follower(f"node{number}", 1, 0.0, connected=True) for number in range(2, 2 + others)]
-    return SimpleNamespace(voters=voters, round=100 * ROUNDS_A_SECOND, term=1)
+    return SimpleNamespace(voters=voters, round=100 * ROUNDS_PER_SECOND, term=1)
 
 
 def test_a_majority_agrees_with_this_node() -> None:
@@ -39,7 +39,7 @@ async def test_answers_to_what_was_never_sent_count_nothing(rig: Rig) -> None:
     """An older answer does not replace a newer one either."""
     term = await rig.lead()
     newest = rig.engine.raft.round
-    await rig.hear("node2", Ack(term, newest + ROUNDS_A_SECOND, False, 0), wait_s=0)
+    await rig.hear("node2", Ack(term, newest + ROUNDS_PER_SECOND, False, 0), wait_s=0)
     assert rig.engine.rounds.agreed() == 0
     await rig.hear("node2", Ack(term, newest, False, 0), Ack(term, newest - 1, False, 0), wait_s=0)
     assert rig.engine.rounds.agreed() == newest
@@ -50,8 +50,8 @@ async def test_rounds_of_one_moment_differ(rig: Rig) -> None:
     """Each read waits for an answer to its own round, however quickly they follow each other."""
     await rig.lead()
     before = rig.engine.raft.round
-    rig.engine.guard.begin_round()
-    rig.engine.guard.begin_round()
+    rig.engine.replicator.begin_round()
+    rig.engine.replicator.begin_round()
     assert rig.engine.raft.round >= before + 2
 
 
@@ -67,7 +67,7 @@ def test_a_lease_counts_from_the_sending() -> None:
     assert rounds.has_lease()
     now[0] += 0.02
     assert not rounds.has_lease()
-    raft.round = raft.voters[1].answered = int(now[0] * ROUNDS_A_SECOND)
+    raft.round = raft.voters[1].answered = int(now[0] * ROUNDS_PER_SECOND)
     assert rounds.has_lease()
     rounds.give_up_lease()
     assert not rounds.has_lease()

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 import uvloop
-from raftkv_consensus_pysyncobj.handshake import GREETING_BYTES_MAX, Greeting, OtherDirectory
+from raftkv_consensus_pysyncobj.handshake import HANDSHAKE_BYTES_MAX, Greeting, OtherDirectory
 from raftkv_consensus_pysyncobj.messages import Append, Beat, Newer
 from raftkv_consensus_pysyncobj.peer_connection import PeerConnection, WireError
 from raftkv_consensus_pysyncobj.wire import Wire
@@ -136,9 +136,9 @@ async def test_a_recorded_proof_is_of_no_use(rig: Rig) -> None:
     member.send_bytes = record  # type: ignore[method-assign]
     await rig.wires[1].greeting.greet(member, "node1", "messages")
     stranger = await rig.raw()
-    await stranger.receive_bytes(GREETING_BYTES_MAX)
+    await stranger.receive_bytes(HANDSHAKE_BYTES_MAX)
     stranger.send_bytes(sent[0])
-    refused, _directory, proof = msgspec.msgpack.decode(await stranger.receive_bytes(GREETING_BYTES_MAX))
+    refused, _directory, proof = msgspec.msgpack.decode(await stranger.receive_bytes(HANDSHAKE_BYTES_MAX))
     assert "the secrets differ" in refused
     assert proof == b""
 
@@ -170,15 +170,15 @@ async def test_nothing_is_read_from_strangers(rig: Rig) -> None:
     """Garbage, a greeting that is too long, and silence end the connection before any message is read."""
     for sent in (b"\xff" * 100, msgspec.msgpack.encode([Beat(1, 1)])):
         connection = await rig.raw()
-        await connection.receive_bytes(GREETING_BYTES_MAX)
+        await connection.receive_bytes(HANDSHAKE_BYTES_MAX)
         connection.send_bytes(sent)
         await connection.until_closed()
     connection = await rig.raw()
-    await connection.receive_bytes(GREETING_BYTES_MAX)
-    connection.send_bytes(bytes(GREETING_BYTES_MAX + 1))
+    await connection.receive_bytes(HANDSHAKE_BYTES_MAX)
+    connection.send_bytes(bytes(HANDSHAKE_BYTES_MAX + 1))
     await connection.until_closed()
     silent = await rig.raw()
-    await silent.receive_bytes(GREETING_BYTES_MAX)
+    await silent.receive_bytes(HANDSHAKE_BYTES_MAX)
     await silent.until_closed()
     assert rig.heard == []
 
@@ -190,7 +190,7 @@ async def test_an_impostor_is_not_sent_anything(rig: Rig) -> None:
     async def accept(reader: Any, writer: Any) -> None:
         connection = PeerConnection(reader, writer)
         connection.send_bytes(msgspec.msgpack.encode(b"n" * 16))
-        await connection.receive_bytes(GREETING_BYTES_MAX)
+        await connection.receive_bytes(HANDSHAKE_BYTES_MAX)
         connection.send_bytes(msgspec.msgpack.encode(["", "", b"p" * 32]))
         await connection.until_closed()
         connection.close()
@@ -324,7 +324,7 @@ async def test_both_ends_of_a_link_watch_the_other_machine(rig: Rig) -> None:
         rig.wires[1].link("node1", rig.address)
         await asyncio.sleep(0.1)
         assert watched == [SILENCE_S, SILENCE_S]
-        rig.wires[0].on_stream = rig.stream_came
+        rig.wires[0].on_snapshot = rig.stream_came
         rig.opened.append(await rig.wires[1].connect("node1", rig.address, "stream"))
         await asyncio.sleep(0.1)
     assert rig.heard == ["a stream of node2"]

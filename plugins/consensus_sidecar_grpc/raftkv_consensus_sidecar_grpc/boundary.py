@@ -1,4 +1,4 @@
-"""Serve the node's side of the boundary to its sidecar: apply entries, and send and install streams.
+"""Serve the node's side of the boundary to its sidecar: apply entries, and send and install snapshots.
 
 No entry is ever left out: after a failed call, the sidecar continues from the position that the node reports. The
 node refuses only requests that can never succeed, as the sidecar gives up after a refusal.
@@ -57,14 +57,14 @@ class Boundary(StateMachineServicer):
         self._server: grpc.aio.Server | None = None
         self._applying = asyncio.Lock()
         self._installing: asyncio.Future[Position] | None = None
-        self.session = ""
+        self.session_id = ""
         """Session of the current sidecar; calls from earlier ones are refused."""
         self.runs = 0
         """Calls that brought new entries, since the start."""
         self.restores = 0
-        """Streams installed since the start."""
+        """Snapshots installed since the start."""
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     async def listen(self, address: str) -> None:
         """Start the server. Raises ConfigError if the address cannot be used."""
@@ -82,13 +82,13 @@ class Boundary(StateMachineServicer):
 
     async def close(self) -> None:
         """Stop the server. When this returns, nothing is passed to the machine any more."""
-        self.session = ""
+        self.session_id = ""
         if self._server is not None:
             await self._server.stop(GRACE_S)
         await self.settled()
 
     async def settled(self) -> None:
-        """Wait until no stream is being installed, so that the machine's position and storage are stable."""
+        """Wait until no snapshot is being installed, so that the machine's position and storage are stable."""
         while self._installing is not None and not self._installing.done():
             await asyncio.wait((self._installing,))
 
@@ -154,26 +154,26 @@ class Boundary(StateMachineServicer):
 
     async def _apply(self, machine: Machine, entries: Sequence[Entry]) -> pb.NodeState:
         async with self._applying:  # an abandoned call may still wait for room
-            lacking = _lacking(machine, entries)
-            while lacking and not machine.room:
+            missing = _missing_entries(machine, entries)
+            while missing and not machine.room:
                 await machine.wait_for_room()
-                lacking = _lacking(machine, entries)
-            if lacking and self.session:
+                missing = _missing_entries(machine, entries)
+            if missing and self.session_id:
                 before = machine.applied
-                for entry in lacking:
+                for entry in missing:
                     if entry.kind == EntryKind.CONFIG:
                         machine.set_engine_state(entry.data, Position(entry.index, entry.term))
-                machine.apply(lacking[0].index - 1, lacking)
+                machine.apply(missing[0].index - 1, missing)
                 if machine.applied == before:
                     raise _Refused("the node has failed and is stopping; its log says why")
                 self.runs += 1
-                self._on_applied(lacking)
+                self._on_applied(missing)
             return node_state(machine)
 
     async def _restore(self, machine: Machine, requests: AsyncIterator[pb.RestoreRequest]) -> pb.NodeState:
         before = machine.applied
         try:
-            await self.settled()  # an earlier sidecar's stream may still be installing
+            await self.settled()  # an earlier sidecar's snapshot may still be installing
             position = await install(machine, requests, self._note_installing)
         except (StreamInvalid, IdentityMismatch) as error:
             self._context.logger.warning("a stream was not taken", reason=str(error))
@@ -187,7 +187,7 @@ class Boundary(StateMachineServicer):
     async def _begin(self, context: Context) -> Machine:
         """Return the machine for a call from the current sidecar; abort the call otherwise."""
         sent = dict(context.invocation_metadata() or ()).get(SESSION)
-        if not self.session or sent != self.session:
+        if not self.session_id or sent != self.session_id:
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, "this node belongs to another session")
         return await self._machine(context)
 
@@ -221,7 +221,7 @@ class Boundary(StateMachineServicer):
             raise CallFailed(reason, grpc.StatusCode.INTERNAL) from error
 
 
-def _lacking(machine: Machine, entries: Sequence[Entry]) -> list[Entry]:
+def _missing_entries(machine: Machine, entries: Sequence[Entry]) -> list[Entry]:
     """Return the entries above the machine's position. Raises _Refused if they leave a gap or belong to another
     history."""
     applied = machine.applied

@@ -19,7 +19,7 @@ __all__ = ["Tokens", "propose"]
 
 TIMEOUT_S: Final = 5.0
 """Timeout for a caller without a deadline."""
-ANSWER_S: Final = 0.1
+ANSWER_MARGIN_S: Final = 0.1
 """Time reserved for the outcome to reach the caller before its deadline."""
 
 
@@ -45,7 +45,7 @@ async def propose(
 ) -> pb.ApplyResponse:
     """Propose a command and return its outcome. `left_s` is the time until the caller gives up; None if it never
     does."""
-    timeout_s = TIMEOUT_S if left_s is None else max(0.001, min(TIMEOUT_S, left_s - ANSWER_S))
+    timeout_s = TIMEOUT_S if left_s is None else max(0.001, min(TIMEOUT_S, left_s - ANSWER_MARGIN_S))
     try:
         raise_for_status(await send(_encoded(command), timeout_s))
     except RequestError as error:

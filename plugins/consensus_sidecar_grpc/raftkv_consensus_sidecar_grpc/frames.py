@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_core.errors import RaftkvError
 
-__all__ = ["MESSAGE_BYTES_MAX", "CallFailed", "Wire"]
+__all__ = ["MESSAGE_BYTES_MAX", "CallFailed", "FrameSocket"]
 
 MESSAGE_BYTES_MAX: Final = 8 << 20
 """Largest message between node and sidecar, with gRPC too."""
@@ -52,7 +52,7 @@ class CallFailed(RaftkvError):
         )
 
 
-class Wire(asyncio.Protocol):
+class FrameSocket(asyncio.Protocol):
     """The node's end of the socket."""
 
     def __init__(self, answer: Callable[[int, bytes], Awaitable[Message]]) -> None:
@@ -126,7 +126,7 @@ class Wire(asyncio.Protocol):
             if error.code is not None:
                 self._send(pb.FRAME_FAILURE, number, pb.Failure(code=error.code.value[0], reason=str(error)))
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)

@@ -16,12 +16,12 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raftkv_consensus_sidecar_grpc.frames import Wire
+from raftkv_consensus_sidecar_grpc.frames import FrameSocket
 
-__all__ = ["BAD_ADDRESS", "BAD_CONFIGURATION", "BAD_DISK", "DOES_NOT_FIT", "Child", "Ending"]
+__all__ = ["BAD_ADDRESS", "BAD_CONFIGURATION", "BAD_DISK", "STATE_MISMATCH", "Child", "ExitStatus"]
 
 BAD_CONFIGURATION: Final = 64
-DOES_NOT_FIT: Final = 65
+STATE_MISMATCH: Final = 65
 """The identity or position does not match; another attempt would fail too."""
 
 BAD_ADDRESS: Final = 69
@@ -29,16 +29,16 @@ BAD_ADDRESS: Final = 69
 BAD_DISK: Final = 74
 
 LINE_BYTES_MAX: Final = 1 << 20
-LAST_WORDS_S: Final = 1.0
+LOG_DRAIN_TIMEOUT_S: Final = 1.0
 """Time to read the rest of an ended process's log; another process may still hold the pipe open."""
 
-_TURNED_AWAY: Final = {"a connection was refused": "reason", "failed to make requestVote RPC": "error"}
+_REFUSAL_FIELDS: Final = {"a connection was refused": "reason", "failed to make requestVote RPC": "error"}
 """Log messages of a sidecar after a failed handshake with a member, and the field that holds the reason."""
 
 _LEVELS: Final = {"DEBUG": "debug", "INFO": "info", "WARN": "warning", "ERROR": "error"}
 
 
-class Ending(NamedTuple):
+class ExitStatus(NamedTuple):
     """How a sidecar ended. `status` is negative for a signal; `reason` is text for users."""
 
     status: int
@@ -47,7 +47,7 @@ class Ending(NamedTuple):
     @property
     def is_final(self) -> bool:
         """Whether another sidecar would end the same way."""
-        return self.status in (BAD_CONFIGURATION, DOES_NOT_FIT)
+        return self.status in (BAD_CONFIGURATION, STATE_MISMATCH)
 
     def __str__(self) -> str:
         how = f"was killed by signal {-self.status}" if self.status < 0 else f"ended with status {self.status}"
@@ -64,10 +64,10 @@ class Child:
         self.refusal = ""
         """Why this sidecar and another member refuse each other, from its newest log line about it."""
         self.pid: Final = process.pid
-        self.ended: asyncio.Future[Ending] = asyncio.ensure_future(self._end())
+        self.ended: asyncio.Future[ExitStatus] = asyncio.ensure_future(self._end())
 
     @classmethod
-    async def start(cls, command: Sequence[str], line: bytes, wire: Wire, logger: Any) -> Child:
+    async def start(cls, command: Sequence[str], line: bytes, wire: FrameSocket, logger: Any) -> Child:
         """Start the process. Raises OSError if that fails."""
         ours, its = socket.socketpair()
         with its:
@@ -83,12 +83,12 @@ class Child:
                 raise
         return cls(process, logger)
 
-    async def _end(self) -> Ending:
+    async def _end(self) -> ExitStatus:
         reading = asyncio.ensure_future(self._read_log())
         status = await self._process.wait()
-        await asyncio.wait((reading,), timeout=LAST_WORDS_S)
+        await asyncio.wait((reading,), timeout=LOG_DRAIN_TIMEOUT_S)
         reading.cancel()
-        return Ending(status, self._reason)
+        return ExitStatus(status, self._reason)
 
     def terminate(self) -> None:
         """Ask the process to end without handing over leadership."""
@@ -124,7 +124,7 @@ class Child:
             self._logger.error(text)
             return
         message = str(fields.pop("msg", ""))
-        why = str(fields.get(_TURNED_AWAY.get(message, ""), ""))
+        why = str(fields.get(_REFUSAL_FIELDS.get(message, ""), ""))
         if " refused: " in why or "certificate" in why:  # false if nothing listens there
             self.refusal = why
         level = _LEVELS.get(str(fields.pop("level", "INFO")), "info")

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
-from raftkv_consensus_sidecar_grpc.session import CallFailed, Life
+from raftkv_consensus_sidecar_grpc.session import CallFailed, Session
 from raftkv_consensus_sidecar_grpc.translate import position_of, timeout_ms
 from raftkv_core.commands import check_entry
 from raftkv_core.errors import MachineFault, NotApplied, OutcomeUnknown, Unavailable
@@ -23,7 +23,7 @@ class Proposals:
     """Submits entries to the sidecar that `serving` returns; `serving` raises Unavailable if there is none. Each
     entry is sent at once, as the core has batched them already."""
 
-    def __init__(self, context: ConsensusContext, serving: Callable[[], Life]) -> None:
+    def __init__(self, context: ConsensusContext, serving: Callable[[], Session]) -> None:
         self._context = context
         self._serving = serving
         self.sent = 0
@@ -35,12 +35,12 @@ class Proposals:
             check_entry(entry)
         except MachineFault as error:
             raise NotApplied(str(error), retryable=False) from error
-        life = self._serving()  # raises before anything is sent
+        session = self._serving()  # raises before anything is sent
         until_ns = int((self._context.clock.monotonic() + timeout_s) * 1e9)
         request = pb.SubmitRequest(entries=[entry], timeout_ms=timeout_ms(timeout_s), until_ns=until_ns)
         self.sent += 1
         try:
-            (result,) = (await life.send(pb.FRAME_SUBMIT, request, pb.SubmitResponse, timeout_s)).results
+            (result,) = (await session.send(pb.FRAME_SUBMIT, request, pb.SubmitResponse, timeout_s)).results
         except CallFailed as error:
             raise (Unavailable if error.refused else OutcomeUnknown)(str(error)) from error
         if result.outcome == pb.OUTCOME_NOT_APPLIED:

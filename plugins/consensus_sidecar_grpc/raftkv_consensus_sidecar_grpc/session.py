@@ -1,9 +1,9 @@
 """One sidecar process and the calls to it, which end when the process does.
 
-life = await Life.begin(command, line, session=..., address=..., logger=...)
-hello = await life.hello()
-answer = await life.ask(life.stub.ListMembers, pb.ListMembersRequest(timeout_ms=1_000), 1.0)  # raises CallFailed
-answer = await life.send(pb.FRAME_READ_INDEX, pb.ReadIndexRequest(timeout_ms=1_000), pb.ReadIndexResponse, 1.0)
+session = await Session.begin(command, line, session_id=..., address=..., logger=...)
+hello = await session.hello()
+answer = await session.ask(session.stub.ListMembers, pb.ListMembersRequest(timeout_ms=1_000), 1.0)
+answer = await session.send(pb.FRAME_READ_INDEX, pb.ReadIndexRequest(timeout_ms=1_000), pb.ReadIndexResponse, 1.0)
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ import grpc
 from google.protobuf.message import Message
 
 from raftkv_consensus_sidecar_grpc.configuration import PROTOCOL
-from raftkv_consensus_sidecar_grpc.frames import MESSAGE_BYTES_MAX, CallFailed, Wire
+from raftkv_consensus_sidecar_grpc.frames import MESSAGE_BYTES_MAX, CallFailed, FrameSocket
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.generated.consensus_pb2_grpc import RaftNodeStub
-from raftkv_consensus_sidecar_grpc.process import Child, Ending
+from raftkv_consensus_sidecar_grpc.process import Child, ExitStatus
 from raftkv_consensus_sidecar_grpc.program import REMEDY
 from raftkv_core.errors import ConfigError
 
-__all__ = ["OPTIONS", "SESSION", "CallFailed", "Life", "NotStarted", "SidecarEnded"]
+__all__ = ["OPTIONS", "SESSION", "CallFailed", "NotStarted", "Session", "SidecarEnded"]
 
 OPTIONS: Final = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
@@ -40,12 +40,12 @@ OPTIONS: Final = (
 SESSION: Final = "raftkv-session"
 """Metadata of each gRPC call, in both directions: the session of the sidecar that it belongs to."""
 
-MORE_S: Final = 0.5
+DEADLINE_MARGIN_S: Final = 0.5
 """How much longer a call's deadline is than the timeout in its request, so that the sidecar's error arrives first."""
 LAST_ANSWER_S: Final = 0.5
 """Time to read an answer that was sent before the process ended."""
 
-NEVER_RUNS: Final = (
+PERMANENT_ERRNOS: Final = (
     errno.ENOENT,
     errno.ENOTDIR,
     errno.EACCES,
@@ -67,18 +67,18 @@ class NotStarted(CallFailed):
 class SidecarEnded(CallFailed):
     """Error for calls to a process that has ended."""
 
-    def __init__(self, ending: Ending) -> None:
+    def __init__(self, ending: ExitStatus) -> None:
         super().__init__(str(ending))
         self.ending = ending
 
 
-class Life:
+class Session:
     """One sidecar process, with its gRPC channel and its socket for frames."""
 
-    def __init__(self, child: Child, wire: Wire, session: str, address: str) -> None:
+    def __init__(self, child: Child, wire: FrameSocket, session_id: str, address: str) -> None:
         self.child = child
         self._wire = wire
-        self._metadata = ((SESSION, session),)
+        self._metadata = ((SESSION, session_id),)
         self._channel = grpc.aio.insecure_channel(address, options=OPTIONS)
         self.stub: Any = RaftNodeStub(self._channel)
 
@@ -89,20 +89,20 @@ class Life:
         line: bytes,
         *,
         answer: Callable[[int, bytes], Awaitable[Message]],
-        session: str,
+        session_id: str,
         address: str,
         logger: Any,
-    ) -> Life:
+    ) -> Session:
         """Start the process. `answer` handles its frames. Raises NotStarted, or ConfigError if the program can never
         run."""
-        wire = Wire(answer)
+        wire = FrameSocket(answer)
         try:
             child = await Child.start(command, line, wire, logger)
         except OSError as error:
-            if error.errno in NEVER_RUNS:
+            if error.errno in PERMANENT_ERRNOS:
                 raise ConfigError(f"the sidecar's program cannot be run: {error}. {REMEDY}") from error
             raise NotStarted(f"the sidecar could not be started: {error}") from error
-        return cls(child, wire, session, address)
+        return cls(child, wire, session_id, address)
 
     @property
     def is_over(self) -> bool:
@@ -123,7 +123,7 @@ class Life:
     async def send(self, kind: pb.Frame, request: Message, answer: type[M], timeout_s: float) -> M:
         """Like `ask`, but as a frame: for calls made with every batch."""
         try:
-            return answer.FromString(await self._wire.ask(kind, request, timeout_s + MORE_S))
+            return answer.FromString(await self._wire.ask(kind, request, timeout_s + DEADLINE_MARGIN_S))
         except CallFailed as error:
             if error.code is None:  # the process is ending, and its exit status gives the reason
                 await asyncio.wait((self.child.ended,), timeout=LAST_ANSWER_S)
@@ -141,7 +141,7 @@ class Life:
     ) -> A:
         """Make one gRPC call and return its answer. `timeout_s` is the timeout in the request; None if it has none.
         Raises CallFailed."""
-        deadline_s = None if timeout_s is None else timeout_s + MORE_S
+        deadline_s = None if timeout_s is None else timeout_s + DEADLINE_MARGIN_S
         call = asyncio.ensure_future(
             self._call(method, request, timeout=deadline_s, wait_for_ready=wait_for_ready or None)
         )

@@ -6,9 +6,9 @@ Modules:
     configuration.py      the sidecar's line of configuration
     program.py            where the sidecar's program is; sockets.py: where the two processes serve each other
     process.py            the sidecar's process and its log
-    life.py               one sidecar process and the calls to it
+    session.py            one sidecar process and the calls to it
     frames.py             the socket for calls made with every batch
-    keeper.py             restarts of the sidecar
+    supervisor.py         restarts of the sidecar
     boundary.py           the calls that the node serves; also snapshot_chunks.py, first_version.py
     proposals.py          entries on their way to the leader
     translate.py          conversion between messages and the core's types
@@ -29,14 +29,14 @@ from raftkv_consensus_sidecar_grpc.boundary import Boundary
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
 from raftkv_consensus_sidecar_grpc.proposals import Proposals
-from raftkv_consensus_sidecar_grpc.session import CallFailed, Life, SidecarEnded
-from raftkv_consensus_sidecar_grpc.supervisor import Keeper, refusal
+from raftkv_consensus_sidecar_grpc.session import CallFailed, Session, SidecarEnded
+from raftkv_consensus_sidecar_grpc.supervisor import Supervisor, refusal
 from raftkv_consensus_sidecar_grpc.translate import (
     entries_of,
     member_status,
     members_of,
     members_to,
-    numbers_of,
+    metrics_of,
     position_of,
     position_to,
     role_of,
@@ -61,10 +61,10 @@ from raftkv_core.limits import ENTRY_BYTES_MAX
 
 __all__ = ["SidecarConsensus"]
 
-WATCH_AGAIN_S: Final = 0.1
-STATUS_EVERY_S: Final = 1.0
+WATCH_RETRY_INTERVAL_S: Final = 0.1
+STATUS_INTERVAL_S: Final = 1.0
 """Longest interval between two statuses of a healthy sidecar."""
-MISSED_MOST: Final = 3
+MISSED_STATUSES_MAX: Final = 3
 """Missing statuses before the sidecar counts as silent: after such a pause it has lost leadership, or soon will."""
 
 
@@ -80,7 +80,7 @@ class SidecarConsensus(Consensus):
         self.context = context
         self.boundary = Boundary(context, self._applied, settings.token_file)
         self.proposals = Proposals(context, self._serving)
-        self.keeper = Keeper(context, settings, self.boundary, watch=self._watch, lost=self._lost)
+        self.supervisor = Supervisor(context, settings, self.boundary, watch=self._watch, lost=self._lost)
         self._known = pb.Status(role=pb.ROLE_STARTING)
         """The sidecar's newest status."""
         self._missed = 0
@@ -88,30 +88,32 @@ class SidecarConsensus(Consensus):
         self._members_at = 0
         """Index of the newest membership entry applied here."""
         self._heard = asyncio.Event()
-        self._told: tuple[Role, int, str | None] | None = None
+        self._reported: tuple[Role, int, str | None] | None = None
 
     # ---------------------------------------------------------------- before a start
 
     async def ask_before_bootstrap(self, members: Sequence[Member]) -> bool:
         request = pb.AskBeforeBootstrapRequest(members=members_to(members))
         while True:
-            life, hello = await self.keeper.begin()
+            session, hello = await self.supervisor.begin()
             if hello.begun:
                 return False  # an earlier bootstrap was interrupted
             try:
-                answer: pb.AskBeforeBootstrapResponse = await life.ask(life.stub.AskBeforeBootstrap, request, None)
+                answer: pb.AskBeforeBootstrapResponse = await session.ask(
+                    session.stub.AskBeforeBootstrap, request, None
+                )
             except SidecarEnded as error:  # the other members may take hours to answer
-                await self.keeper.begin_again(error)
+                await self.supervisor.begin_again(error)
             except CallFailed as error:
                 raise refusal(error) from error
             else:
                 return bool(answer.bootstrap)
 
     async def bootstrap(self, members: Sequence[Member], base: Position) -> None:
-        life, _hello = await self.keeper.begin()
+        session, _hello = await self.supervisor.begin()
         request = pb.BootstrapRequest(members=members_to(members), base=position_to(base))
         try:
-            await life.ask(life.stub.Bootstrap, request, None)
+            await session.ask(session.stub.Bootstrap, request, None)
         except CallFailed as error:
             raise refusal(error) from error
 
@@ -120,18 +122,18 @@ class SidecarConsensus(Consensus):
         if engine_state:
             membership.ParseFromString(engine_state)
         else:  # no membership change since the cluster began, or since it changed to this engine
-            _life, hello = await self.keeper.begin()
+            _session, hello = await self.supervisor.begin()
             membership = hello.membership
         return [
             Member(each.node_id, each.address, each.directory_id) for each in membership.members if not each.learner
         ]
 
     async def surviving_log(self) -> SurvivingLog | None:
-        life, hello = await self.keeper.begin()
+        session, hello = await self.supervisor.begin()
 
         async def read(from_index: int) -> AsyncIterator[Sequence[Entry]]:
             try:
-                async for part in life.stream(life.stub.ReadLog, pb.ReadLogRequest(from_index=from_index)):
+                async for part in session.stream(session.stub.ReadLog, pb.ReadLogRequest(from_index=from_index)):
                     yield entries_of(part.entries)
             except CallFailed as error:
                 raise refusal(error) from error
@@ -141,74 +143,78 @@ class SidecarConsensus(Consensus):
             first_index=hello.first.index or hello.last.index + 1,
             last=position_of(hello.last),
             read=read,
-            may_lag=True,  # the sidecar knows whether a stream was under way, and checks the log's end itself
+            may_lag=True,  # the sidecar knows whether a snapshot was under way, and checks the log's end
         )
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     async def start(self, machine: Machine) -> None:
-        life, hello = await self.keeper.begin()
+        session, hello = await self.supervisor.begin()
         self.boundary.machine = machine
         self._known.membership.CopyFrom(hello.membership)
         try:
-            await self.keeper.start(life)
+            await self.supervisor.start(session)
         except CallFailed as error:
             raise refusal(error) from error
-        await self.keeper.keep_running(self._heard)
+        await self.supervisor.keep_running(self._heard)
 
     async def stop(self, *, transfer: bool, deadline_s: float) -> None:
-        await self.keeper.stop(transfer=transfer, deadline_s=deadline_s)
+        await self.supervisor.stop(transfer=transfer, deadline_s=deadline_s)
         await self.boundary.close()
         self._known.role = pb.ROLE_STOPPED
         self._heard.set()
-        self._tell()
+        self._report_role()
         self.boundary.machine = None
 
-    def _serving(self) -> Life:
+    def _serving(self) -> Session:
         """Return the sidecar if it can take requests now: a silent one would take them late. Raises Unavailable."""
-        life = self.keeper.serving
-        if life is None or self.boundary.machine is None or self._is_silent():
-            reason = "the node is stopping" if self.keeper.stopping else self._reason()
+        session = self.supervisor.serving
+        if session is None or self.boundary.machine is None or self._is_silent():
+            reason = "the node is stopping" if self.supervisor.stopping else self._reason()
             raise Unavailable(f"{reason}; retry")
-        return life
+        return session
 
-    async def _watch(self, life: Life) -> None:
+    async def _watch(self, session: Session) -> None:
         """Follow a sidecar's statuses until it ends."""
-        self.context.spawn(self._notice_silence(life), "silence")
-        while not life.is_over:
+        self.context.spawn(self._notice_silence(session), "silence")
+        while not session.is_over:
             try:
-                async for status in life.stream(life.stub.Watch, pb.WatchRequest()):
-                    self._hear(life, status)
+                async for status in session.stream(session.stub.Watch, pb.WatchRequest()):
+                    self._on_status(session, status)
             except CallFailed as error:
-                if not life.is_over:
+                if not session.is_over:
                     self.context.logger.warning("the sidecar does not say how it is", reason=str(error))
-            await self.context.clock.sleep(WATCH_AGAIN_S)
+            await self.context.clock.sleep(WATCH_RETRY_INTERVAL_S)
 
-    async def _notice_silence(self, life: Life) -> None:
+    async def _notice_silence(self, session: Session) -> None:
         """Detect a silent sidecar. Counts missing statuses instead of time: if this process was suspended, statuses
         are waiting to be read."""
         self._missed = 0
-        while not (await asyncio.wait((life.child.ended,), timeout=STATUS_EVERY_S))[0]:
+        while not (await asyncio.wait((session.child.ended,), timeout=STATUS_INTERVAL_S))[0]:
             self._missed += 1
-            if self._missed == MISSED_MOST and self.keeper.serving is life and not self.keeper.stopping:
-                self.context.logger.warning("the sidecar is silent", pid=life.child.pid)
+            if (
+                self._missed == MISSED_STATUSES_MAX
+                and self.supervisor.serving is session
+                and not self.supervisor.stopping
+            ):
+                self.context.logger.warning("the sidecar is silent", pid=session.child.pid)
                 self._lost()
 
     def _is_silent(self) -> bool:
-        return self._missed >= MISSED_MOST
+        return self._missed >= MISSED_STATUSES_MAX
 
-    def _hear(self, life: Life, status: pb.Status) -> None:
-        if self.keeper.serving is life and not self.keeper.stopping:
+    def _on_status(self, session: Session, status: pb.Status) -> None:
+        if self.supervisor.serving is session and not self.supervisor.stopping:
             if self._is_silent():
-                self.context.logger.info("the sidecar is heard again", pid=life.child.pid)
+                self.context.logger.info("the sidecar is heard again", pid=session.child.pid)
             self._missed = 0
             status.term = max(status.term, self._known.term)
             if status.commit_index < self._members_at:  # sent before the newest membership change was applied here
                 status.membership.CopyFrom(self._known.membership)
             self._known = status
             if status.leader:
-                life.child.refusal = ""
-            self._tell()
+                session.child.refusal = ""
+            self._report_role()
             self._heard.set()
 
     def _lost(self) -> None:
@@ -217,15 +223,15 @@ class SidecarConsensus(Consensus):
         self._known.leader = ""
         for status in self._known.members:
             status.role = pb.ROLE_UNSPECIFIED
-        self._tell()
+        self._report_role()
 
-    def _tell(self) -> None:
+    def _report_role(self) -> None:
         """Report changes of role, term and leader to the machine."""
         known = self._known
-        told = (role_of(known.role) or "starting", known.term, self._leader())
-        if told != self._told and self.boundary.machine is not None:
-            self._told = told
-            self.boundary.machine.on_role(*told)
+        reported = (role_of(known.role) or "starting", known.term, self._leader())
+        if reported != self._reported and self.boundary.machine is not None:
+            self._reported = reported
+            self.boundary.machine.on_role(*reported)
 
     def _leader(self) -> str | None:
         return (self._known.leader or None) if self._known.role != pb.ROLE_STOPPED else None
@@ -245,10 +251,10 @@ class SidecarConsensus(Consensus):
     async def read_index(self, level: Level, timeout_s: float) -> int:
         if level != "linearizable":
             raise Unavailable(f"consensus 'sidecar' has no {level} reads; use linearizable ones")
-        life = self._serving()
+        session = self._serving()
         request = pb.ReadIndexRequest(timeout_ms=timeout_ms(timeout_s))
         try:
-            answer = await life.send(pb.FRAME_READ_INDEX, request, pb.ReadIndexResponse, timeout_s)
+            answer = await session.send(pb.FRAME_READ_INDEX, request, pb.ReadIndexResponse, timeout_s)
         except CallFailed as error:
             raise Unavailable(f"{error}; retry") from error
         if not answer.index:
@@ -263,51 +269,51 @@ class SidecarConsensus(Consensus):
         applied = 0 if self.boundary.machine is None else self.boundary.machine.applied.index
         commit = max(known.commit_index, applied)
         last = max(known.last_index, commit)
-        figures = {**numbers_of(known.figures), **self._figures(last)}
+        metrics = {**metrics_of(known.figures), **self._metrics(last)}
         role = role_of(known.role) or "starting"
-        return ConsensusStatus(role, known.term, self._leader(), commit, last, figures, self._reason())
+        return ConsensusStatus(role, known.term, self._leader(), commit, last, metrics, self._reason())
 
     def _reason(self) -> str:
         """Explain why the leader is unknown; empty if it is known or the sidecar gives no reason."""
-        if self.keeper.serving is None:
-            return self.keeper.reason
+        if self.supervisor.serving is None:
+            return self.supervisor.reason
         if self._is_silent():
-            return f"the sidecar, process {self.keeper.serving.child.pid}, is silent"
+            return f"the sidecar, process {self.supervisor.serving.child.pid}, is silent"
         if self._known.leader:
             return ""
         if self._known.figures.get("certificate_left_seconds", 1) <= 0:
             return "this member's certificate or its authority has expired; replace the files, no restart is needed"
-        return self.keeper.serving.child.refusal
+        return self.supervisor.serving.child.refusal
 
-    def _figures(self, last_index: int) -> dict[str, int | float]:
+    def _metrics(self, last_index: int) -> dict[str, int | float]:
         """Numbers counted by the node. Those in `Status.figures` restart with each sidecar."""
         return {
             "last_index": last_index,
-            "sidecar_restarts": self.keeper.restarts,
+            "sidecar_restarts": self.supervisor.restarts,
             "submitted_entries": self.proposals.sent,
             "applied_runs": self.boundary.runs,
             "streams_installed": self.boundary.restores,
         }
 
     def members(self) -> Sequence[Member]:
-        return self._placed(members_of(self._known.membership))
+        return self._with_configured_addresses(members_of(self._known.membership))
 
     def member_statuses(self) -> Sequence[MemberStatus]:
-        return self._placed([member_status(status) for status in self._known.members])
+        return self._with_configured_addresses([member_status(status) for status in self._known.members])
 
-    def _placed(self, members: Sequence[M]) -> Sequence[M]:
+    def _with_configured_addresses(self, members: Sequence[M]) -> Sequence[M]:
         """Replace addresses by those in the configuration: the log has a member's address from when it was added."""
         configured = {member.node_id: member.address for member in self.context.members}
         return [replace(each, address=configured.get(each.node_id, each.address)) for each in members]
 
     async def ask_member_statuses(self, timeout_s: float) -> Sequence[MemberStatus]:
         try:
-            life = self._serving()
+            session = self._serving()
             request = pb.ListMembersRequest(timeout_ms=timeout_ms(timeout_s))
-            answer: pb.ListMembersResponse = await life.ask(life.stub.ListMembers, request, timeout_s)
+            answer: pb.ListMembersResponse = await session.ask(session.stub.ListMembers, request, timeout_s)
         except (CallFailed, Unavailable):
             return self.member_statuses()
-        return self._placed([member_status(status) for status in answer.members])
+        return self._with_configured_addresses([member_status(status) for status in answer.members])
 
     # ---------------------------------------------------------------- members
 
@@ -323,10 +329,10 @@ class SidecarConsensus(Consensus):
 
     async def _change(self, request: pb.ChangeRequest, timeout_s: float) -> None:
         """Send a change to the sidecar, which forwards it to the leader."""
-        life = self._serving()
+        session = self._serving()
         request.timeout_ms = timeout_ms(timeout_s)
         try:
-            answer: pb.ChangeResponse = await life.ask(life.stub.Change, request, timeout_s)
+            answer: pb.ChangeResponse = await session.ask(session.stub.Change, request, timeout_s)
         except CallFailed as error:
             if error.refused:
                 raise Unavailable(str(error)) from error
@@ -340,16 +346,16 @@ class SidecarConsensus(Consensus):
         raise Unavailable(answer.reason)
 
     def refuse_to_lead(self, reason: str) -> None:
-        self.keeper.refuse_to_lead(reason)
+        self.supervisor.refuse_to_lead(reason)
 
     def trim(self, index: int) -> None:
-        life = self.keeper.serving
-        if life is not None:
-            self.context.spawn(self._trim(life, index), "trim")
+        session = self.supervisor.serving
+        if session is not None:
+            self.context.spawn(self._trim(session, index), "trim")
 
-    async def _trim(self, life: Life, index: int) -> None:
+    async def _trim(self, session: Session, index: int) -> None:
         try:
-            await life.ask(life.stub.Trim, pb.TrimRequest(index=index), None)
+            await session.ask(session.stub.Trim, pb.TrimRequest(index=index), None)
         except CallFailed as error:
-            if not life.is_over:
+            if not session.is_over:
                 self.context.logger.warning("the sidecar's log was not trimmed", index=index, reason=str(error))

@@ -1,4 +1,4 @@
-"""Stream the store to another node's sidecar, and install a stream from one."""
+"""Send a snapshot to another node's sidecar, and install one from there."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftkv_core.interfaces.consensus import Machine, Position
 __all__ = ["install", "parts"]
 
 CHUNK_BYTES_MAX: Final = 1 << 20
-AHEAD_CHUNKS: Final = 4
+QUEUED_CHUNKS_MAX: Final = 4
 """Chunks received but not installed yet."""
 
 
@@ -41,14 +41,14 @@ async def install(
     requests: AsyncIterator[pb.RestoreRequest],
     begun: Callable[[asyncio.Future[Position]], object] = lambda _installing: None,
 ) -> Position:
-    """Install an incoming stream once it is complete. If it breaks off earlier, the store stays as it was.
+    """Install an incoming snapshot once it is complete. If it breaks off earlier, the store stays as it was.
 
-    `begun` is called with the task that installs the stream. That task may outlive this call, and nothing else may be
-    installed before it is done.
+    `begun` is called with the task that installs the snapshot. That task may outlive this call, and nothing else may
+    be installed before it is done.
 
     Raises StreamInvalid, IdentityMismatch or StorageError.
     """
-    chunks: asyncio.Queue[bytes | BaseException | None] = asyncio.Queue(AHEAD_CHUNKS)
+    chunks: asyncio.Queue[bytes | BaseException | None] = asyncio.Queue(QUEUED_CHUNKS_MAX)
 
     async def fed() -> AsyncIterator[bytes]:
         while (chunk := await chunks.get()) is not None:
@@ -56,7 +56,7 @@ async def install(
                 raise chunk
             yield chunk
 
-    # A separate task: once the stream is complete, a lost client must not interrupt the switch to the new store.
+    # A separate task: once the snapshot is complete, a lost client must not interrupt the switch to the new store.
     installing = asyncio.ensure_future(machine.restore(fed()))
     installing.add_done_callback(lambda done: done.cancelled() or done.exception())  # perhaps nobody else reads it
     begun(installing)
@@ -81,7 +81,7 @@ async def install(
 
 
 async def _header(requests: AsyncIterator[pb.RestoreRequest]) -> int:
-    """Read the header and return the stream's length."""
+    """Read the header and return the snapshot's length."""
     async for request in requests:
         if request.WhichOneof("part") == "header":
             return int(request.header.length_bytes)

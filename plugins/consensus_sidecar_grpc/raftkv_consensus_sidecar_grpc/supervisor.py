@@ -15,9 +15,9 @@ from raftkv_consensus_sidecar_grpc.boundary import Boundary
 from raftkv_consensus_sidecar_grpc.configuration import Configuration
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
-from raftkv_consensus_sidecar_grpc.process import BAD_ADDRESS, BAD_CONFIGURATION, BAD_DISK, Ending
+from raftkv_consensus_sidecar_grpc.process import BAD_ADDRESS, BAD_CONFIGURATION, BAD_DISK, ExitStatus
 from raftkv_consensus_sidecar_grpc.program import REMEDY, find_program
-from raftkv_consensus_sidecar_grpc.session import CallFailed, Life, NotStarted, SidecarEnded
+from raftkv_consensus_sidecar_grpc.session import CallFailed, NotStarted, Session, SidecarEnded
 from raftkv_consensus_sidecar_grpc.sockets import Sockets
 from raftkv_consensus_sidecar_grpc.translate import node_state, timeout_ms
 from raftkv_core.errors import (
@@ -31,24 +31,24 @@ from raftkv_core.errors import (
 from raftkv_core.generations import free_bytes
 from raftkv_core.interfaces.consensus import ConsensusContext
 
-__all__ = ["Keeper", "refusal"]
+__all__ = ["Supervisor", "refusal"]
 
-PAUSE_LEAST_S: Final = 0.1
-PAUSE_MOST_S: Final = 5.0
-LASTING_S: Final = 30.0
+BACKOFF_MIN_S: Final = 0.1
+BACKOFF_MAX_S: Final = 5.0
+HEALTHY_AFTER_S: Final = 30.0
 """A sidecar that ran this long was healthy: its successor starts after the shortest pause."""
-FIRST_TRIES: Final = 4
+FIRST_START_ATTEMPTS: Final = 4
 """Attempts before the first start: the sidecar of the last run may still be exiting."""
 
-REFUSE_S: Final = 5.0
+REFUSE_TIMEOUT_S: Final = 5.0
 """Timeout for telling a sidecar that it must not lead. Normally that takes no time."""
 
-HAND_OVER_PART: Final = 0.5
-END_PART: Final = 0.75
+HAND_OVER_SHARE: Final = 0.5
+EXIT_SHARE: Final = 0.75
 """Shares of the time for a stop: to hand over leadership, and to exit. After that the sidecar is killed."""
 
 
-class Keeper:
+class Supervisor:
     """Starts, watches, restarts and stops the node's sidecar; see the module."""
 
     def __init__(
@@ -57,7 +57,7 @@ class Keeper:
         settings: SidecarSettings,
         boundary: Boundary,
         *,
-        watch: Callable[[Life], Coroutine[Any, Any, None]],
+        watch: Callable[[Session], Coroutine[Any, Any, None]],
         lost: Callable[[], None],
     ) -> None:
         """`watch` runs for each started sidecar; `lost` is called when one has ended."""
@@ -70,12 +70,12 @@ class Keeper:
         self._program = find_program(settings.program_file)
         self.stopping = False
         self._sockets: Sockets | None = None
-        self._begun: tuple[Life, pb.HelloResponse] | None = None
-        self._life: Life | None = None
+        self._begun: tuple[Session, pb.HelloResponse] | None = None
+        self._session: Session | None = None
         self._began_at = 0.0
-        self._pause_s = PAUSE_LEAST_S
-        self._keeping: asyncio.Task[None] | None = None
-        self.serving: Life | None = None
+        self._pause_s = BACKOFF_MIN_S
+        self._supervising: asyncio.Task[None] | None = None
+        self.serving: Session | None = None
         """The sidecar that takes requests: it runs and has the node's state."""
         self.reason = "the node has not started"
         """Why `serving` is None."""
@@ -85,24 +85,24 @@ class Keeper:
 
     # ---------------------------------------------------------------- the first sidecar
 
-    async def begin(self) -> tuple[Life, pb.HelloResponse]:
+    async def begin(self) -> tuple[Session, pb.HelloResponse]:
         """Return a running sidecar that has not been started yet. Raises ConfigError, IdentityMismatch or
         Unavailable."""
         tries = 0
         while self._begun is None:
             tries += 1
             try:
-                self._begun = await self._new_life()
+                self._begun = await self._new_session()
             except SidecarEnded as error:
                 # With BAD_ADDRESS it has waited already, and the user who starts the node should see the error.
-                if error.ending.is_final or error.ending.status == BAD_ADDRESS or tries == FIRST_TRIES:
+                if error.ending.is_final or error.ending.status == BAD_ADDRESS or tries == FIRST_START_ATTEMPTS:
                     raise refusal(error) from error
                 self._check_room(error.ending)
-                await self._rest()
+                await self._back_off()
             except NotStarted as error:
-                if tries == FIRST_TRIES:
+                if tries == FIRST_START_ATTEMPTS:
                     raise Unavailable(str(error)) from error
-                await self._rest()
+                await self._back_off()
         return self._begun
 
     async def begin_again(self, ended: SidecarEnded) -> None:
@@ -112,48 +112,48 @@ class Keeper:
             raise refusal(ended) from ended
         self._context.logger.error("the sidecar ended", status=ended.ending.status, reason=ended.ending.reason)
         self._begun = None
-        await self._rest()
+        await self._back_off()
 
-    def _check_room(self, ending: Ending) -> None:
+    def _check_room(self, ending: ExitStatus) -> None:
         """Raise DirectoryFull if the disk is full. The core then serves its data, and restarts once there is room."""
         directory = self._context.directory
         if ending.status == BAD_DISK and free_bytes(directory) < self._settings.log_segment_bytes:
             raise DirectoryFull(f"there is no room left for the sidecar's log in {directory}: {ending.reason}")
 
-    async def start(self, life: Life) -> None:
+    async def start(self, session: Session) -> None:
         """Let a sidecar take part in the cluster, beginning at the machine's position. Raises CallFailed."""
         machine = self._boundary.machine
         assert machine is not None
         await self._boundary.settled()
-        told = self._refusal
-        if told is not None:  # before it could stand for election
-            await self._refuse_to_lead(life, told)
-        await life.ask(life.stub.Start, pb.StartRequest(state=node_state(machine)), None)
-        self.serving = life
-        if self._refusal is not None and told is None:  # the refusal came during the start
-            await self._refuse_to_lead(life, self._refusal)
-        self._context.spawn(self._watch(life), "watch")
+        reported = self._refusal
+        if reported is not None:  # before it could stand for election
+            await self._refuse_to_lead(session, reported)
+        await session.ask(session.stub.Start, pb.StartRequest(state=node_state(machine)), None)
+        self.serving = session
+        if self._refusal is not None and reported is None:  # the refusal came during the start
+            await self._refuse_to_lead(session, self._refusal)
+        self._context.spawn(self._watch(session), "watch")
 
     def refuse_to_lead(self, reason: str) -> None:
         """Keep this sidecar and its successors from leading. A sidecar that cannot be reached is killed; the next one
         learns it before its start."""
         self._refusal = reason
-        life = self.serving
-        if life is not None:
-            self._context.spawn(self._tell_refusal(life, reason), "refuse to lead")
+        session = self.serving
+        if session is not None:
+            self._context.spawn(self._send_refusal(session, reason), "refuse to lead")
 
-    async def _tell_refusal(self, life: Life, reason: str) -> None:
+    async def _send_refusal(self, session: Session, reason: str) -> None:
         try:
-            await self._refuse_to_lead(life, reason)
+            await self._refuse_to_lead(session, reason)
         except CallFailed as error:
-            if not life.is_over:
-                self._life_failed(life, error)
+            if not session.is_over:
+                self._session_failed(session, error)
 
-    async def _refuse_to_lead(self, life: Life, reason: str) -> None:
+    async def _refuse_to_lead(self, session: Session, reason: str) -> None:
         request = pb.RefuseToLeadRequest(reason=reason)
-        await life.ask(life.stub.RefuseToLead, request, REFUSE_S)
+        await session.ask(session.stub.RefuseToLead, request, REFUSE_TIMEOUT_S)
 
-    async def _new_life(self) -> tuple[Life, pb.HelloResponse]:
+    async def _new_session(self) -> tuple[Session, pb.HelloResponse]:
         context, machine = self._context, self._boundary.machine
         if self._sockets is None:
             self._sockets = Sockets(context.directory, self._settings)
@@ -167,52 +167,52 @@ class Keeper:
                 )
         await self._close()
         self._sockets.clear()
-        session = context.random.randbytes(16).hex()
+        session_id = context.random.randbytes(16).hex()
         self._began_at = context.clock.monotonic()
         line = self._configuration.line(
-            session=session,
+            session=session_id,
             cluster_id=b"" if machine is None else machine.cluster_id,
             sidecar_address=self._sockets.sidecar,
             node_address=self._sockets.node,
         )
-        self._boundary.session = session
-        life = self._life = await Life.begin(
+        self._boundary.session_id = session_id
+        session = self._session = await Session.begin(
             [str(self._program), "run"],
             line,
             answer=self._boundary.answer,
-            session=session,
+            session_id=session_id,
             address=self._sockets.sidecar,
             logger=context.logger,
         )
-        hello = await life.hello()
+        hello = await session.hello()
         context.logger.info(
-            "the sidecar runs", pid=life.child.pid, version=hello.version, built_with=hello.built_with
+            "the sidecar runs", pid=session.child.pid, version=hello.version, built_with=hello.built_with
         )
-        return life, hello
+        return session, hello
 
     # ---------------------------------------------------------------- restarts
 
     async def keep_running(self, heard: asyncio.Event) -> None:
         """Start to replace sidecars that end. Returns after the first status, or when the machine was stopped because
         no sidecar can run."""
-        self._keeping = self._context.spawn(self._keep(), "sidecar")
+        self._supervising = self._context.spawn(self._supervise(), "sidecar")
         hearing = asyncio.ensure_future(heard.wait())
-        await asyncio.wait((hearing, self._keeping), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((hearing, self._supervising), return_when=asyncio.FIRST_COMPLETED)
         hearing.cancel()
 
-    async def _keep(self) -> None:
+    async def _supervise(self) -> None:
         """Replace each sidecar that ends, until the node stops or a replacement would fail too."""
         while True:
-            assert self._life is not None
-            ending = await asyncio.shield(self._life.child.ended)
+            assert self._session is not None
+            ending = await asyncio.shield(self._session.child.ended)
             if self.stopping:
                 return
             self._lost(ending)
-            if ending.is_final or not await self._again():
+            if ending.is_final or not await self._restart():
                 return
             self.restarts += 1
 
-    def _lost(self, ending: Ending) -> None:
+    def _lost(self, ending: ExitStatus) -> None:
         self.serving = None
         self.reason = f"{ending}; another one is started"
         self._on_lost()
@@ -221,43 +221,43 @@ class Keeper:
         else:
             self._context.logger.error("the sidecar ended", status=ending.status, reason=ending.reason)
 
-    async def _again(self) -> bool:
+    async def _restart(self) -> bool:
         """Start another sidecar; False if the node stops or no sidecar can run."""
         while True:
-            await self._rest()
+            await self._back_off()
             if self.stopping:
                 return False
             try:
-                life, _hello = await self._new_life()
-                await self.start(life)
+                session, _hello = await self._new_session()
+                await self.start(session)
             except NotStarted as error:
                 self._context.logger.error("there is no sidecar", reason=str(error))
                 continue
             except SidecarEnded:
-                pass  # `_keep` handles it
+                pass  # `_supervise` handles it
             except (CallFailed, ConfigError) as error:
                 if isinstance(error, ConfigError) or error.refused:
                     self._fatal(str(error))
                     return False
-                assert self._life is not None
-                self._life_failed(self._life, error)
+                assert self._session is not None
+                self._session_failed(self._session, error)
             return True
 
     def _fatal(self, reason: str) -> None:
         assert self._boundary.machine is not None
         self._boundary.machine.fatal(reason)
 
-    def _life_failed(self, life: Life, error: RaftkvError) -> None:
+    def _session_failed(self, session: Session, error: RaftkvError) -> None:
         self._context.logger.error("the sidecar does not answer, so it is ended", reason=str(error))
-        life.child.kill()
+        session.child.kill()
 
-    async def _rest(self) -> None:
+    async def _back_off(self) -> None:
         """Pause before the next start. The pause doubles each time, unless the last sidecar ran for long."""
         clock = self._context.clock
-        if clock.monotonic() - self._began_at >= LASTING_S:
-            self._pause_s = PAUSE_LEAST_S
+        if clock.monotonic() - self._began_at >= HEALTHY_AFTER_S:
+            self._pause_s = BACKOFF_MIN_S
         await clock.sleep(self._pause_s)
-        self._pause_s = min(PAUSE_MOST_S, 2 * self._pause_s)
+        self._pause_s = min(BACKOFF_MAX_S, 2 * self._pause_s)
 
     # ---------------------------------------------------------------- stopping
 
@@ -265,42 +265,42 @@ class Keeper:
         """Stop the sidecar within the deadline. It delivers entries until then."""
         self.stopping = True
         self.reason = "the node has stopped"
-        if self._keeping is not None:
-            self._keeping.cancel()  # otherwise it could start another sidecar
-            await asyncio.wait((self._keeping,))
-        life = self._life
-        if life is not None and not life.is_over:
-            await self._end(life, transfer, deadline_s)
+        if self._supervising is not None:
+            self._supervising.cancel()  # otherwise it could start another sidecar
+            await asyncio.wait((self._supervising,))
+        session = self._session
+        if session is not None and not session.is_over:
+            await self._end(session, transfer, deadline_s)
         self.serving = None
         await self._close()
         if self._sockets is not None:
             self._sockets.remove()
 
-    async def _end(self, life: Life, transfer: bool, deadline_s: float) -> None:
+    async def _end(self, session: Session, transfer: bool, deadline_s: float) -> None:
         clock = self._context.clock
-        deadline = clock.monotonic() + END_PART * deadline_s
-        hand_over_s = HAND_OVER_PART * deadline_s
+        deadline = clock.monotonic() + EXIT_SHARE * deadline_s
+        hand_over_s = HAND_OVER_SHARE * deadline_s
         try:
             request = pb.StopRequest(transfer=transfer, timeout_ms=timeout_ms(hand_over_s))
-            await life.ask(life.stub.Stop, request, hand_over_s)
+            await session.ask(session.stub.Stop, request, hand_over_s)
         except CallFailed:
-            life.child.terminate()
-        await asyncio.wait((life.child.ended,), timeout=max(0.0, deadline - clock.monotonic()))
-        if not life.is_over:
+            session.child.terminate()
+        await asyncio.wait((session.child.ended,), timeout=max(0.0, deadline - clock.monotonic()))
+        if not session.is_over:
             self._context.logger.warning("the sidecar did not end in time, so it is killed")
-            life.child.kill()
-        ending = await life.child.ended
+            session.child.kill()
+        ending = await session.child.ended
         if ending.status > 0:
             self._context.logger.error("the sidecar did not stop well", status=ending.status, reason=ending.reason)
 
     async def _close(self) -> None:
         """Clean up after the last sidecar."""
-        life, self._life = self._life, None
-        if life is not None:
-            if not life.is_over:
-                life.child.kill()
-            await life.child.ended
-            await life.close()
+        session, self._session = self._session, None
+        if session is not None:
+            if not session.is_over:
+                session.child.kill()
+            await session.child.ended
+            await session.close()
 
 
 def refusal(error: CallFailed) -> RaftkvError:

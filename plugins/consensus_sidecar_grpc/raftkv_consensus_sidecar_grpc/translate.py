@@ -13,8 +13,8 @@ __all__ = [
     "member_status",
     "members_of",
     "members_to",
+    "metrics_of",
     "node_state",
-    "numbers_of",
     "position_of",
     "position_to",
     "role_of",
@@ -83,9 +83,9 @@ def node_state(machine: Machine) -> pb.NodeState:
     )
 
 
-def numbers_of(figures: Mapping[str, float]) -> dict[str, int | float]:
+def metrics_of(metrics: Mapping[str, float]) -> dict[str, int | float]:
     """Turn whole numbers back into integers, as the protocol has only floats."""
-    return {name: int(value) if value.is_integer() else value for name, value in figures.items()}
+    return {name: int(value) if value.is_integer() else value for name, value in metrics.items()}
 
 
 def timeout_ms(timeout_s: float) -> int:

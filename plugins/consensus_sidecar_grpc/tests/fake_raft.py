@@ -17,7 +17,7 @@ from typing import Any
 import grpc
 from fake_sidecar import say
 from google.protobuf.message import Message
-from raftkv_consensus_sidecar_grpc.frames import CallFailed, Wire
+from raftkv_consensus_sidecar_grpc.frames import CallFailed, FrameSocket
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2_grpc as services
 
@@ -389,7 +389,7 @@ class FakeSidecar(services.RaftNodeServicer):
         self.applied = state.applied.index
 
 
-class WireToNode(Wire):
+class WireToNode(FrameSocket):
     """The socket to the node; when it closes, the fake sidecar exits."""
 
     def connection_lost(self, _error: Exception | None) -> None:

@@ -10,28 +10,28 @@ from contextlib import asynccontextmanager
 import grpc
 import pytest
 from google.protobuf.message import Message
-from raftkv_consensus_sidecar_grpc.frames import MESSAGE_BYTES_MAX, CallFailed, Wire
+from raftkv_consensus_sidecar_grpc.frames import MESSAGE_BYTES_MAX, CallFailed, FrameSocket
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 
 Answer = Callable[[int, bytes], Awaitable[Message]]
 
 
 @asynccontextmanager
-async def wire_to(other: asyncio.Protocol, answer: Answer | None = None) -> AsyncIterator[Wire]:
+async def wire_to(other: asyncio.Protocol, answer: Answer | None = None) -> AsyncIterator[FrameSocket]:
     """Return one end of a socket; the caller plays the other."""
 
     async def nobody_asks(_kind: int, _message: bytes) -> Message:
         raise AssertionError
 
     loop = asyncio.get_running_loop()
-    wire = Wire(answer or nobody_asks)
+    wire = FrameSocket(answer or nobody_asks)
     for protocol, end in zip((wire, other), socket.socketpair(), strict=True):
         await loop.create_unix_connection(lambda protocol=protocol: protocol, sock=end)  # type: ignore[misc]
     yield wire
     wire.close()
 
 
-async def ask(wire: Wire, number: int, timeout_s: float = 60.0) -> pb.ReadIndexResponse:
+async def ask(wire: FrameSocket, number: int, timeout_s: float = 60.0) -> pb.ReadIndexResponse:
     request = pb.ReadIndexRequest(timeout_ms=number)
     return pb.ReadIndexResponse.FromString(await wire.ask(pb.FRAME_READ_INDEX, request, timeout_s))
 
@@ -50,7 +50,7 @@ def test_each_gets_its_answer() -> None:
         return pb.ReadIndexResponse(index=number, reason="x" * (number * 50_000))
 
     async def scenario() -> None:
-        async with wire_to(Wire(answer)) as wire:
+        async with wire_to(FrameSocket(answer)) as wire:
             answers = await asyncio.gather(*(ask(wire, number) for number in range(20)))
             assert [(each.index, len(each.reason)) for each in answers] == [(n, n * 50_000) for n in range(20)]
 
@@ -64,7 +64,7 @@ def test_a_refusal_says_why() -> None:
         raise CallFailed("a gap", grpc.StatusCode.FAILED_PRECONDITION)
 
     async def scenario() -> None:
-        async with wire_to(Wire(answer)) as wire:
+        async with wire_to(FrameSocket(answer)) as wire:
             with pytest.raises(CallFailed, match="a gap") as failed:
                 await ask(wire, 1)
             assert failed.value.refused
@@ -83,7 +83,7 @@ def test_an_answer_that_comes_late_is_nobodys() -> None:
         return pb.ReadIndexResponse(index=number)
 
     async def scenario() -> None:
-        async with wire_to(Wire(answer)) as wire:
+        async with wire_to(FrameSocket(answer)) as wire:
             with pytest.raises(CallFailed, match="does not answer") as failed:
                 await ask(wire, 1, 0.01)
             assert not failed.value.refused

@@ -14,10 +14,9 @@ from typing import Any
 
 import psutil
 import pytest
-from raftkv_consensus_sidecar_grpc import sidecar_consensus
-from raftkv_consensus_sidecar_grpc import supervisor as keeper
+from raftkv_consensus_sidecar_grpc import sidecar_consensus, supervisor
 from raftkv_consensus_sidecar_grpc.process import Child
-from raftkv_consensus_sidecar_grpc.supervisor import PAUSE_LEAST_S
+from raftkv_consensus_sidecar_grpc.supervisor import BACKOFF_MIN_S
 
 from plugins.consensus_sidecar_grpc.tests.one_node import SOON_S, OneNode
 from raftkv_core.config import Config, NodeSettings, Selected
@@ -76,7 +75,7 @@ def test_one_that_was_killed_is_replaced(place: OneNode) -> None:
 
 def test_one_that_stands_still_is_noticed(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node lets it run; it leads again once it reports that."""
-    monkeypatch.setattr(sidecar_consensus, "STATUS_EVERY_S", 0.5)
+    monkeypatch.setattr(sidecar_consensus, "STATUS_INTERVAL_S", 0.5)
 
     async def scenario() -> None:
         async with place.running():
@@ -153,7 +152,7 @@ def test_none_of_them_leads_once_that_was_refused(place: OneNode) -> None:
 
 def test_one_that_cannot_be_told_not_to_lead_is_ended(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise it would continue to lead with faulty data."""
-    monkeypatch.setattr(keeper, "REFUSE_S", 0.1)
+    monkeypatch.setattr(supervisor, "REFUSE_TIMEOUT_S", 0.1)
     place.plan(refuse="stall")
 
     async def scenario() -> None:
@@ -186,7 +185,7 @@ def test_it_waits_longer_each_time(place: OneNode) -> None:
             await place.says("the sidecar runs", count=2)
 
     asyncio.run(scenario())
-    assert [seconds for seconds in slept if seconds > PAUSE_LEAST_S] == [0.2, 0.4, 0.8, 1.6]
+    assert [seconds for seconds in slept if seconds > BACKOFF_MIN_S] == [0.2, 0.4, 0.8, 1.6]
     assert [line["reason"] for line in place.said("the sidecar ended")][1:] == ["the disk is full"] * 4
 
 
@@ -258,7 +257,7 @@ def test_a_later_one_waits_for_its_port(place: OneNode) -> None:
 def test_a_full_disk_is_called_that(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """The core then serves what it has, and restarts once there is room."""
     place.plan(exits=[[74, "no space left on device"]])
-    monkeypatch.setattr(keeper, "free_bytes", lambda _directory: (16 << 20) - 1)
+    monkeypatch.setattr(supervisor, "free_bytes", lambda _directory: (16 << 20) - 1)
 
     async def scenario() -> None:
         place.make()

@@ -8,7 +8,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from raftkv_consensus_sidecar_grpc import session as life
+from raftkv_consensus_sidecar_grpc import session
 
 from plugins.consensus_sidecar_grpc.tests.one_node import OneNode
 from raftkv_core.errors import NotApplied, OutcomeUnknown, Unavailable
@@ -17,7 +17,7 @@ from raftkv_core.interfaces.consensus import Position
 
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> OneNode:
-    monkeypatch.setattr(life, "LAST_ANSWER_S", 20.0)  # the test needs the reason, however late it arrives
+    monkeypatch.setattr(session, "LAST_ANSWER_S", 20.0)  # the test needs the reason, however late it arrives
     return OneNode(tmp_path)
 
 

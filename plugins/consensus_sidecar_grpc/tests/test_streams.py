@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from raftkv_consensus_sidecar_grpc.boundary import Boundary
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
-from raftkv_consensus_sidecar_grpc.snapshot_chunks import AHEAD_CHUNKS, CHUNK_BYTES_MAX, install, parts
+from raftkv_consensus_sidecar_grpc.snapshot_chunks import CHUNK_BYTES_MAX, QUEUED_CHUNKS_MAX, install, parts
 
 from raftkv_core.errors import StorageError, StreamInvalid
 from raftkv_core.interfaces.consensus import Position
@@ -229,7 +229,7 @@ def test_one_that_breaks_off_is_told_although_the_call_is_cancelled_too() -> Non
                 return await super().restore(slowly())
 
         machine = Slow()
-        task = await begun(machine, sent(header(100), *[chunk(b"12345")] * (1 + AHEAD_CHUNKS)))
+        task = await begun(machine, sent(header(100), *[chunk(b"12345")] * (1 + QUEUED_CHUNKS_MAX)))
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task

@@ -29,7 +29,7 @@ from raftkv_core.limits import ENTRY_BYTES_MAX
 
 __all__ = ["SoloConsensus"]
 
-RUN_BYTES: Final = 256 << 10
+APPLY_BATCH_BYTES: Final = 256 << 10
 """Bytes of entries to apply in one turn of the loop."""
 
 
@@ -151,7 +151,7 @@ class SoloConsensus(Consensus):
         while index < self._log.last_index:
             if not machine.room:
                 await machine.wait_for_room()
-            entries = self._log.read(index + 1, RUN_BYTES)
+            entries = self._log.read(index + 1, APPLY_BATCH_BYTES)
             machine.apply(index, entries)
             index = entries[-1].index
             await self._context.clock.sleep(0)
@@ -166,7 +166,7 @@ class SoloConsensus(Consensus):
         run: list[Entry] = []
         if self._machine.room:
             size = 0
-            while unapplied and unapplied[0].index <= index and size < RUN_BYTES:
+            while unapplied and unapplied[0].index <= index and size < APPLY_BATCH_BYTES:
                 run.append(unapplied.popleft())
                 size += len(run[-1].data)
         if run:

@@ -21,7 +21,7 @@ from raftkv_core.generations import os_errors
 from raftkv_core.interfaces.storage import TABLES
 from raftkv_storage_lmdb.plugin import LmdbSettings
 
-__all__ = ["DATA_NAME", "LOCK_NAME", "guarded", "map_can_be", "open_environment", "translated"]
+__all__ = ["DATA_NAME", "LOCK_NAME", "can_map", "open_environment", "storage_errors", "to_storage_error"]
 
 DATA_NAME: Final = "data.mdb"
 LOCK_NAME: Final = "lock.mdb"
@@ -58,11 +58,11 @@ def open_environment(
             )
         except lmdb.Error as error:
             if error.code not in _TOO_LARGE_FOR_THE_SYSTEM or map_size // 2 < _file_bytes(folder) + (1 << 20):
-                raise translated(error, f"opening {folder}") from error
+                raise to_storage_error(error, f"opening {folder}") from error
         map_size //= 2
 
 
-def map_can_be(size: int) -> bool:
+def can_map(size: int) -> bool:
     """Whether the process has that much address space left.
 
     Check this before growing a map: LMDB unmaps the old one first, and would have none if the system then refused.
@@ -75,16 +75,16 @@ def map_can_be(size: int) -> bool:
 
 
 @contextmanager
-def guarded(operation: str) -> Iterator[None]:
+def storage_errors(operation: str) -> Iterator[None]:
     """Convert errors of LMDB and the system in the block to the core's."""
     try:
         with os_errors("lmdb", operation):
             yield
     except lmdb.Error as error:
-        raise translated(error, operation) from error
+        raise to_storage_error(error, operation) from error
 
 
-def translated(error: lmdb.Error, operation: str) -> StorageError:
+def to_storage_error(error: lmdb.Error, operation: str) -> StorageError:
     """Convert an error of LMDB to the core's, with the remedy."""
     if isinstance(error, lmdb.MapFullError):
         return StorageFull(

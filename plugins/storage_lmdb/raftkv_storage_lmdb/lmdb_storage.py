@@ -29,16 +29,16 @@ from raftkv_core.interfaces.storage import (
     Storage,
     WriteTransaction,
 )
-from raftkv_storage_lmdb.environment import guarded
+from raftkv_storage_lmdb.database import Database
+from raftkv_storage_lmdb.environment import storage_errors
 from raftkv_storage_lmdb.plugin import LmdbSettings
 from raftkv_storage_lmdb.reader import LmdbReader
 from raftkv_storage_lmdb.space import (
-    FOR_OTHERS_BYTES,
+    HEADROOM_BYTES,
     Pages,
     Reserve,
     Room,
 )
-from raftkv_storage_lmdb.store import Store
 
 __all__ = ["LmdbReader", "LmdbStorage"]
 
@@ -51,16 +51,16 @@ class LmdbStorage(Storage):
         self._directory = directory
         self._settings = settings
         self._restore: _LmdbRestore | None = None
-        self._retired: list[Store] = []
+        self._retired: list[Database] = []
         self._synced = False
-        with guarded(f"opening {directory}"):
+        with storage_errors(f"opening {directory}"):
             self._generations = Generations(directory, name="lmdb", engine=settings.engine)
-            self._store = Store(self._generations.open(self._create), settings)
+            self._database = Database(self._generations.open(self._create), settings)
             self._reserve = Reserve(directory / "reserve", settings.reserve_bytes)
             self._reserve.hold()
 
     def _create(self, folder: Path) -> None:
-        Store(folder, self._settings, create=True, sync=False).close()
+        Database(folder, self._settings, create=True, sync=False).close()
 
     @classmethod
     def open_reader(cls, directory: Path, settings: LmdbSettings) -> LmdbReader:
@@ -74,25 +74,25 @@ class LmdbStorage(Storage):
 
     def read(self) -> ReadTransaction:
         while True:
-            store = self._store
+            database = self._database
             try:
-                return store.read()
+                return database.read()
             except StorageError:
-                if store is self._store:  # otherwise another thread has just activated a new one
+                if database is self._database:  # otherwise another thread has just activated a new one
                     raise
 
     def write(self) -> WriteTransaction:
         self._close_retired()
-        return self._store.write(self._room)
+        return self._database.write(self._room)
 
     def sync(self) -> None:
         """Make all commits durable. The first call commits once more: pages that an earlier process failed to sync
         may count as written for the system, so a sync alone might not write them to the disk."""
         if not self._synced:
             with suppress(StorageFull):  # the next commit does the same, and nothing relies on it before
-                self._store.commit_anew()
+                self._database.commit_empty()
             self._synced = True
-        self._store.sync()
+        self._database.sync()
 
     # ---------------------------------------------------------------- restore
 
@@ -107,8 +107,8 @@ class LmdbStorage(Storage):
     def space(self) -> Space:
         """Return used and free bytes. The reserve's file already reduces the free space of the file system; here it
         is also subtracted from the store's own limit."""
-        pages = self._store.pages()
-        free, limit = pages.free_bytes + self._growth_bytes(pages), self._store.limit_bytes or 0
+        pages = self._database.pages()
+        free, limit = pages.free_bytes + self._growth_bytes(pages), self._database.limit_bytes or 0
         held = self._reserve.size_bytes if self._reserve.held else 0
         if limit:
             free = min(free, max(0, limit - pages.used * pages.size_bytes - held))
@@ -116,36 +116,36 @@ class LmdbStorage(Storage):
 
     def release_reserve(self) -> None:
         """Free the reserve. Then commit once more, because LMDB only reuses pages freed by earlier commits."""
-        with guarded("releasing the reserve"):
+        with storage_errors("releasing the reserve"):
             self._reserve.release()
         with suppress(StorageFull):
-            self._store.commit_anew()
+            self._database.commit_empty()
 
     def restore_reserve(self) -> None:
-        with guarded("holding the reserve"):
+        with storage_errors("holding the reserve"):
             self._reserve.hold()
 
     def _growth_bytes(self, pages: Pages, for_others_bytes: int = 0) -> int:
         """How much the file can grow, if `for_others_bytes` of the file system stay free."""
         growth = max(0, free_bytes(self._directory) - for_others_bytes)
-        limit = self._store.limit_bytes
+        limit = self._database.limit_bytes
         return growth if limit is None else min(growth, max(0, limit - pages.end_bytes))
 
     def _room(self, pages: Pages) -> Room:
         free = pages.free_bytes + self._growth_bytes(pages)
         put_bytes = free - self._reserve.size_bytes if self._reserve.held else None
-        return pages.room(put_bytes, self._growth_bytes(pages, FOR_OTHERS_BYTES))
+        return pages.room(put_bytes, self._growth_bytes(pages, HEADROOM_BYTES))
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     def maintain(self) -> None:
         self._close_retired()
         self._generations.tidy()
-        self._store.check_readers()
+        self._database.check_readers()
 
     def figures(self) -> dict[str, int | float]:
         return {
-            **self._store.figures(),
+            **self._database.metrics(),
             "generation": self.generation,
             "generations_retired": len(self._retired),
             "reserve_bytes": self._reserve.size_bytes if self._reserve.held else 0,
@@ -154,16 +154,16 @@ class LmdbStorage(Storage):
     def close(self) -> None:
         if self._restore is not None:
             self._restore.discard()
-        for store in [*self._retired, self._store]:
-            store.close()
+        for database in [*self._retired, self._database]:
+            database.close()
         self._retired.clear()
 
     def _close_retired(self) -> None:
         """Close old stores without readers. The writer does this, because freeing a large file takes time."""
-        for store in self._retired:
-            if not store.reads_open:
-                store.close()
-        self._retired = [store for store in self._retired if store.reads_open]
+        for database in self._retired:
+            if not database.reads_open:
+                database.close()
+        self._retired = [database for database in self._retired if database.reads_open]
 
 
 class _LmdbRestore(Restore):
@@ -172,7 +172,7 @@ class _LmdbRestore(Restore):
     def __init__(self, storage: LmdbStorage) -> None:
         self._storage = storage
         folder = storage._generations.begin()
-        self._store: Store | None = Store(folder, storage._settings, create=True, sync=False)
+        self._database: Database | None = Database(folder, storage._settings, create=True, sync=False)
 
     def write(self) -> WriteTransaction:
         return self._filling().write(self._storage._room)
@@ -183,20 +183,20 @@ class _LmdbRestore(Restore):
     def activate(self) -> None:
         storage = self._storage
         self._filling().close()
-        live = Store(storage._generations.finish(), storage._settings)
+        live = Database(storage._generations.finish(), storage._settings)
         storage._generations.switch()
-        storage._retired.append(storage._store)
-        storage._store, storage._restore, self._store = live, None, None
+        storage._retired.append(storage._database)
+        storage._database, storage._restore, self._database = live, None, None
         storage._generations.tidy()
         storage._close_retired()
 
     def discard(self) -> None:
-        if self._store is not None:
-            self._store.close()
-            self._store = self._storage._restore = None
+        if self._database is not None:
+            self._database.close()
+            self._database = self._storage._restore = None
             self._storage._generations.discard()
 
-    def _filling(self) -> Store:
-        if self._store is None:
+    def _filling(self) -> Database:
+        if self._database is None:
             raise StorageError("lmdb: this restore was activated or discarded; begin a new one")
-        return self._store
+        return self._database

@@ -14,16 +14,16 @@ from typing import Final
 from raftkv_core.errors import StorageDamaged, StorageError
 from raftkv_core.generations import HeldGeneration
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
-from raftkv_storage_lmdb.environment import DATA_NAME, LOCK_NAME, guarded
+from raftkv_storage_lmdb.database import Database
+from raftkv_storage_lmdb.environment import DATA_NAME, LOCK_NAME, storage_errors
 from raftkv_storage_lmdb.plugin import LmdbSettings
-from raftkv_storage_lmdb.store import Store
 
 __all__ = ["LmdbReader"]
 
 _Key = tuple[int, int, int]
 
 _lock = threading.Lock()
-_open: dict[_Key, tuple[Store, int]] = {}
+_open: dict[_Key, tuple[Database, int]] = {}
 """The open stores with their number of readers, by process id and data file. A forked child must not use its
 parent's."""
 
@@ -44,30 +44,30 @@ class LmdbReader(StorageReader):
                     raise StorageDamaged(
                         f"lmdb: {folder / name} is missing, so the store is damaged; replace this node"
                     )
-            with guarded(f"opening {folder}"), _lock:
+            with storage_errors(f"opening {folder}"), _lock:
                 found = (folder / DATA_NAME).stat()
                 self._key: _Key = (os.getpid(), found.st_dev, found.st_ino)
-                store, users = _open.get(self._key) or (Store(folder, settings, readonly=True), 0)
-                _open[self._key] = store, users + 1
+                database, users = _open.get(self._key) or (Database(folder, settings, readonly=True), 0)
+                _open[self._key] = database, users + 1
         except StorageError:
             self._held.close()
             raise
-        self._store: Store | None = store
+        self._database: Database | None = database
 
     def read(self) -> ReadTransaction:
-        store = self._store
-        if store is None:
+        database = self._database
+        if database is None:
             raise StorageError("lmdb: this reader was closed; open a new one")
-        return store.read()
+        return database.read()
 
     def close(self) -> None:
         """Close the reader. Its transactions end when this process has closed all readers of the generation."""
         with _lock:
-            if self._store is not None:
-                self._store = None
-                store, users = _open.pop(self._key)
+            if self._database is not None:
+                self._database = None
+                database, users = _open.pop(self._key)
                 if users > 1:
-                    _open[self._key] = store, users - 1
+                    _open[self._key] = database, users - 1
                 else:
-                    store.close()
+                    database.close()
         self._held.close()

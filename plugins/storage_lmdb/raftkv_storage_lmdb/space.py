@@ -25,9 +25,9 @@ from raftkv_core.generations import free_bytes
 if TYPE_CHECKING:
     from lmdb import _Database
 
-__all__ = ["FOR_OTHERS_BYTES", "Pages", "Reserve", "Room", "measure"]
+__all__ = ["HEADROOM_BYTES", "Pages", "Reserve", "Room", "measure"]
 
-FOR_OTHERS_BYTES: Final = 256 << 20
+HEADROOM_BYTES: Final = 256 << 20
 """If the file system has less free space, long rows use free pages of the file instead of letting it grow: the file
 never shrinks, and the log needs space, too."""
 _PAGE_HEADER_BYTES: Final = 64

@@ -18,7 +18,7 @@ import lmdb
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.interfaces.storage import ReadTransaction, WriteTransaction
 from raftkv_core.limits import ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
-from raftkv_storage_lmdb.environment import translated
+from raftkv_storage_lmdb.environment import to_storage_error
 from raftkv_storage_lmdb.pieces import NOTE_BYTES, cut, is_note, pieces, whole
 from raftkv_storage_lmdb.space import Room
 
@@ -133,7 +133,7 @@ class LmdbRead(_Scanned):
         if not self._owner.renewed(self, txn):
             if self.ended:
                 raise StorageError(f"lmdb: this read transaction {self.ended}; begin a new one") from error
-            raise translated(error, "reading") from error
+            raise to_storage_error(error, "reading") from error
 
 
 class LmdbWrite(_Scanned, WriteTransaction):
@@ -166,14 +166,14 @@ class LmdbWrite(_Scanned, WriteTransaction):
             value = self._live().get(key, None, db)
             return value if value is None else whole(self._live(), value)
         except lmdb.Error as error:
-            raise translated(error, "reading") from error
+            raise to_storage_error(error, "reading") from error
 
     def _scan(self, db: _Database, start: bytes, end: bytes | None, reverse: bool) -> _Rows:
         try:
             yield from _walk(self._live(), db, start, end, reverse)
         except lmdb.Error as error:
             self._live()  # raises if it has ended
-            raise translated(error, "reading") from error
+            raise to_storage_error(error, "reading") from error
 
     def put(self, table: str, key: bytes, value: bytes) -> None:
         self.put_many(table, ((key, value),))
@@ -188,10 +188,10 @@ class LmdbWrite(_Scanned, WriteTransaction):
             if self._has_notes:
                 self._delete_pieces(db, [key for key, _value in rows])
             if NOTE_BYTES in sizes or max(sizes, default=0) > self._room.piece_bytes:
-                rows = self._fitting(rows)
+                rows = self._split_long_rows(rows)
             self._put(db, rows)
         except lmdb.Error as error:
-            raise self._break(translated(error, f"writing to table {table}")) from error
+            raise self._break(to_storage_error(error, f"writing to table {table}")) from error
 
     def delete(self, table: str, key: bytes) -> bool:
         db = self._tables[table]
@@ -200,7 +200,7 @@ class LmdbWrite(_Scanned, WriteTransaction):
                 self._delete_pieces(db, [key])
             return bool(self._write(lambda: self._live().delete(key, b"", db)))
         except lmdb.Error as error:
-            raise self._break(translated(error, f"deleting from table {table}")) from error
+            raise self._break(to_storage_error(error, f"deleting from table {table}")) from error
 
     def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
         db = self._tables[table]
@@ -210,7 +210,7 @@ class LmdbWrite(_Scanned, WriteTransaction):
                 self._delete_pieces(db, keys)
             self._delete(db, keys)
         except lmdb.Error as error:
-            raise self._break(translated(error, f"deleting from table {table}")) from error
+            raise self._break(to_storage_error(error, f"deleting from table {table}")) from error
 
     def commit(self) -> None:
         self._live()
@@ -226,7 +226,7 @@ class LmdbWrite(_Scanned, WriteTransaction):
 
     def close(self) -> None:
         if self._txn is not None:
-            self._give_up()
+            self._abort()
             self._written.clear()
             self._owner.end_write()
 
@@ -247,7 +247,7 @@ class LmdbWrite(_Scanned, WriteTransaction):
         self._write(delete)
 
     def _write(self, work: Callable[[], Any]) -> Any:
-        """Carry out a write. If the map is full, enlarge it and repeat the transaction. Raises LMDB's errors."""
+        """Execute a write. If the map is full, enlarge it and repeat the transaction. Raises LMDB's errors."""
         self._written.append(work)
         to_do = [work]
         while True:
@@ -257,10 +257,10 @@ class LmdbWrite(_Scanned, WriteTransaction):
                 if not self._owner.can_grow():
                     raise
                 error.__traceback__ = None
-            self._give_up()
+            self._abort()
             self._txn, to_do = self._owner.begin_larger(), self._written
 
-    def _give_up(self) -> None:
+    def _abort(self) -> None:
         """Abort the LMDB transaction. py-lmdb's `abort` waits until no thread reads, which may never happen. Without
         references, a transaction ends at once; only if a cursor or a traceback still has one, call `abort`."""
         txn, self._txn = weakref.ref(self._live()), None
@@ -269,7 +269,7 @@ class LmdbWrite(_Scanned, WriteTransaction):
 
     # ---------------------------------------------------------------- rows in pieces
 
-    def _fitting(self, rows: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    def _split_long_rows(self, rows: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
         """Split the rows that do not fit, and replace them by notes: see `pieces`."""
         fitting = []
         for key, value in dict(rows).items():

@@ -29,7 +29,7 @@ def test_it_is_known_without_importing_lmdb() -> None:
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     imported = set(done.stdout.split())
     assert "raftkv_storage_lmdb.plugin" in imported
-    assert not imported & {"lmdb", "raftkv_storage_lmdb.lmdb_storage", "raftkv_storage_lmdb.store"}
+    assert not imported & {"lmdb", "raftkv_storage_lmdb.lmdb_storage", "raftkv_storage_lmdb.database"}
 
 
 @pytest.mark.parametrize("metasync", [False, True])

@@ -21,7 +21,7 @@ from typing import Any, Final
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import ReadTransaction, Restore, Space, Storage, WriteTransaction
 from raftkv_core.limits import ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
-from raftkv_storage_memory.tables import Life, MemoryTables, Pin
+from raftkv_storage_memory.tables import Lifetime, MemoryTables, Pin
 
 __all__ = ["MemoryStorage"]
 
@@ -35,8 +35,8 @@ class MemoryStorage(Storage):
 
     def __init__(self, directory: Path, settings: Any) -> None:
         del directory, settings  # no files and no settings
-        self._life = Life()
-        self._tables = MemoryTables(self._life)
+        self._lifetime = Lifetime()
+        self._tables = MemoryTables(self._lifetime)
         self._restore: _MemoryRestore | None = None
         self._generation = 1
 
@@ -68,7 +68,7 @@ class MemoryStorage(Storage):
         return {"rows": self._tables.row_count(), "snapshots_open": self._tables.pins_open()}
 
     def close(self) -> None:
-        self._life.ended = True
+        self._lifetime.ended = True
         self._tables.close()
         if self._restore is not None:
             self._restore.discard()
@@ -82,7 +82,7 @@ class MemoryStorage(Storage):
 class _MemoryRestore(Restore):
     def __init__(self, storage: MemoryStorage) -> None:
         self._storage = storage
-        self._tables = MemoryTables(storage._life)
+        self._tables = MemoryTables(storage._lifetime)
         self._activated = False
 
     def write(self) -> WriteTransaction:

@@ -10,7 +10,7 @@ result,
 - a read costs one more look-up per pin between it and the newest rows (usually two: apply's and a backup's);
 - an open snapshot keeps each row that was replaced since in memory, once.
 
-A key that exists only in some pin's notes stays in the index as a *ghost*, so that all snapshots can use one index.
+A key that exists only in some pin's notes stays in the index as a *tombstone*, so that all snapshots share one index.
 
 Threads: one writer, any number of readers. The lock is held for one look-up, one piece of a scan or one slice of a
 commit, never for a whole scan or commit.
@@ -27,7 +27,7 @@ from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import TABLES
 from raftkv_storage_memory.sorted_keys import SortedKeys
 
-__all__ = ["Life", "MemoryTables", "Pin"]
+__all__ = ["Lifetime", "MemoryTables", "Pin"]
 
 ROW_COST_BYTES: Final = 200
 """Memory per row besides its bytes: two object headers, a dictionary slot, an index slot."""
@@ -52,16 +52,16 @@ class Pin:
 
 
 class _Table:
-    __slots__ = ("ghosts", "index", "name", "rows")
+    __slots__ = ("index", "name", "rows", "tombstones")
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.rows: dict[bytes, bytes] = {}
         self.index = SortedKeys()
-        self.ghosts: set[bytes] = set()
+        self.tombstones: set[bytes] = set()
 
 
-class Life:
+class Lifetime:
     """Whether the storage is open. All of its stores share this, including those that only old snapshots use."""
 
     __slots__ = ("ended",)
@@ -73,8 +73,8 @@ class Life:
 class MemoryTables:
     """One store: its tables, its snapshots and its writer."""
 
-    def __init__(self, life: Life) -> None:
-        self._life = life
+    def __init__(self, lifetime: Lifetime) -> None:
+        self._lifetime = lifetime
         self.used_bytes = 0
         self._tables = {name: _Table(name) for name in TABLES}
         self._newest_pin: Pin | None = None
@@ -90,7 +90,7 @@ class MemoryTables:
         found = self._tables[table]
         self.check_open()
         with self._lock:
-            return _see(found, key, pin)
+            return _row_at(found, key, pin)
 
     def scan(
         self, table: str, start: bytes, end: bytes | None, reverse: bool, pin_now: Callable[[], Pin | None]
@@ -112,7 +112,7 @@ class MemoryTables:
                     keys = table.index.descending(start, end, piece)
                 else:
                     keys = table.index.ascending(start, end, piece)
-                rows = [(key, _see(table, key, pin)) for key in keys]
+                rows = [(key, _row_at(table, key, pin)) for key in keys]
             for key, row in rows:
                 if row is not None:
                     yield key, row
@@ -152,9 +152,9 @@ class MemoryTables:
                 self._newest_pin = older
             if older is not None:
                 older.newer = newer
-                _hand_over(pin.notes, older.notes)
+                _merge_notes(pin.notes, older.notes)
             else:
-                self._lay_ghosts(pin)
+                self._drop_tombstones(pin)
 
     def pins_open(self) -> int:
         with self._lock:
@@ -163,16 +163,16 @@ class MemoryTables:
                 count, pin = count + pin.open, pin.older
             return count
 
-    def _lay_ghosts(self, oldest: Pin) -> None:
-        """After the oldest pin has closed, remove the ghosts that only it needed from the index."""
+    def _drop_tombstones(self, oldest: Pin) -> None:
+        """After the oldest pin has closed, remove the tombstones that only it needed from the index."""
         for name, notes in oldest.notes.items():
             table = self._tables[name]
-            for key in notes.keys() & table.ghosts:
+            for key in notes.keys() & table.tombstones:
                 pin = oldest.newer
                 while pin is not None and pin.notes.get(name, {}).get(key) is None:
                     pin = pin.newer
                 if pin is None:
-                    table.ghosts.remove(key)
+                    table.tombstones.remove(key)
                     table.index.remove(key)
 
     # ---------------------------------------------------------------- writing
@@ -204,7 +204,7 @@ class MemoryTables:
 
     def _replace(self, name: str, piece: list[tuple[bytes, bytes | None]]) -> None:
         table = self._tables[name]
-        rows, index, ghosts = table.rows, table.index, table.ghosts
+        rows, index, tombstones = table.rows, table.index, table.tombstones
         assert self._newest_pin is not None  # `apply` holds a pin
         notes = self._newest_pin.notes.setdefault(name, {})
         grown = 0
@@ -217,18 +217,18 @@ class MemoryTables:
             if row is None:
                 if old is not None:
                     del rows[key]
-                    ghosts.add(key)
+                    tombstones.add(key)
                 continue
             rows[key] = row
             grown += len(key) + len(row) + ROW_COST_BYTES
             if old is None:
-                if key in ghosts:
-                    ghosts.remove(key)
+                if key in tombstones:
+                    tombstones.remove(key)
                 else:
                     index.add(key)
         self.used_bytes += grown
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     def row_count(self) -> int:
         return sum(len(table.rows) for table in self._tables.values())
@@ -242,7 +242,7 @@ class MemoryTables:
         self._tables[name]
 
     def check_open(self) -> None:
-        if self._closed or self._life.ended:
+        if self._closed or self._lifetime.ended:
             raise StorageError("memory: the storage was closed: open it again")
 
     def check_no_writer(self, wish: str) -> None:
@@ -254,7 +254,7 @@ class MemoryTables:
         self._tables = {name: _Table(name) for name in TABLES}
 
 
-def _see(table: _Table, key: bytes, pin: Pin | None) -> bytes | None:
+def _row_at(table: _Table, key: bytes, pin: Pin | None) -> bytes | None:
     while pin is not None:
         notes = pin.notes.get(table.name)
         if notes is not None and key in notes:
@@ -263,7 +263,7 @@ def _see(table: _Table, key: bytes, pin: Pin | None) -> bytes | None:
     return table.rows.get(key)
 
 
-def _hand_over(notes: dict[str, _Rows], older: dict[str, _Rows]) -> None:
+def _merge_notes(notes: dict[str, _Rows], older: dict[str, _Rows]) -> None:
     """Merge a closing pin's notes into those of the next older pin, which take precedence."""
     for name, rows in notes.items():
         mine = older.get(name)

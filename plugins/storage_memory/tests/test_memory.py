@@ -77,7 +77,7 @@ def test_nothing_of_a_closed_snapshot_is_kept(storage: MemoryStorage) -> None:
         assert storage.space().used_bytes == empty
         assert storage.figures() == {"rows": 0, "snapshots_open": 0}
         table = storage._tables._tables["kv"]
-        assert not table.ghosts
+        assert not table.tombstones
         assert not len(table.index)
 
 

@@ -32,12 +32,12 @@ def no_sync() -> None:
     The sidecar has its own log: see no_sync.go. Storage skips its syncs too, or a power loss would lose only the last
     few writes, and sometimes none.
     """
-    from raftkv_storage_lmdb import store
+    from raftkv_storage_lmdb import database
 
     from raftkv_server.wal import disk
 
     write = disk._RealFile.write
-    open_environment = store.open_environment
+    open_environment = database.open_environment
 
     def planted(self: Any, offset: int, data: Any, *, sync: bool) -> None:
         write(self, offset, data, sync=sync and offset == 0)
@@ -46,7 +46,7 @@ def no_sync() -> None:
         return open_environment(folder, settings, readonly=readonly, sync=False)
 
     disk._RealFile.write = planted  # type: ignore[method-assign]
-    store.open_environment = opened
+    database.open_environment = opened
 
 
 def same_disk() -> None:
@@ -89,12 +89,12 @@ def half_an_entry() -> None:
 
 def trimmed_too_far() -> None:
     """Storage syncs nothing, but its data counts as durable, so the log is trimmed too far."""
-    from raftkv_storage_lmdb import store
+    from raftkv_storage_lmdb import database
 
     from raftkv_server.fsm.state import StateMachine
     from raftkv_server.node import assembly
 
-    open_environment = store.open_environment
+    open_environment = database.open_environment
     write, end = StateMachine.write_commit, StateMachine.end_commit
 
     def opened(folder: Any, settings: Any, *, readonly: bool = False, sync: bool = True) -> Any:
@@ -106,7 +106,7 @@ def trimmed_too_far() -> None:
     def planted(self: StateMachine, layer: Any, *, synced: bool) -> None:
         end(self, layer, synced=True)
 
-    store.open_environment = opened
+    database.open_environment = opened
     StateMachine.write_commit = unsynced  # type: ignore[method-assign]
     StateMachine.end_commit = planted  # type: ignore[method-assign]
     assembly.TRIM_EVERY_ENTRIES = 1  # type: ignore[misc]

@@ -1,8 +1,8 @@
 """Rate limit for members that are catching up, so that feeding them does not slow down the rest of the cluster.
 
 Nobody waits for a member to receive entries that are already committed, so those can be slow. Uncommitted entries are
-never held up, nor are members that the cluster needs for a majority (`Guard.pace_wait_s`). A member that catches up
-gets `catch_up_rate_bytes` a second plus twice the rate of new writes, so it gains on the leader under any load.
+never held up, nor are members that the cluster needs for a majority (`Replicator.throttle_wait_s`). A member that
+catches up gets `catch_up_rate_bytes` a second plus twice the rate of new writes, so it gains under any load.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from typing import Final
 
 from raftkv_core.interfaces.consensus import Clock
 
-__all__ = ["Pace"]
+__all__ = ["Throttle"]
 
-WRITTEN_TIMES: Final = 2
-EARNED_S: Final = 10.0
+WRITE_RATE_FACTOR: Final = 2
+EARNED_MAX_S: Final = 10.0
 """New writes add at most this many seconds' worth of allowance, in case a member cannot use it yet."""
 
 
@@ -27,7 +27,7 @@ class _Account:
     """Allowance from new writes; used first."""
 
 
-class Pace:
+class Throttle:
     """The leader's rate limits, one for each member: two members seldom catch up at the same time."""
 
     def __init__(self, clock: Clock, rate_bytes: int, *, burst_s: float) -> None:
@@ -60,5 +60,5 @@ class Pace:
             if account.free_at < burst_begin:
                 del self.accounts[peer]
             else:
-                earned_bytes = account.earned_bytes + WRITTEN_TIMES * size_bytes
-                account.earned_bytes = min(earned_bytes, round(EARNED_S * self._rate_bytes))
+                earned_bytes = account.earned_bytes + WRITE_RATE_FACTOR * size_bytes
+                account.earned_bytes = min(earned_bytes, round(EARNED_MAX_S * self._rate_bytes))

@@ -18,7 +18,7 @@ import lmdb
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.generations import free_bytes
 from raftkv_core.interfaces.storage import TABLES
-from raftkv_storage_lmdb.environment import guarded, map_can_be, open_environment, translated
+from raftkv_storage_lmdb.environment import can_map, open_environment, storage_errors, to_storage_error
 from raftkv_storage_lmdb.plugin import LmdbSettings
 from raftkv_storage_lmdb.space import Pages, Room, measure
 from raftkv_storage_lmdb.transactions import LmdbRead, LmdbWrite
@@ -26,7 +26,7 @@ from raftkv_storage_lmdb.transactions import LmdbRead, LmdbWrite
 if TYPE_CHECKING:
     from lmdb import Transaction
 
-__all__ = ["Store"]
+__all__ = ["Database"]
 
 _NO_TABLE: Final = b"\x00"
 _CLOSED: Final = "lmdb: the storage was closed; open it again"
@@ -35,7 +35,7 @@ _FULL_BYTES: Final = 1 << 20
 """With less free space, a file system counts as full when a commit fails."""
 
 
-class Store:
+class Database:
     """Opens the store in `folder`; with `create`, creates its tables. Raises StorageError."""
 
     def __init__(
@@ -58,7 +58,7 @@ class Store:
         self._map_fixed = False
         self._env = open_environment(folder, settings, readonly=readonly, sync=sync)
         try:
-            with guarded(f"opening the tables in {folder}"):
+            with storage_errors(f"opening the tables in {folder}"):
                 self._tables = {name: self._env.open_db(name.encode(), create=create) for name in TABLES}
         except StorageError:
             self._env.close()
@@ -75,7 +75,7 @@ class Store:
             try:
                 txn = self._env.begin()
             except lmdb.Error:
-                with guarded("beginning a read transaction"):
+                with storage_errors("beginning a read transaction"):
                     txn = self._begin()
             read = LmdbRead(self, txn, self._tables)
             self.reads.add(read)
@@ -83,7 +83,7 @@ class Store:
 
     def write(self, room: Callable[[Pages], Room]) -> LmdbWrite:
         """Begin the write transaction. `room`: calculates its room from the store's pages."""
-        with guarded("beginning a write transaction"):
+        with storage_errors("beginning a write transaction"):
             with self.lock:
                 if self._closed:
                     raise StorageError(_CLOSED)
@@ -102,7 +102,7 @@ class Store:
     def end_write(self) -> None:
         self._writing = False
 
-    def commit_anew(self) -> None:
+    def commit_empty(self) -> None:
         """Commit without a change."""
         try:
             txn = self._env.begin(write=True)
@@ -118,10 +118,10 @@ class Store:
         with suppress(OSError):
             if error.code == errno.EIO and free_bytes(self._folder) < _FULL_BYTES:
                 return StorageFull(f"lmdb: committing: the file system of {self._folder} is full; free space on it")
-        return translated(error, "committing")
+        return to_storage_error(error, "committing")
 
     def sync(self) -> None:
-        with guarded("syncing"):
+        with storage_errors("syncing"):
             self._env.sync(True)
 
     # ---------------------------------------------------------------- the map
@@ -165,7 +165,7 @@ class Store:
     def can_grow(self) -> bool:
         """Whether the map can be enlarged. Once this is False, it stays so."""
         size = self._next_map_bytes
-        self._map_fixed = self._map_fixed or size <= self._map_bytes or not map_can_be(size)
+        self._map_fixed = self._map_fixed or size <= self._map_bytes or not can_map(size)
         return not self._map_fixed
 
     def begin_larger(self) -> Transaction[bytes]:
@@ -186,7 +186,7 @@ class Store:
                 read.txn.abort()
                 self.reads.discard(read)
 
-    # ---------------------------------------------------------------- figures
+    # ---------------------------------------------------------------- metrics
 
     @property
     def limit_bytes(self) -> int | None:
@@ -198,7 +198,7 @@ class Store:
         return len(self.reads)
 
     def pages(self) -> Pages:
-        with guarded("asking for its size"), self.lock:
+        with storage_errors("asking for its size"), self.lock:
             if self._closed:
                 raise StorageError(_CLOSED)
             txn = self._begin()
@@ -209,12 +209,12 @@ class Store:
 
     def check_readers(self) -> int:
         """Free the slots of dead readers. Returns their number."""
-        with guarded("checking its readers"):
+        with storage_errors("checking its readers"):
             return self._env.reader_check()
 
-    def figures(self) -> dict[str, int | float]:
+    def metrics(self) -> dict[str, int | float]:
         pages = self.pages()
-        with guarded("asking for its figures"):
+        with storage_errors("asking for its figures"):
             info = self._env.info()
             slots = self._env.readers()
         return {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv_consensus_pysyncobj.pace import Pace
+from raftkv_consensus_pysyncobj.throttle import Throttle
 
 RATE = 1_000_000
 
@@ -16,18 +16,18 @@ class Clock:
         return self.now
 
 
-def pace_of(clock: Any) -> Pace:
-    return Pace(clock, RATE, burst_s=0.1)
+def throttle_of(clock: Any) -> Throttle:
+    return Throttle(clock, RATE, burst_s=0.1)
 
 
 def test_the_rate_is_kept() -> None:
     """Sending for ten seconds whenever it is allowed gives ten seconds' worth of data and at most one burst."""
     clock = Clock()
-    pace = pace_of(clock)
+    throttle = throttle_of(clock)
     sent = 0
     while clock.now < 110.0:
-        if not pace.wait_s("node2"):
-            pace.sent("node2", 50_000)
+        if not throttle.wait_s("node2"):
+            throttle.sent("node2", 50_000)
             sent += 50_000
         clock.now += 0.013
     assert 10 * RATE <= sent <= 10.2 * RATE
@@ -36,42 +36,42 @@ def test_the_rate_is_kept() -> None:
 def test_the_wait_is_what_was_sent_too_much() -> None:
     """A part is never split, so it may exceed the allowance; the next one waits for the difference."""
     clock = Clock()
-    pace = pace_of(clock)
-    assert pace.wait_s("node2") == 0.0
-    pace.sent("node2", 600_000)
-    assert round(pace.wait_s("node2"), 6) == 0.5
+    throttle = throttle_of(clock)
+    assert throttle.wait_s("node2") == 0.0
+    throttle.sent("node2", 600_000)
+    assert round(throttle.wait_s("node2"), 6) == 0.5
     clock.now += 0.5
-    assert round(pace.wait_s("node2"), 6) == 0.0
+    assert round(throttle.wait_s("node2"), 6) == 0.0
 
 
 def test_nothing_is_saved_up() -> None:
     """Even after an idle hour, only one burst is sent at once."""
     clock = Clock()
-    pace = pace_of(clock)
-    pace.sent("node2", 1)
+    throttle = throttle_of(clock)
+    throttle.sent("node2", 1)
     clock.now += 3_600.0
-    pace.sent("node2", 300_000)
-    assert round(pace.wait_s("node2"), 6) == 0.2
+    throttle.sent("node2", 300_000)
+    assert round(throttle.wait_s("node2"), 6) == 0.2
 
 
 def test_each_member_has_its_own() -> None:
     """A member that catches up does not delay another one."""
-    pace = pace_of(Clock())
-    pace.sent("node2", RATE)
-    assert pace.wait_s("node3") == 0.0
+    throttle = throttle_of(Clock())
+    throttle.sent("node2", RATE)
+    assert throttle.wait_s("node3") == 0.0
 
 
 def test_it_gains_on_whatever_is_written() -> None:
     """With writes at ten times the rate, twice that is sent: the member gains as fast as the log grows, plus the
     rate."""
     clock = Clock()
-    pace = pace_of(clock)
+    throttle = throttle_of(clock)
     sent = written = 0
     while clock.now < 110.0:
-        while not pace.wait_s("node2"):
-            pace.sent("node2", 50_000)
+        while not throttle.wait_s("node2"):
+            throttle.sent("node2", 50_000)
             sent += 50_000
-        pace.written(100_000)
+        throttle.written(100_000)
         written += 100_000
         clock.now += 0.01
     assert 2 * written + 9 * RATE <= sent <= 2 * written + 11 * RATE
@@ -80,13 +80,13 @@ def test_it_gains_on_whatever_is_written() -> None:
 def test_what_is_earned_has_a_bound() -> None:
     """A member that accepts nothing for a while is not flooded later."""
     clock = Clock()
-    pace = pace_of(clock)
-    pace.sent("node2", 2 * RATE)
+    throttle = throttle_of(clock)
+    throttle.sent("node2", 2 * RATE)
     for _ in range(1_000):
-        pace.written(RATE)
+        throttle.written(RATE)
     sent = 0
-    while not pace.wait_s("node2"):
-        pace.sent("node2", 50_000)
+    while not throttle.wait_s("node2"):
+        throttle.sent("node2", 50_000)
         sent += 50_000
     assert 10 * RATE <= sent <= 10.2 * RATE
 
@@ -94,9 +94,9 @@ def test_what_is_earned_has_a_bound() -> None:
 def test_who_has_caught_up_is_forgotten() -> None:
     """Later writes add no allowance for a member that has caught up."""
     clock = Clock()
-    pace = pace_of(clock)
-    pace.sent("node2", 1)
+    throttle = throttle_of(clock)
+    throttle.sent("node2", 1)
     clock.now += 1.0
-    pace.written(RATE)
-    pace.sent("node2", RATE)
-    assert round(pace.wait_s("node2"), 6) == 0.9
+    throttle.written(RATE)
+    throttle.sent("node2", RATE)
+    assert round(throttle.wait_s("node2"), 6) == 0.9
