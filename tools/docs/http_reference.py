@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import re
 from collections.abc import Iterable
 from itertools import groupby
 from operator import itemgetter
@@ -11,18 +12,21 @@ __all__ = ["DOCS", "errors", "reference"]
 
 DOCS = "docs/http-api.md"
 
+_NEXT_CAUSE = re.compile(r"[;.] (?=`)")
+
 _RIGHTS = """\
 The column *right* says what a caller needs on a listener with [names](#names-and-rights): `open` needs no token, and
 `any` a valid one."""
 
 
 def errors() -> str | None:
-    """Return the table of errors; None if the transport is not installed."""
+    """Return the table of errors, a row for each cause; None if the transport is not installed."""
     if importlib.util.find_spec("raftkv_transport_http_falcon") is None:
         return None
     from raftkv_transport_http_falcon.api.description import ERRORS  # noqa: PLC0415 - a plugin's
 
-    return _table(("status", "codes, and when"), ((", ".join(map(str, statuses)), text) for statuses, text in ERRORS))
+    rows = [(", ".join(map(str, statuses)), cause) for statuses, text in ERRORS for cause in _NEXT_CAUSE.split(text)]
+    return _table(("status", "codes, and when"), rows)
 
 
 def reference() -> str:
