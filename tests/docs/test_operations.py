@@ -15,7 +15,8 @@ from raftkv_core.config.cluster_secret import make_secret
 from raftkv_core.registry import Registry
 from raftkv_server.cli.errors import ExitCode
 from raftkv_server.cli.plugin import COMMANDS
-from raftkv_testing.deployment import DEADLINE_S, Deployment
+from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for
+from raftkv_testing.ports import free_ports
 from tools.docs.check import ROOT
 from tools.docs.generated import built
 
@@ -47,17 +48,19 @@ def part(text: str, title: str) -> str:
 
 @pytest.mark.lmdb
 @pytest.mark.http
+@pytest.mark.etcd
 @pytest.mark.long
 def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
-    """The table lists exactly the metrics that nodes show, on either engine."""
-    shown = {"raftkv_node_behind_s"}  # only a node with peers shows it
-    for storage in ("lmdb", "memory"):
-        with Deployment(tmp_path / storage, storage=storage).started() as node:
-            node.request("PUT", "/v1/kv/a", b"1")
-            text = node.request("GET", "/metrics").body.decode()
-            shown |= {name for line, name in re.findall(r"^(# TYPE (\S+) )", text, re.MULTILINE)}
-    assert set(re.findall(r"`(raftkv_\w+)`", part(OPERATIONS, "Metrics"))) == shown
-    shown.add("raftkv_node_figures_consensus_certificate_left_seconds")  # with TLS; the sidecar's tests see it
+    """The tables list exactly the metrics that nodes show, with their types."""
+    shown = {"raftkv_node_behind_s": "gauge"}  # only a node with peers shows it
+    etcd = f'[transport.etcd]\nbind = "127.0.0.1:{free_ports(1)[0]}"\nworkers = 1'
+    both = {"RAFTKV_TRANSPORT__USE": "http,etcd"}
+    with Deployment(tmp_path, storage="lmdb", extra=etcd, environ=both).started() as node:
+        node.request("PUT", "/v1/kv/a", b"1")
+        wait_for(lambda: b"_etcd_" in node.request("GET", "/metrics").body, "the metrics of etcd's transport")
+        shown.update(re.findall(r"^# TYPE (\S+) (\w+)", node.request("GET", "/metrics").body.decode(), re.MULTILINE))
+    assert dict(re.findall(r"^\| `(raftkv_\w+)` \| (\w+) \|", OPERATIONS, re.MULTILINE)) == shown
+    shown["raftkv_node_figures_consensus_certificate_left_seconds"] = "gauge"  # with TLS; the sidecar's tests see it
     for name in re.findall(r"raftkv_(?:node|http)_\w+", OPERATIONS + RULES):
         assert name in shown, name
 
@@ -87,7 +90,7 @@ def test_every_message_exists(message: str) -> None:
 def refusals() -> Iterator[str]:
     """Yield the messages with which the code refuses a data directory, with `…` for the variable parts."""
     folders = [ROOT / "raftkv_server" / name for name in ("process", "wal", "node")]
-    for path in sorted(path for folder in folders for path in folder.glob("*.py")):
+    for path in sorted(path for folder in folders for path in folder.rglob("*.py")):
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in REFUSALS:
                 parts = node.args[0].values if isinstance(node.args[0], ast.JoinedStr) else node.args[:1]
