@@ -275,7 +275,7 @@ class Life:
     async def run(self) -> None:
         host, world = self.host, self._world
         self.endpoint = world.network.endpoint(host.node_id, host.clock)
-        self.node = WholeNode(self._surroundings(), self)
+        self.node = WholeNode(self._environment(), self)
         try:
             await self.node.start()
             self.serving = True
@@ -293,7 +293,7 @@ class Life:
         finally:
             host.ended(self)
 
-    def _surroundings(self) -> NodeEnvironment:
+    def _environment(self) -> NodeEnvironment:
         host, world = self.host, self._world
         return NodeEnvironment(
             config=host.config,
@@ -331,11 +331,11 @@ class Life:
 
 
 class WholeNode(NodeRuntime):
-    """The node's real runtime in simulated surroundings, observed by the referee."""
+    """The node's real runtime in a simulated environment, observed by the referee."""
 
-    def __init__(self, around: NodeEnvironment, life: Life) -> None:
-        super().__init__(around.config, around.registry, around.data, logger=around.logger)
-        self._around = around
+    def __init__(self, env: NodeEnvironment, life: Life) -> None:
+        super().__init__(env.config, env.registry, env.data, logger=env.logger)
+        self._env = env
         self._life = life
 
     async def _listen(self, parts: Assembly, _socket: Path) -> None:
