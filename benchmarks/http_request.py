@@ -18,7 +18,7 @@ from typing import Any, cast
 import uvloop
 from raftkv_transport_http_falcon.api.service import Service
 from raftkv_transport_http_falcon.connections.connection import ServerConnection
-from raftkv_transport_http_falcon.connections.hub import Hub
+from raftkv_transport_http_falcon.connections.manager import ConnectionManager
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.app import Site
@@ -104,11 +104,11 @@ async def run(operation: str, rounds: int, requests: int, profiler: cProfile.Pro
 
     site = Site(service, connect)
     await site.open()
-    hub = Hub(site.data, None, settings, counters.of(0), node_id="node1")
-    state = hub.server_state
+    manager = ConnectionManager(site.data, None, settings, counters.of(0), node_id="node1")
+    state = manager.server_state
     state.default_headers = [(b"date", b"Mon, 01 Jan 2024 00:00:00 GMT")]
     clients = [Client() for _ in range(CONNECTIONS)]
-    connections = [ServerConnection(hub, loop) for _ in clients]
+    connections = [ServerConnection(manager, loop) for _ in clients]
     for client, connection in zip(clients, connections, strict=True):
         connection.connection_made(client)
     request = REQUESTS[operation].replace(b"TOKEN", token.encode())

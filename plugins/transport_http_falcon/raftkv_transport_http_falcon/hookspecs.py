@@ -31,7 +31,7 @@ class HttpRoute:
     """`package.module:Class`: a Falcon resource, created with the `Store` once that is connected. Its methods
     `on_get`, `on_post` and so on answer requests. `/openapi.json` shows the first line of their docstrings."""
     right: Literal["admin", "metrics", "any"] = "admin"
-    """The right that a caller needs; `any` admits every name. The resource's own `Store` checks no rights, so a route
+    """The right that a caller needs; `any` admits every user. The resource's own `Store` checks no rights, so a route
     for other callers than admins should use `req.store`, which is limited to the caller's."""
 
     def __post_init__(self) -> None:

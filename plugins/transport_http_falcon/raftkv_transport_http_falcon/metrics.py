@@ -36,7 +36,7 @@ class Counters:
         self._owners: list[int | None] = [None] * (2 * workers)
         self._rows = SharedRows(size, len(self._owners))
 
-    def take(self, worker: int) -> int:
+    def acquire(self, worker: int) -> int:
         """Assign an array to a new worker and return its number. Called in the master before it forks."""
         try:
             slot = self._owners.index(None)
@@ -45,7 +45,7 @@ class Counters:
         self._owners[slot] = worker
         return slot
 
-    def give_back(self, slot: int) -> None:
+    def release(self, slot: int) -> None:
         """Free the array of a worker that has ended. Called in the master."""
         self._owners[slot] = None
         self._rows.of(slot)[_CONNECTIONS] = 0

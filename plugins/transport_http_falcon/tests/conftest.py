@@ -21,7 +21,7 @@ import httptools  # noqa: F401 - what the server needs
 import pytest
 import uvloop
 from raftkv_transport_http_falcon.api.service import Service
-from raftkv_transport_http_falcon.connections.hub import Hub
+from raftkv_transport_http_falcon.connections.manager import ConnectionManager
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.app import Site
@@ -161,16 +161,16 @@ class Served(Endpoint):
         assert site.management is not None
         sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(2)]
         self.ports = [each.getsockname()[1] for each in sockets]
-        self.hub = Hub(
+        self.manager = ConnectionManager(
             site.data, (site.management, ("127.0.0.1", self.ports[1])), settings, counters.of(0), node_id="node1"
         )
         self.state = ServerState()
         self.state.default_headers = [(b"date", b"Mon, 01 Jan 2024 00:00:00 GMT")]
 
-        self.hub.start(self.state, sockets)
+        self.manager.start(self.state, sockets)
         self._ready.set()
         await self._stop.wait()
-        await self.hub.acceptor.stop()
+        await self.manager.acceptor.stop()
         for each in list(self.state.connections):
             each.shutdown()
         while self.state.connections or self.state.tasks:  # noqa: ASYNC110 - uvicorn's sets have no event
@@ -196,7 +196,7 @@ class Served(Endpoint):
         )
 
     def connections(self) -> int:
-        return int(self.call(lambda: len(self.state.connections) + len(self.hub.acceptor.opening)))
+        return int(self.call(lambda: len(self.state.connections) + len(self.manager.acceptor.opening)))
 
     def close(self) -> None:
         if self._thread.is_alive():

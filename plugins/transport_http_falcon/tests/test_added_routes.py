@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from raftkv_transport_http_falcon.hookspecs import HttpRoute
-from raftkv_transport_http_falcon.serving import added
+from raftkv_transport_http_falcon.serving import plugin_routes
 from raftkv_transport_http_falcon.serving.routes import names
 
 from plugins.transport_http_falcon.tests.conftest import read_all
@@ -49,9 +49,9 @@ def install(monkeypatch: pytest.MonkeyPatch, served: Any) -> Callable[..., None]
     """Start the served store with these plugins."""
 
     def installed(*entries: PluginEntryPoint, disabled: tuple[str, ...] = ()) -> None:
-        monkeypatch.setattr(added, "installed_entry_points", lambda: entries)
-        monkeypatch.setattr(added.Registry, "discover", lambda _disabled: Registry(entries, disabled))
-        served.call(lambda: added.add_routes(served.site.data.router, served.site.service))
+        monkeypatch.setattr(plugin_routes, "installed_entry_points", lambda: entries)
+        monkeypatch.setattr(plugin_routes.Registry, "discover", lambda _disabled: Registry(entries, disabled))
+        served.call(lambda: plugin_routes.add_routes(served.site.data.router, served.site.service))
 
     return installed
 
@@ -114,10 +114,10 @@ def test_added_routes_have_the_same_gate_and_errors(served: Any, install: Any, e
 class Secrets:
     """Reads through the caller's store, or streams from its own until the test lets it go on."""
 
-    go_on: asyncio.Event
+    send_continue: asyncio.Event
 
     def __init__(self, _store: Any) -> None:
-        Secrets.go_on = asyncio.Event()
+        Secrets.send_continue = asyncio.Event()
 
     async def on_post(self, req: Any, resp: Any, key: bytes) -> None:
         record, _info = await req.store.get(key)
@@ -126,7 +126,7 @@ class Secrets:
     async def on_get(self, _req: Any, resp: Any, key: bytes) -> None:
         async def parts() -> Any:
             yield b"early"
-            await Secrets.go_on.wait()
+            await Secrets.send_continue.wait()
             yield b"late"
 
         resp.stream = parts()
@@ -166,7 +166,7 @@ class TestRights:
             while b"early" not in received:
                 received += connection.recv(65_536) or pytest.fail("the stream ended early")
             served.remove_name("leaving", admin=True)
-            served.call(Secrets.go_on.set)
+            served.call(Secrets.send_continue.set)
             assert read_all(connection) == b""
 
 

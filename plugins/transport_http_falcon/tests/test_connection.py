@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 from raftkv_transport_http_falcon.connections import connection as connection_module
-from raftkv_transport_http_falcon.connections.hub import Hub
+from raftkv_transport_http_falcon.connections.manager import ConnectionManager
 from raftkv_transport_http_falcon.connections.reader import Phase, Reader
 
 from plugins.transport_http_falcon.tests.bad_requests import HOST, MALFORMED, NOT_SERVED
@@ -92,7 +92,7 @@ def test_utf_8_in_a_target_in_pieces(served: Any) -> None:
     assert [status for status, _, _ in answers(served.raw(before + request))] == [204, 200]
     taken: list[bytes] = []
     receiver = SimpleNamespace(take=lambda scope, *_, **__: taken.append(scope["query_string"]))
-    reader = Reader(receiver, served.hub, served.loop, {})
+    reader = Reader(receiver, served.manager, served.loop, {})
     for first in range(request.index(b"/") + 1, len(request)):
         for cut in (first, first + 1):
             for part in (request[:first], request[first:cut], request[cut:]):
@@ -122,7 +122,9 @@ def test_early_refusals_keep_their_status(
 def test_many_pipelined_offers_of_an_upgrade(served: Any) -> None:
     """The server parses each request twice, without recursion."""
     taken: list[Any] = []
-    reader = Reader(SimpleNamespace(take=lambda scope, *_, **__: taken.append(scope)), served.hub, served.loop, {})
+    reader = Reader(
+        SimpleNamespace(take=lambda scope, *_, **__: taken.append(scope)), served.manager, served.loop, {}
+    )
     reader.feed((b"GET /livez HTTP/1.1\r\n" + HOST + OFFER + b"\r\n") * 1_000)
     assert len(taken) == 1_000
 
@@ -206,6 +208,20 @@ class TestHeaders:
         head = b"GET /livez HTTP/1.1\r\n" + HOST
         assert answers(served.raw(head + b"A: b\r\n" * 99 + b"\r\n"))[0][0] == 200
         assert_refused(served.raw(head + b"A: b\r\n" * 100 + b"\r\n"), 431, "header_too_large")
+
+    def test_header_bytes_max_sets_the_limit(self, serve: Callable[..., Any]) -> None:
+        """A head of exactly that size is served, and a larger one is refused far below the default."""
+        served = serve(header_bytes_max=4_096)
+        head = b"GET /livez HTTP/1.1\r\n" + HOST + b"X: "
+        assert answers(served.raw(head.ljust(4_092, b"x") + b"\r\n\r\n"))[0][0] == 200
+        assert_refused(served.raw(head + b"x" * 4_096 + b"\r\n\r\n"), 431, "header_too_large")
+
+    def test_headers_max_sets_the_limit(self, serve: Callable[..., Any]) -> None:
+        """That many headers are accepted, and one more is refused with 431."""
+        served = serve(headers_max=16)
+        head = b"GET /livez HTTP/1.1\r\n" + HOST
+        assert answers(served.raw(head + b"A: b\r\n" * 15 + b"\r\n"))[0][0] == 200
+        assert_refused(served.raw(head + b"A: b\r\n" * 16 + b"\r\n"), 431, "header_too_large")
 
     def test_endless_headers(self, served: Any) -> None:
         """An endless header is refused long before it fills the memory."""
@@ -347,14 +363,14 @@ class TestBodies:
         try:
             for connection in held:
                 connection.sendall(head)
-            eventually(lambda: served.hub.bodies_bytes == 4 << 20, "both reservations")
+            eventually(lambda: served.manager.bodies_bytes == 4 << 20, "both reservations")
             assert_refused(served.raw(head), 503, "overloaded")
         finally:
             for connection in held:
                 connection.close()
-        eventually(lambda: served.hub.bodies_bytes == 0, "the room")
+        eventually(lambda: served.manager.bodies_bytes == 0, "the room")
         assert served.request("PUT", "/v1/kv/a", b"x" * 1_000_000).status == 204
-        eventually(lambda: served.hub.bodies_bytes == 0, "the room of a whole one")
+        eventually(lambda: served.manager.bodies_bytes == 0, "the room of a whole one")
 
     def test_strangers_take_no_room(self, serve: Callable[..., Any], tmp_path: Path) -> None:
         """Requests without a token are refused before their body, and bodies of health checks are not read, so
@@ -369,7 +385,7 @@ class TestBodies:
                 connection = held.enter_context(served.connect())
                 connection.sendall(head)
                 assert connection.recv(65_536).startswith(b"HTTP/1.1 %d" % status)
-            assert served.call(lambda: served.hub.bodies_bytes) == 0
+            assert served.call(lambda: served.manager.bodies_bytes) == 0
             good = {"Authorization": "Bearer good"}
             assert served.request("PUT", "/v1/kv/a", b"x" * 1_000_000, good).status == 204
 
@@ -493,7 +509,7 @@ class TestConnections:
         self, serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tls: dict[str, str]
     ) -> None:
         """A client gets the whole answer although it reads far less per timeout than the kernel's buffer holds."""
-        monkeypatch.setattr(Hub, "_sweep", lambda *_: None)  # the test decides when a timeout is over
+        monkeypatch.setattr(ConnectionManager, "_sweep", lambda *_: None)  # the test decides when a timeout is over
 
         hours = itertools.count(time.monotonic(), 3_600)
 
@@ -559,7 +575,7 @@ class TestConnections:
             assert_refused(served.raw(request + rest), 503, "stood_still")
         [(status, headers, _body)] = answers(served.raw(b"GET /livez" + rest + b"PUT /v1/kv/a" + rest))
         assert (status, headers["connection"]) == (200, "close")
-        assert (served.store.commands, served.call(lambda: served.hub.bodies_bytes)) == ([], 0)
+        assert (served.store.commands, served.call(lambda: served.manager.bodies_bytes)) == ([], 0)
 
     @pytest.mark.parametrize(("closes", "statuses"), [(False, [404, 204]), (True, [404, 503])])
     def test_a_write_that_waited_long_in_a_pipeline_needs_an_open_connection(
@@ -576,7 +592,7 @@ class TestConnections:
                 connection.shutdown(socket.SHUT_WR)
             served.call(served.store.release)
             assert [status for status, _headers, _body in answers(read_all(connection))] == statuses
-        assert (len(served.store.commands), served.call(lambda: served.hub.bodies_bytes)) == (not closes, 0)
+        assert (len(served.store.commands), served.call(lambda: served.manager.bodies_bytes)) == (not closes, 0)
 
     def test_half_closed_clients_get_their_answer(self, served: Any) -> None:
         """A client may shut down its sending side after the request."""
@@ -617,7 +633,7 @@ class TestConnections:
     ) -> None:
         """A read is cancelled when its client disconnects. Half-closed clients get their answer, and writes
         continue."""
-        monkeypatch.setattr(connection_module, "_GONE_AFTER_S", 0.05)
+        monkeypatch.setattr(connection_module, "_PROBE_INTERVAL_S", 0.05)
         served = serve(keepalive_s=0.2)
         served.request("PUT", "/v1/kv/a", b"1")
         served.call(served.store.hold)

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 import raftkv_transport_http_falcon
-from raftkv_transport_http_falcon.api import operations
+from raftkv_transport_http_falcon.api import monitoring
 from raftkv_transport_http_falcon.serving.routes import ROUTES
 
 REFERENCE = (Path(__file__).resolve().parents[3] / "docs" / "http-api.md").read_text()
@@ -59,7 +59,7 @@ def test_every_status_is_described() -> None:
 
 def test_codes_that_are_named_exist() -> None:
     """The code raises every error code in the reference."""
-    root = Path(operations.raftkv_core.__file__).parent
+    root = Path(monitoring.raftkv_core.__file__).parent
     everything = "".join(path.read_text() for path in [*SOURCES, *root.rglob("*.py")])
     single = "overloaded|sealed|compacted|unavailable|unauthorized"
     names = set(re.findall(rf"`([a-z]+(?:_[a-z]+)+|{single})`", section("Errors")))

@@ -64,7 +64,7 @@ def test_a_large_revision_is_encoded_once_and_in_steps(monkeypatch: pytest.Monke
         return [b"".join(each.result()) for each in watchers]
 
     monkeypatch.setattr(events, "change_row", counted)
-    monkeypatch.setattr(events, "KEPT_BYTES", 1_000)
+    monkeypatch.setattr(events, "CACHE_BYTES_MAX", 1_000)
     for body in asyncio.run(work()):
         assert (body.count(b"event: delete\n"), body.count(b"id: 7\n")) == (10_000, 1)
     assert encoded.total() == 10_000

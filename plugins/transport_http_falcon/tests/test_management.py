@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any, cast
 
 import pytest
-from raftkv_transport_http_falcon.connections.common import Application
-from raftkv_transport_http_falcon.connections.hub import Hub
+from raftkv_transport_http_falcon.connections.manager import ConnectionManager
+from raftkv_transport_http_falcon.connections.worker_state import Application
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.routes import ROUTES, names
@@ -165,8 +165,10 @@ def test_which_listener_a_connection_came_in_by(
     """The connection's local address decides. Wildcards match every address."""
 
     data, management = cast("list[Application]", [object(), object()])
-    hub = Hub(data, (management, management_at), HttpSettings(), Counters(names(), 1).of(0), node_id="n")
-    assert hub.application_at(server) is (management if is_management else data)
+    manager = ConnectionManager(
+        data, (management, management_at), HttpSettings(), Counters(names(), 1).of(0), node_id="n"
+    )
+    assert manager.application_at(server) is (management if is_management else data)
 
 
 def test_a_token_of_its_own(serve: Callable[..., Any], tmp_path: Any) -> None:

@@ -114,7 +114,7 @@ class TestCounters:
     def test_totals_are_of_all_workers(self) -> None:
         """Each worker has its own counters, and the totals add them up."""
         counters = Counters(["none", "a"], 2)
-        one, other = counters.of(counters.take(1)), counters.of(counters.take(2))
+        one, other = counters.of(counters.acquire(1)), counters.of(counters.acquire(2))
         one.observe(1, 200, 0.003)
         other.observe(1, 200, 20.0)
         other.observe(0, 404, 0.0)
@@ -127,19 +127,19 @@ class TestCounters:
     def test_a_successor_goes_on(self) -> None:
         """A new worker continues the counters of the old one, but not its number of open connections."""
         counters = Counters(["none"], 1)
-        slot = counters.take(1)
+        slot = counters.acquire(1)
         counters.of(slot).observe(0, 200, 0.0)
         counters.of(slot).set_connections(3)
-        overlapping = counters.take(2)
+        overlapping = counters.acquire(2)
         assert overlapping != slot
-        counters.give_back(slot)
-        assert counters.take(3) == slot
+        counters.release(slot)
+        assert counters.acquire(3) == slot
         assert sum(counters.totals()) == 2
 
     def test_more_workers_than_planned(self) -> None:
         """Additional workers share an array."""
         counters = Counters(["none"], 1)
-        slots = [counters.take(age) for age in range(1, 6)]
+        slots = [counters.acquire(age) for age in range(1, 6)]
         assert set(slots) == {0, 1}
 
 

@@ -1,1 +1,1 @@
-"""The routes of the API: they read requests, carry them out and encode the answers."""
+"""The routes of the API: they read requests, execute them and encode the answers."""

@@ -1,39 +1,50 @@
-"""The routes for the cluster: both listeners list its members; the management listener also changes them."""
+"""The cluster's routes: both listeners list members; the management listener changes them, and the settings."""
 
 from __future__ import annotations
 
 import asyncio
 import ipaddress
 import re
-from typing import Final, cast
+from collections.abc import Sequence
+from typing import Any, Final, cast
 
 import msgspec
 from falcon.asgi import Response
 
+from raftkv_core import commands
 from raftkv_core.addresses import Address
 from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_core.interfaces.consensus import Member
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import NODE_ID_PATTERN
-from raftkv_transport_http_falcon.api import shapes
-from raftkv_transport_http_falcon.api.answers import respond
-from raftkv_transport_http_falcon.api.description import document, manages, tells
+from raftkv_transport_http_falcon.api import schemas
+from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, respond
+from raftkv_transport_http_falcon.api.description import NO_CONTENT, document, manages, reports, writes
+from raftkv_transport_http_falcon.api.documents import read_document
 from raftkv_transport_http_falcon.api.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
-from raftkv_transport_http_falcon.membership import ADD_S, CHANGE_S, Members, voters
 
 __all__ = [
+    "ADD_S",
+    "CHANGE_S",
     "LeaderResource",
     "MembersAdminResource",
     "MembersResource",
+    "SettingsResource",
     "add_member",
     "check_member",
     "remove_member",
 ]
 
+Members = Sequence[dict[str, Any]]
+"""The members as in the JSON answer."""
+
+ADD_S: Final = 600.0
+"""Default timeout for adding a member, which first gets a copy of the whole store."""
+CHANGE_S: Final = 30.0
 _ELECTION_S: Final = 3.0
 """How long to wait for a leader: longer than an election, but short enough to report a lost majority soon."""
-_LOOK_S: Final = 0.05
+_POLL_INTERVAL_S: Final = 0.05
 
 _HOST: Final = re.compile(r"[A-Za-z0-9._:%-]+")
 
@@ -41,7 +52,7 @@ _HOST: Final = re.compile(r"[A-Za-z0-9._:%-]+")
 class MembersResource(Resource):
     """GET `/v1/members`: list the members as the leader sees them."""
 
-    @tells("[the members and their state](#members)", document(shapes.Members), right="any")
+    @reports("[the members and their state](#members)", document(schemas.Members), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
         respond(req, resp, {"members": await _members(req.store)})
 
@@ -59,12 +70,12 @@ class MembersAdminResource(MembersResource):
     async def on_post(self, req: Request, resp: Response) -> None:
         query = req.query()
         node_id, address = query.text("node_id"), query.text("address")
-        timeout_s = _patience(query, ADD_S)
+        timeout_s = _timeout_s(query, ADD_S)
         if old := query.text("replaces"):
             await self._replace(req.store, old, node_id, address, timeout_s)
         else:
             check_member("node_id", node_id, "address", address)
-            await _see_leader(req.store)
+            await _wait_for_leader(req.store)
             await add_member(req.store, Member(node_id, address), timeout_s=timeout_s)
         resp.status = 204
 
@@ -73,7 +84,7 @@ class MembersAdminResource(MembersResource):
         members shows which steps are left, so an interrupted request can be repeated."""
         clock = asyncio.get_running_loop().time
         end = clock() + timeout_s
-        known = voters(await _members(store))
+        known = _voters(await _members(store))
         if old == node_id:
             raise InvalidRequest(
                 f"{old} cannot replace itself; a node that lost its disk needs a new id",
@@ -83,9 +94,9 @@ class MembersAdminResource(MembersResource):
             raise InvalidRequest(f"{old} is not a member; the members are {', '.join(known)}", code="no_such_member")
         address = address or known.get(node_id) or known[old]
         check_member("node_id", node_id, "address", address)
-        await _see_leader(store)
+        await _wait_for_leader(store)
         await store.add_member(Member(node_id, address), timeout_s=timeout_s)
-        if old in voters(await _members(store)):  # a repeated request may have removed it already
+        if old in _voters(await _members(store)):  # a repeated request may have removed it already
             if too_few := await _too_few_without(old, store):
                 raise Unavailable(
                     f"{node_id} was added, but {old} was not removed: {too_few}. Restart them, then retry"
@@ -95,7 +106,7 @@ class MembersAdminResource(MembersResource):
     @manages("remove a member", "node_id", "force")
     async def on_delete(self, req: Request, resp: Response) -> None:
         query = req.query()
-        node_id, force, timeout_s = query.text("node_id"), query.flag("force"), _patience(query, CHANGE_S)
+        node_id, force, timeout_s = query.text("node_id"), query.flag("force"), _timeout_s(query, CHANGE_S)
         if not node_id:
             raise InvalidRequest("give the member to remove: ?node_id=…", code="bad_parameter")
         await remove_member(req.store, node_id, force=force, timeout_s=timeout_s)
@@ -108,8 +119,24 @@ class LeaderResource(Resource):
     @manages("transfer leadership", "node_id")
     async def on_post(self, req: Request, resp: Response) -> None:
         query = req.query()
-        await _see_leader(req.store)
-        await req.store.transfer_leadership(query.text("node_id") or None, timeout_s=_patience(query, CHANGE_S))
+        await _wait_for_leader(req.store)
+        await req.store.transfer_leadership(query.text("node_id") or None, timeout_s=_timeout_s(query, CHANGE_S))
+        resp.status = 204
+
+
+class SettingsResource(Resource):
+    """GET: show the replicated settings. PUT: change those in the document, at one log entry on all members."""
+
+    @reports("[the replicated settings](#settings)", document(schemas.Settings), right="admin")
+    async def on_get(self, req: Request, resp: Response) -> None:
+        respond(req, resp, {"settings": (await req.store.status())["settings"]})
+
+    on_head = on_get
+
+    @writes("change settings", NO_CONTENT, "timeout_s", body={JSON: dict[str, int], MSGPACK: None}, right="admin")
+    async def on_put(self, req: Request, resp: Response) -> None:
+        timeout_s = req.timeout_s
+        await req.propose(commands.settings(await read_document(req)), timeout_s=timeout_s)
         resp.status = 204
 
 
@@ -127,7 +154,7 @@ async def add_member(store: Store, member: Member, *, timeout_s: float) -> None:
 
 async def remove_member(store: Store, node_id: str, *, force: bool, timeout_s: float) -> None:
     """Remove a member. Unless `force` is set, raises InvalidRequest if the remaining ones cannot form a majority."""
-    await _see_leader(store)
+    await _wait_for_leader(store)
     if not force and (too_few := await _too_few_without(node_id, store)):
         raise InvalidRequest(
             f"nothing was changed: {too_few}. Restart or remove them first, or force the removal: `raftkv members "
@@ -137,7 +164,7 @@ async def remove_member(store: Store, node_id: str, *, force: bool, timeout_s: f
     await store.remove_member(node_id, timeout_s=timeout_s)
 
 
-async def _see_leader(store: Store) -> None:
+async def _wait_for_leader(store: Store) -> None:
     """Raise Unavailable if no leader appears in the time of an election, since no change can succeed without one."""
     clock = asyncio.get_running_loop().time
     end = clock() + _ELECTION_S
@@ -148,14 +175,19 @@ async def _see_leader(store: Store) -> None:
                 f"nothing was changed: no leader, with {', '.join(away) or 'no member'} away. A change needs a "
                 "majority: restart these nodes or, if they are lost for good, run `raftkv recover` on a survivor"
             )
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 async def _members(store: Store) -> Members:
     return cast("Members", msgspec.to_builtins(list(await store.members())))
 
 
-def _patience(query: Query, default_s: float) -> float:
+def _voters(found: Members) -> dict[str, str]:
+    """The addresses of the voting members by node id."""
+    return {each["node_id"]: each["address"] for each in found if each["role"] != "learner"}
+
+
+def _timeout_s(query: Query, default_s: float) -> float:
     return query.seconds("timeout_s") or default_s
 
 
@@ -183,14 +215,14 @@ def check_member(id_name: str, node_id: str, address_name: str, address: str) ->
         parsed = Address.parse(address)
     except ValueError as error:
         raise InvalidRequest(f"{address_name}: {error}", code="bad_parameter") from None
-    if parsed.port <= 0 or not _HOST.fullmatch(parsed.host) or parsed.is_wildcard or _is_nobodys(parsed.host):
+    if parsed.port <= 0 or not _HOST.fullmatch(parsed.host) or parsed.is_wildcard or _is_reserved(parsed.host):
         raise InvalidRequest(
             f"{address_name}: members cannot connect to {address!r}; give a reachable host and port",
             code="bad_parameter",
         )
 
 
-def _is_nobodys(host: str) -> bool:
+def _is_reserved(host: str) -> bool:
     """Whether the address is unfit for a member: multicast, or link-local like a cloud's metadata service."""
     try:
         ip = ipaddress.ip_address(host)

@@ -20,7 +20,7 @@ __all__ = ["CounterResource"]
 _NUMBER: Final = re.compile(rb"[+ -]?[0-9]{1,19}")
 """Accepts a leading space, because a plus in a query decodes to one."""
 
-_LOOK_S: Final = 1.0
+_READ_TIMEOUT_S: Final = 1.0
 
 
 class CounterResource(Resource):
@@ -33,10 +33,10 @@ class CounterResource(Resource):
     )
     async def on_post(self, req: Request, resp: Response, key: bytes) -> None:
         query = req.query()
-        said = query.get("add") or b"1"
-        if not _NUMBER.fullmatch(said):
+        delta = query.get("add") or b"1"
+        if not _NUMBER.fullmatch(delta):
             raise Problem(400, "bad_parameter", f"add must be an integer, not {query.text('add')[:40]!r}")
-        command = commands.add(key, int(said), idempotency_key=req.fields.get(b"idempotency-key"))
+        command = commands.add(key, int(delta), idempotency_key=req.fields.get(b"idempotency-key"))
         outcome = await req.propose(command, timeout_s=query.seconds("timeout_s"))
         revision = str(outcome.revision)
         resp.set_headers((("etag", f'"{revision}"'), ("raftkv-revision", revision)))
@@ -50,7 +50,7 @@ class CounterResource(Resource):
         """Look up the sum of an earlier attempt, if the store did not keep its result (`dedupe_outcome_bytes`)."""
         try:
             record, _info = await req.store.get(
-                key, revision=revision, min_revision=revision, level="stale", timeout_s=_LOOK_S
+                key, revision=revision, min_revision=revision, level="stale", timeout_s=_READ_TIMEOUT_S
             )
         except RequestError as error:
             raise OutcomeUnknown(

@@ -1,13 +1,13 @@
 """Decorators that describe a route on its handler.
 
-    @reads("list leases", document(shapes.Leases), "after.lease", "limit.some", "timeout_s")
+    @reads("list leases", document(schemas.Leases), "after.lease", "limit.some", "timeout_s")
     async def on_get(self, req, resp):
         limit = req.query().number("limit")
 
 The description is the only source for the parameters that `req.query()` accepts, the right that the router demands,
 `/openapi.json`, and the table of routes in the built site. For a new route, write its handler and add its path to
 `serving/routes.py` and to the overview in docs/http-api.md; new parameters go into `parameters`, new documents into
-`shapes`.
+`schemas`.
 
 Texts are Markdown. Links are relative to docs/http-api.md.
 """
@@ -26,19 +26,19 @@ __all__ = [
     "ANY_REQUEST",
     "CONDITIONS",
     "ERRORS",
-    "NOTHING",
-    "SEEN",
+    "NO_CONTENT",
+    "READ_HEADERS",
     "Answer",
     "Operation",
     "Responder",
     "Right",
     "document",
-    "like",
     "manages",
     "operation_of",
     "reads",
-    "tells",
+    "reports",
     "text",
+    "with_description",
     "writes",
 ]
 
@@ -88,8 +88,8 @@ def operation_of(responder: Responder) -> Operation:
     return cast("Operation", cast("Any", responder).operation)
 
 
-NOTHING: Final = Answer(204, {})
-SEEN: Final = ("Raftkv-Revision", "Raftkv-Level")
+NO_CONTENT: Final = Answer(204, {})
+READ_HEADERS: Final = ("Raftkv-Revision", "Raftkv-Level")
 """The headers of the answer to a read."""
 CONDITIONS: Final = ("If-Match", "If-None-Match")
 ANY_REQUEST: Final = frozenset({400, 401, 403, 408, 413, 417, 421, 429, 431, 500, 501, 503, 505})
@@ -130,15 +130,15 @@ def writes(
 
 def manages(what: str, *parameters: str) -> Operation:
     """Describe a change of the cluster."""
-    return writes(what, NOTHING, *parameters, "timeout_s.long", right="admin")
+    return writes(what, NO_CONTENT, *parameters, "timeout_s.long", right="admin")
 
 
-def tells(what: str, *answers: Answer, right: Right) -> Operation:
+def reports(what: str, *answers: Answer, right: Right) -> Operation:
     """Describe a GET of information on the node or its cluster."""
     return Operation(what, right, answers, errors=frozenset({406} if MSGPACK in answers[0].content else ()))
 
 
-def like(responder: ResponderT, **changed: Any) -> ResponderT:
+def with_description(responder: ResponderT, **changed: Any) -> ResponderT:
     """Return a handler for a subclass that does the same as `responder`, with `changed` fields in its description."""
 
     async def respond(*arguments: Any, **parameters: Any) -> None:

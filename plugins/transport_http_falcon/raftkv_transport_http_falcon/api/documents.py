@@ -42,7 +42,7 @@ async def read_document(req: Request) -> Any:
 
 def decode_json(data: bytes) -> Any:
     """Decode JSON. Raises ValueError, DecodeError, RecursionError, Problem."""
-    if len(data) > _MAPS_MAX and any(data.count(mark) > most for mark, most in _MARKS_MAX.items()):
+    if len(data) > _MAPS_MAX and any(data.count(mark) > maximum for mark, maximum in _MARKS_MAX.items()):
         # Count again without strings, which may contain any number.
         unescaped = data.replace(rb"\\", b"").replace(rb"\"", b"")
         _check_number(elements=unescaped.count(b'"') // 2)

@@ -16,9 +16,9 @@ from raftkv_transport_http_falcon.api.large import in_parts
 
 __all__ = ["Events", "event", "resume_point"]
 
-KEPT_BYTES: Final = 16 << 20
+CACHE_BYTES_MAX: Final = 16 << 20
 """The longest event fits: a value and a previous one, in which JSON takes six characters for each byte."""
-KEPT_EVENTS: Final = 20_000
+CACHE_EVENTS_MAX: Final = 20_000
 
 
 def event(name: str, data: bytes) -> bytes:
@@ -35,7 +35,7 @@ class Events:
     """Encodes changes, and caches the newest for other clients."""
 
     def __init__(self) -> None:
-        self._known: OrderedDict[tuple[int, int, bool], tuple[Change, bytes]] = OrderedDict()
+        self._cache: OrderedDict[tuple[int, int, bool], tuple[Change, bytes]] = OrderedDict()
         self._bytes = 0
         self._newest: dict[bool, tuple[ChangesPage, Sequence[bytes]]] = {}
         """The last page, with and without previous values. Watches of one range get the same page one after another.
@@ -51,12 +51,12 @@ class Events:
         newest = self._newest.get(with_previous)
         if newest is not None and newest[0] is page:
             return newest[1]
-        place = id(page), with_previous
-        if place not in self._encoding:
+        cache_key = id(page), with_previous
+        if cache_key not in self._encoding:
             if is_small(page):
-                return self._keep(page, with_previous, [b"".join(self._pieces(page, with_previous))])
-            self._encoding[place] = asyncio.ensure_future(self._encode_large(page, with_previous))
-        return await asyncio.shield(self._encoding[place])
+                return self._cache_page(page, with_previous, [b"".join(self._pieces(page, with_previous))])
+            self._encoding[cache_key] = asyncio.ensure_future(self._encode_large(page, with_previous))
+        return await asyncio.shield(self._encoding[cache_key])
 
     async def pause(self) -> None:
         """Wait for a turn of the event loop that no other watch uses for long work."""
@@ -66,12 +66,12 @@ class Events:
     async def _encode_large(self, page: ChangesPage, with_previous: bool) -> Sequence[bytes]:
         try:
             parts = [part async for part in in_parts(self._pieces(page, with_previous), self.pause)]
-            return self._keep(page, with_previous, parts)
+            return self._cache_page(page, with_previous, parts)
         finally:
             del self._encoding[id(page), with_previous]
 
-    def _keep(self, page: ChangesPage, with_previous: bool, parts: Sequence[bytes]) -> Sequence[bytes]:
-        if sum(map(len, parts)) <= KEPT_BYTES:
+    def _cache_page(self, page: ChangesPage, with_previous: bool, parts: Sequence[bytes]) -> Sequence[bytes]:
+        if sum(map(len, parts)) <= CACHE_BYTES_MAX:
             self._newest[with_previous] = page, parts
         return parts
 
@@ -83,19 +83,19 @@ class Events:
             yield self._event(change, with_previous)
 
     def _event(self, change: Change, with_previous: bool) -> bytes:
-        place = change.revision, change.sub, with_previous
-        known = self._known.get(place)
-        if known is not None and known[0] == change:  # it may be from before a restore
-            return known[1]
+        cache_key = change.revision, change.sub, with_previous
+        cached = self._cache.get(cache_key)
+        if cached is not None and cached[0] == change:  # it may be from before a restore
+            return cached[1]
         row = change_row(change, binary=False, with_previous=with_previous)
         encoded = event(row["type"], msgspec.json.encode(row))
-        self._forget(place)
-        self._known[place] = change, encoded
+        self._evict(cache_key)
+        self._cache[cache_key] = change, encoded
         self._bytes += len(encoded)
-        while self._bytes > KEPT_BYTES or len(self._known) > KEPT_EVENTS:
-            self._forget(next(iter(self._known)))
+        while self._bytes > CACHE_BYTES_MAX or len(self._cache) > CACHE_EVENTS_MAX:
+            self._evict(next(iter(self._cache)))
         return encoded
 
-    def _forget(self, place: tuple[int, int, bool]) -> None:
-        if place in self._known:
-            self._bytes -= len(self._known.pop(place)[1])
+    def _evict(self, cache_key: tuple[int, int, bool]) -> None:
+        if cache_key in self._cache:
+            self._bytes -= len(self._cache.pop(cache_key)[1])

@@ -19,9 +19,9 @@ from falcon.asgi import Response
 from raftkv_core.errors import RequestError, StorageError
 from raftkv_core.interfaces.transport import Range
 from raftkv_transport_http_falcon.api.answers import NDJSON, read_headers, row_of
-from raftkv_transport_http_falcon.api.description import SEEN, Answer, reads
+from raftkv_transport_http_falcon.api.description import READ_HEADERS, Answer, reads
 from raftkv_transport_http_falcon.api.large import in_parts
-from raftkv_transport_http_falcon.api.pages import newest, read_page
+from raftkv_transport_http_falcon.api.pages import read_newest, read_page
 from raftkv_transport_http_falcon.api.parameters import RANGE, READ
 from raftkv_transport_http_falcon.api.ranges import above, continued, read_range
 from raftkv_transport_http_falcon.api.requests import Request, read_options
@@ -37,7 +37,13 @@ _PAGE_ROWS: Final = 1_000
 class ExportResource(Resource):
     """GET only."""
 
-    @reads("[export many keys](#many-keys), one per line", Answer(200, {NDJSON: None}, SEEN), *RANGE, "after", *READ)
+    @reads(
+        "[export many keys](#many-keys), one per line",
+        Answer(200, {NDJSON: None}, READ_HEADERS),
+        *RANGE,
+        "after",
+        *READ,
+    )
     async def on_get(self, req: Request, resp: Response) -> None:
         """Begin the answer. Errors are raised before the first page is sent, while the status can still report
         them."""
@@ -49,7 +55,7 @@ class ExportResource(Resource):
         if after is not None:
             start, end = continued(start, end, after, reverse=False) or (after, after)
         read = partial(read_page, req.store.range, bytes_max=self._service.settings.page_bytes_max)
-        first = await newest(read, start, end, limit=_PAGE_ROWS, **options)
+        first = await read_newest(read, start, end, limit=_PAGE_ROWS, **options)
         options.setdefault("revision", first.info.revision)
         options.update(level="stale", min_revision=options["revision"])  # the first page was fresh enough
         resp.set_headers(read_headers(first.info))

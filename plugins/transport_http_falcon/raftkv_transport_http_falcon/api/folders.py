@@ -31,7 +31,7 @@ class Folders:
         self._delimiter = delimiter
 
     @classmethod
-    def asked_for(cls, query: Query) -> Folders | None:
+    def from_query(cls, query: Query) -> Folders | None:
         """Read the parameters; None without `delimiter`. Raises Problem 400."""
         delimiter = query.get("delimiter")
         if delimiter is None:
@@ -86,12 +86,12 @@ class Folders:
         wanted = 1
         while True:
             is_full = len(rows) + len(folders) >= limit or bytes_max <= 0
-            only_looks = is_full or wanted == 1  # read no value yet: the key may be in a folder
+            only_peeks = is_full or wanted == 1  # read no value yet: the key may be in a folder
             page = await read(
                 start,
                 end,
-                limit=1 if only_looks else min(wanted, limit - len(rows) - len(folders)),
-                keys_only=keys_only or only_looks,
+                limit=1 if only_peeks else min(wanted, limit - len(rows) - len(folders)),
+                keys_only=keys_only or only_peeks,
                 reverse=reverse,
                 **options,
             )
@@ -108,7 +108,7 @@ class Folders:
                     folders.append(folder)
                     last, wanted = folder, 1
                     break
-                if only_looks and not keys_only:
+                if only_peeks and not keys_only:
                     break  # read it again, with its value
                 rows.append((key, record))
                 last = key

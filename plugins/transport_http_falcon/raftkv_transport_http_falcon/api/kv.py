@@ -18,7 +18,7 @@ from raftkv_transport_http_falcon.api.answers import (
     content_type_of,
     is_header_text,
 )
-from raftkv_transport_http_falcon.api.description import CONDITIONS, SEEN, Answer, reads, writes
+from raftkv_transport_http_falcon.api.description import CONDITIONS, READ_HEADERS, Answer, reads, writes
 from raftkv_transport_http_falcon.api.leases import lease_id, read_lease, read_ttl_ms
 from raftkv_transport_http_falcon.api.parameters import READ
 from raftkv_transport_http_falcon.api.requests import Request, key_options
@@ -28,12 +28,12 @@ from raftkv_transport_http_falcon.problems import Problem
 __all__ = ["KeyResource"]
 
 
-_NOBODYS_TYPES: Final = frozenset({OCTETS, "application/x-www-form-urlencoded"})
+_DEFAULT_TYPES: Final = frozenset({OCTETS, "application/x-www-form-urlencoded"})
 """The defaults of curl and urllib, which say nothing about the value and are not stored."""
 
 _ETAG: Final = re.compile(r'"([1-9][0-9]{0,18})"')
 
-_LOOK_S: Final = 1.0
+_READ_TIMEOUT_S: Final = 1.0
 """How long a refused request may take to look up the present revision for its error message."""
 
 _NO_OPTIONS: Final[dict[str, Any]] = {}
@@ -44,7 +44,10 @@ class KeyResource(Resource):
 
     @reads(
         "[read a key](#one-key)",
-        [Answer(200, {"*/*": None}, ("ETag", *SEEN, "Raftkv-Writer")), Answer(304, {}, ("ETag", *SEEN))],
+        [
+            Answer(200, {"*/*": None}, ("ETag", *READ_HEADERS, "Raftkv-Writer")),
+            Answer(304, {}, ("ETag", *READ_HEADERS)),
+        ],
         *READ,
         *CONDITIONS,
         errors={404, 412},
@@ -61,7 +64,7 @@ class KeyResource(Resource):
         resp.fields.update({"etag": etag, "raftkv-revision": revision, "raftkv-level": info.level})
         fields = req.fields
         if b"if-match" in fields and not {etag, "*"}.intersection(_etags(req.text_field(b"if-match"))):
-            raise _not_met(req, record)
+            raise _precondition_failed(req, record)
         if b"if-none-match" in fields and _is_among(etag, req.text_field(b"if-none-match")):
             resp.status = 304
             return
@@ -130,7 +133,7 @@ class KeyResource(Resource):
         compares = _conditions(req, key)
         if compares is None:
             req.store.require("write", key)
-            raise _not_met(req, await _present(req, key))
+            raise _precondition_failed(req, await _read_current(req, key))
         command = commands.txn(compares, [operation], idempotency_key=req.fields.get(b"idempotency-key"))
         outcome = await req.propose(command, timeout_s=timeout_s)
         if outcome.payload is None:
@@ -142,17 +145,19 @@ class KeyResource(Resource):
             )
         succeeded, results = outcome.payload
         if not succeeded and outcome.replayed:  # its revision is that of the first attempt
-            raise _not_met(req, await _present(req, key))
+            raise _precondition_failed(req, await _read_current(req, key))
         if not succeeded:
-            raise _not_met(req, await _present(req, key, level="stale", min_revision=outcome.revision))
+            raise _precondition_failed(
+                req, await _read_current(req, key, level="stale", min_revision=outcome.revision)
+            )
         return outcome, results
 
 
-async def _present(req: Request, key: bytes, **options: Any) -> Record | RequestError | None:
+async def _read_current(req: Request, key: bytes, **options: Any) -> Record | RequestError | None:
     """Read the key after its condition failed, for the error message. Returns the error if that is not
     possible."""
     try:
-        record, _info = await req.store.get(key, timeout_s=_LOOK_S, **options)
+        record, _info = await req.store.get(key, timeout_s=_READ_TIMEOUT_S, **options)
     except RequestError as error:
         return error
     return record
@@ -172,7 +177,7 @@ def _put_options(req: Request) -> tuple[float | None, dict[str, Any]]:
 
 def _attributes(content_type: bytes) -> dict[str, str] | None:
     text = content_type.decode("latin-1").strip(" \t")
-    if text in _NOBODYS_TYPES:
+    if text in _DEFAULT_TYPES:
         return None
     if not is_header_text(text):
         raise Problem(
@@ -225,7 +230,7 @@ def _revision(tag: str) -> int:
     return revision if revision < 1 << 63 else 0
 
 
-def _not_met(req: Request, present: Record | RequestError | None) -> Problem:
+def _precondition_failed(req: Request, present: Record | RequestError | None) -> Problem:
     """The error for a condition that does not hold. `present`: the current record, or why it could not be read."""
     if req.text_field(b"if-none-match") == "*":
         detail = "the key exists"

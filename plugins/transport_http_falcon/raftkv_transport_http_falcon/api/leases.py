@@ -18,9 +18,9 @@ from raftkv_core.interfaces.transport import Lease, Store
 from raftkv_core.limits import COMMAND_KEYS_MAX
 from raftkv_core.values import raise_for_status
 from raftkv_server.frontend.requests import build_from
-from raftkv_transport_http_falcon.api import shapes
+from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, key_row, read_headers, respond, wants_msgpack
-from raftkv_transport_http_falcon.api.description import SEEN, Answer, document, reads, writes
+from raftkv_transport_http_falcon.api.description import READ_HEADERS, Answer, document, reads, writes
 from raftkv_transport_http_falcon.api.documents import read_document
 from raftkv_transport_http_falcon.api.large import respond_with
 from raftkv_transport_http_falcon.api.requests import Query, Request
@@ -56,7 +56,7 @@ class LeasesResource(Resource):
 
     @reads(
         "[list leases](#leases)",
-        document(shapes.Leases, *SEEN),
+        document(schemas.Leases, *READ_HEADERS),
         "after.lease",
         "limit.some",
         "timeout_s",
@@ -76,7 +76,7 @@ class LeasesResource(Resource):
 
     on_head = on_get
 
-    @writes("create a lease", document(shapes.Granted), "ttl_s", "timeout_s", "Idempotency-Key")
+    @writes("create a lease", document(schemas.Granted), "ttl_s", "timeout_s", "Idempotency-Key")
     async def on_post(self, req: Request, resp: Response) -> None:
         query = req.query()
         ttl_ms = read_ttl_ms(query)
@@ -91,7 +91,7 @@ class LeasesResource(Resource):
 class LeaseResource(Resource):
     """One lease. GET: show its time and keys. POST: renew it. DELETE: end it and remove its keys."""
 
-    @reads("show a lease and its keys", document(shapes.Lease, *SEEN), "timeout_s", errors={404})
+    @reads("show a lease and its keys", document(schemas.Lease, *READ_HEADERS), "timeout_s", errors={404})
     async def on_get(self, req: Request, resp: Response, lease: bytes) -> None:
         timeout_s = req.timeout_s
         wanted = read_lease(lease.decode("latin-1"))
@@ -104,7 +104,7 @@ class LeaseResource(Resource):
 
     on_head = on_get
 
-    @writes("renew a lease", document(shapes.Granted), "timeout_s")
+    @writes("renew a lease", document(schemas.Granted), "timeout_s")
     async def on_post(self, req: Request, resp: Response, lease: bytes) -> None:
         timeout_s = req.timeout_s
         wanted = read_lease(lease.decode("latin-1"))
@@ -125,7 +125,7 @@ class LeaseResource(Resource):
 class KeepaliveResource(Resource):
     """POST: renew several leases. For one that no longer exists, the answer has 0 seconds."""
 
-    @writes("renew several leases", document(shapes.Kept), "timeout_s", body={JSON: shapes.Alive, MSGPACK: None})
+    @writes("renew several leases", document(schemas.Kept), "timeout_s", body={JSON: schemas.Alive, MSGPACK: None})
     async def on_post(self, req: Request, resp: Response) -> None:
         timeout_s = req.timeout_s
         body = await read_document(req)

@@ -10,12 +10,12 @@ from falcon.asgi import Response
 from raftkv_core import commands
 from raftkv_core.errors import Refused
 from raftkv_core.limits import COMMAND_KEYS_MAX
-from raftkv_transport_http_falcon.api import shapes
+from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import key_row, put_bytes, read_headers, respond, row_of, wants_msgpack
-from raftkv_transport_http_falcon.api.description import SEEN, document, reads, writes
+from raftkv_transport_http_falcon.api.description import READ_HEADERS, document, reads, writes
 from raftkv_transport_http_falcon.api.folders import Folders
 from raftkv_transport_http_falcon.api.large import respond_with
-from raftkv_transport_http_falcon.api.pages import newest, read_page
+from raftkv_transport_http_falcon.api.pages import read_newest, read_page
 from raftkv_transport_http_falcon.api.parameters import RANGE, READ
 from raftkv_transport_http_falcon.api.ranges import above, continued, read_range
 from raftkv_transport_http_falcon.api.requests import Query, Request, read_options
@@ -32,7 +32,7 @@ class RangeResource(Resource):
 
     @reads(
         "[list a range of keys](#ranges)",
-        document(shapes.Page, *SEEN),
+        document(schemas.Page, *READ_HEADERS),
         *(*RANGE, "limit", "after", "keys_only", "count", "reverse", "delimiter", *READ),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
@@ -41,10 +41,10 @@ class RangeResource(Resource):
         options = read_options(query)
         start, end = read_range(query)
         req.store.require_range("read", start, end)  # all of it, not only the part after `after`
-        limit = query.number("limit", most=settings.page_rows_max)
+        limit = query.number("limit", maximum=settings.page_rows_max)
         keys_only, reverse = query.flag("keys_only"), query.flag("reverse")
         limit = _LIMIT if limit is None else limit
-        folders = Folders.asked_for(query)
+        folders = Folders.from_query(query)
         after = query.get("after")
         if after is not None:
             beyond = continued if folders is None else folders.continued
@@ -53,11 +53,11 @@ class RangeResource(Resource):
         read, bytes_max = req.store.range, settings.page_bytes_max
         found: list[bytes] = []
         if folders is None:
-            page = await newest(
+            page = await read_newest(
                 read_page, read, start, end, count=query.flag("count"), bytes_max=bytes_max, **options
             )
         else:
-            page, found = await newest(folders.read, read, start, end, bytes_max=bytes_max, **options)
+            page, found = await read_newest(folders.read, read, start, end, bytes_max=bytes_max, **options)
         binary = wants_msgpack(req)
         as_of = options.get("revision", page.info.revision)
         answer: dict[str, Any] = {
@@ -81,7 +81,7 @@ class RangeResource(Resource):
 
     @writes(
         "[remove a range of keys](#remove-a-range)",
-        document(shapes.Removed, "Raftkv-Revision"),
+        document(schemas.Removed, "Raftkv-Revision"),
         *(*RANGE, "all", "limit.some", "timeout_s", "Idempotency-Key"),
         errors={410},
     )
@@ -93,14 +93,14 @@ class RangeResource(Resource):
             raise Problem(400, "whole_store", "this would remove every key; add all=true if you mean that")
         req.store.require_range("write", start, end)  # all of it, not only the part within `limit`
         timeout_s = query.seconds("timeout_s")
-        limit = query.number("limit", most=min(self._service.settings.page_rows_max, COMMAND_KEYS_MAX))
+        limit = query.number("limit", maximum=min(self._service.settings.page_rows_max, COMMAND_KEYS_MAX))
         idempotency_key = req.fields.get(b"idempotency-key")
         part: dict[str, Any] = {}
         if limit is not None:
             if idempotency_key is not None:
                 detail = "Idempotency-Key cannot be combined with limit: a repeated request removes the next part"
                 raise Problem(400, "bad_parameter", detail)
-            page = await newest(
+            page = await read_newest(
                 read_page,
                 req.store.range,
                 start,

@@ -12,11 +12,11 @@ from falcon.asgi import Response
 
 import raftkv_core
 from raftkv_transport_http_falcon.api.answers import JSON
-from raftkv_transport_http_falcon.api.description import ANY_REQUEST, ERRORS, Answer, Operation, tells
+from raftkv_transport_http_falcon.api.description import ANY_REQUEST, ERRORS, Answer, Operation, reports
 from raftkv_transport_http_falcon.api.parameters import HEADERS, PARAMETERS
 from raftkv_transport_http_falcon.api.requests import Request
+from raftkv_transport_http_falcon.api.schemas import Problem, Status
 from raftkv_transport_http_falcon.api.service import Resource
-from raftkv_transport_http_falcon.api.shapes import Problem, Status
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, title_of
 
 __all__ = ["ManagementOpenapiResource", "OpenapiResource", "document"]
@@ -32,7 +32,7 @@ class OpenapiResource(Resource):
 
     LISTENER = "http"
 
-    @tells("this API as OpenAPI 3.1", Answer(200, {JSON: Status}), right="any")
+    @reports("this API as OpenAPI 3.1", Answer(200, {JSON: Status}), right="any")
     async def on_get(self, _req: Request, resp: Response) -> None:
         resp.data = self._encoded
         resp.content_type = JSON

@@ -9,7 +9,7 @@ from raftkv_core.errors import Compacted
 from raftkv_core.interfaces.transport import Range, Record
 from raftkv_transport_http_falcon.api.ranges import continued
 
-__all__ = ["newest", "read_page"]
+__all__ = ["read_newest", "read_page"]
 
 _FIRST_ROWS: Final = 32
 """Rows to request before their size is known. With values of the maximum size, this is that many MiB."""
@@ -73,7 +73,7 @@ async def read_page(
     return page._replace(rows=rows, more=more)
 
 
-async def newest(read: Callable[..., Awaitable[PageT]], *arguments: Any, **options: Any) -> PageT:
+async def read_newest(read: Callable[..., Awaitable[PageT]], *arguments: Any, **options: Any) -> PageT:
     """Call `read`, and retry if its revision is compacted meanwhile. Raises Compacted if the client chose it."""
     for attempt in range(1, _ATTEMPTS + 1):
         try:

@@ -11,8 +11,8 @@ from typing import Annotated, Any, Final, Literal, get_args
 from msgspec import Meta
 
 from raftkv_core.limits import LEASE_TTL_MS_MAX
-from raftkv_transport_http_falcon.api import shapes
-from raftkv_transport_http_falcon.api.shapes import Number
+from raftkv_transport_http_falcon.api import schemas
+from raftkv_transport_http_falcon.api.schemas import Number
 
 __all__ = ["HEADERS", "PARAMETERS", "RANGE", "READ", "TTL_S_MAX", "Limits", "limits_of"]
 
@@ -26,7 +26,7 @@ Port = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:%-]+:[0-9]+$")]
 
 PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
     "key": (Annotated[str, Meta(min_length=1)], "1 to 480 bytes, percent-encoded; it may contain slashes"),
-    "level": (shapes.Level, "how fresh the read must be"),
+    "level": (schemas.Level, "how fresh the read must be"),
     "revision": (Number, "read as of this older revision"),
     "min_revision": (Number, "wait until this node has seen that revision"),
     "max_lag_ms": (Annotated[int, Meta(ge=0, le=86_400_000)], "with `stale`: how far behind the node may be"),
@@ -58,8 +58,8 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
     "peerAddress": (Port, "the address at which other members reach the node"),
     "clusterID": (str, "the id of the node's cluster"),
     "ttl_s": (LeaseSeconds, "time to live, unless it is renewed"),
-    "lease": (shapes.LeaseId, "the id of a lease"),
-    "after.lease": (shapes.LeaseId, "continue after this lease"),
+    "lease": (schemas.LeaseId, "the id of a lease"),
+    "after.lease": (schemas.LeaseId, "continue after this lease"),
     "add": (Annotated[str, Meta(pattern="^-?[0-9]{1,18}$")], "the number to add; 1 by default"),
     "wait_s.long": (Annotated[float, Meta(gt=0, le=3_600)], "how long to wait"),
     "after.token": (Number, "wait for another holder than the one with this token"),
@@ -89,8 +89,8 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
 HEADERS: Final[Mapping[str, tuple[Any, str]]] = {
     "ETag": (str, "the revision at which the key was last changed"),
     "Raftkv-Revision": (Number, "the store's revision: the one that a write made, or that a read saw"),
-    "Raftkv-Level": (shapes.Level, "how fresh the read was"),
-    "Raftkv-Lease": (shapes.LeaseId, "the key's lease"),
+    "Raftkv-Level": (schemas.Level, "how fresh the read was"),
+    "Raftkv-Lease": (schemas.LeaseId, "the key's lease"),
     "Raftkv-Writer": (str, "the name that wrote the key last"),
     "Raftkv-Deleted": (Number, "how many keys were removed"),
     "Raftkv-Replayed": (bool, "true if this answers an earlier request with the same idempotency key"),

@@ -83,9 +83,9 @@ class Request(falcon.asgi.Request):
         try:
             return raise_for_status(outcome)
         except OutcomeUnknown as error:
-            raise await self._turn_passed(error) from None
+            raise await self._sequence_passed(error) from None
 
-    async def _turn_passed(self, error: OutcomeUnknown) -> Problem:
+    async def _sequence_passed(self, error: OutcomeUnknown) -> Problem:
         """Add to the error how long the store remembers clients.
 
         From that, the client can tell whether an earlier attempt may have been applied.
@@ -164,15 +164,15 @@ class Query:
             return False
         raise self._wrong(name, "true or false")
 
-    def number(self, name: str, *, most: int | None = None) -> int | None:
-        """An integer within the parameter's limits. `most`: another upper limit, from the configuration."""
+    def number(self, name: str, *, maximum: int | None = None) -> int | None:
+        """An integer within the parameter's limits. `maximum`: another upper limit, from the configuration."""
         value = self._values.get(name)
         if value is None:
             return None
-        least, described = self._limits[name]
-        most = described if most is None else most
-        if not value.isdigit() or len(value) > 19 or not least <= int(value) <= most:
-            raise self._wrong(name, f"an integer from {least} to {most}")
+        minimum, described = self._limits[name]
+        maximum = described if maximum is None else maximum
+        if not value.isdigit() or len(value) > 19 or not minimum <= int(value) <= maximum:
+            raise self._wrong(name, f"an integer from {minimum} to {maximum}")
         return int(value)
 
     def seconds(self, name: str) -> float | None:
@@ -180,13 +180,13 @@ class Query:
         value = self._values.get(name)
         if value is None:
             return None
-        most = self._limits[name][1]
+        maximum = self._limits[name][1]
         try:
             seconds = float(value)
         except ValueError:
             seconds = 0.0
-        if not 0 < seconds <= most:
-            raise self._wrong(name, f"seconds, above 0 and up to {most:,.10g}")
+        if not 0 < seconds <= maximum:
+            raise self._wrong(name, f"seconds, above 0 and up to {maximum:,.10g}")
         return seconds
 
     def choice(self, name: str, choices: tuple[str, ...]) -> str | None:

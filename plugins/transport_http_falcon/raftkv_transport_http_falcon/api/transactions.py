@@ -1,4 +1,4 @@
-"""`POST /v1/txn`: carries out one list of operations if all conditions hold, else another; atomically.
+"""`POST /v1/txn`: executes one list of operations if all conditions hold, else another; atomically.
 
     {"compare": [{"key": "a", "target": "mod_revision", "operator": "=", "value": 7}],
      "then":    [{"op": "put", "key": "a", "value": "x"}, {"op": "delete", "key": "b", "end": "c"}],
@@ -23,7 +23,7 @@ from raftkv_core.commands import Compare, LeaseIdGenerator, Operation, Operator,
 from raftkv_core.limits import TXN_OPERATIONS_MAX
 from raftkv_core.values import raise_for_status
 from raftkv_server.frontend.requests import only_reads
-from raftkv_transport_http_falcon.api import shapes
+from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import CONTENT_TYPE, JSON, MSGPACK, row_of, wants_msgpack
 from raftkv_transport_http_falcon.api.description import document, writes
 from raftkv_transport_http_falcon.api.documents import read_document
@@ -49,7 +49,7 @@ _OPERATORS: Final = {
     "<": Operator.LESS,
     ">": Operator.GREATER,
 }
-_ELSEWHERE: Final = {"if": "compare", "success": "then", "failure": "else", "range_end": "end"}
+_ETCD_FIELDS: Final = {"if": "compare", "success": "then", "failure": "else", "range_end": "end"}
 """Our names for the fields of etcd and its clients."""
 _PLAIN_PUT: Final = ("op", "key", "value")
 _PUT: Final = int(commands.Op.PUT)
@@ -62,9 +62,9 @@ class TransactionResource(Resource):
 
     @writes(
         "[carry out a transaction](#transactions)",
-        document(shapes.Transacted, "Raftkv-Revision"),
+        document(schemas.Transacted, "Raftkv-Revision"),
         *("timeout_s", "Idempotency-Key"),
-        body={JSON: shapes.Transaction, MSGPACK: None},
+        body={JSON: schemas.Transaction, MSGPACK: None},
     )
     async def on_post(self, req: Request, resp: Response) -> None:
         timeout_s = req.timeout_s
@@ -111,7 +111,7 @@ class _Table:
             fields = ", ".join(self._asked)
             name = next(iter(self._left))
             detail = f"{self._what} has no field {name[:40]!r}; its fields are {fields}"
-            meant = get_close_matches(_ELSEWHERE.get(name, name[:40]), self._asked, n=1)
+            meant = get_close_matches(_ETCD_FIELDS.get(name, name[:40]), self._asked, n=1)
             raise Problem(400, "malformed_body", f"{detail}. Did you mean {meant[0]!r}?" if meant else detail)
 
     def _take(self, name: str, default: Any = None) -> Any:
@@ -124,12 +124,12 @@ class _Table:
             raise self._wrong(name, f"one of {', '.join(choices)}")
         return choices[word]
 
-    def number(self, name: str, default: int | None = None, *, least: int = 0, is_lease: bool = False) -> int:
+    def number(self, name: str, default: int | None = None, *, minimum: int = 0, is_lease: bool = False) -> int:
         number = self._take(name, default)
         if is_lease and isinstance(number, str):
             return read_lease(number)
-        if isinstance(number, bool) or not isinstance(number, int) or not least <= number < 1 << 63:
-            raise self._wrong(name, f"an integer from {least and '-2^63'} to 2^63 - 1")
+        if isinstance(number, bool) or not isinstance(number, int) or not minimum <= number < 1 << 63:
+            raise self._wrong(name, f"an integer from {minimum and '-2^63'} to 2^63 - 1")
         return number
 
     def milliseconds(self, name: str) -> int:
@@ -216,7 +216,7 @@ def _lease(table: _Table, draw: LeaseIdGenerator) -> tuple[int, int]:
 
 
 def _add(table: _Table, _draw: LeaseIdGenerator) -> Operation:
-    return commands.op_add(table.octets("key"), table.number("delta", 1, least=-(1 << 63)))
+    return commands.op_add(table.octets("key"), table.number("delta", 1, minimum=-(1 << 63)))
 
 
 def put_of_row(row: Any, what: str) -> Operation:

@@ -22,7 +22,7 @@ from falcon.asgi import Response
 from raftkv_core.errors import InvalidRequest, NotApplied, RequestError
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import ChangesPage, LeaderMonitor, Store
-from raftkv_transport_http_falcon.api import shapes
+from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import EVENTS, change_row, wants_msgpack
 from raftkv_transport_http_falcon.api.description import Answer, document, reads
 from raftkv_transport_http_falcon.api.events import Events, event, resume_point
@@ -73,7 +73,7 @@ class WatchResource(Resource):
             after = _resumed(last)  # an EventSource reconnects with the same URL and this header
         store = req.store
         if after is None:
-            after = await _present(req.store, start, end)
+            after = await _current_revision(req.store, start, end)
         # Read the first page now, while an error can still become a status.
         first = await store.changes(after, start=start, end=end, limit=_CHANGES_LIMIT)
         if first.revision <= after:
@@ -95,7 +95,7 @@ class ChangesResource(Resource):
 
     @reads(
         "list changes page by page, or wait for the next ones",
-        document(shapes.Changes, "Raftkv-Revision"),
+        document(schemas.Changes, "Raftkv-Revision"),
         *(*RANGE, "after.revision", "previous", "limit.some", "wait_s"),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
@@ -105,17 +105,17 @@ class ChangesResource(Resource):
         wait_s = query.seconds("wait_s")
         after = query.number("after")
         if after is None:
-            after = await _present(req.store, start, end)
+            after = await _current_revision(req.store, start, end)
         store = req.store
         page = await store.changes(after, start=start, end=end, limit=limit)
         if wait_s is not None and page.revision <= after:
             store.leader_monitor().raise_if_cut_off()
         await _check_reached(req.store, start, end, after, page)
         if not page.changes and page.revision > after:  # there may be changes after this page
-            present = await _present(req.store, start, end, "stale")
+            current = await _current_revision(req.store, start, end, "stale")
             clock = asyncio.get_running_loop().time
             until = clock() + _SEARCH_S
-            while not page.changes and page.revision < present and clock() < until:
+            while not page.changes and page.revision < current and clock() < until:
                 page = await store.changes(page.revision, start=start, end=end, limit=limit)
         if wait_s is not None and not page.changes:
             pages = store.watch(page.revision, start=start, end=end, is_patient=False, heartbeat_s=wait_s)
@@ -144,18 +144,18 @@ async def _check_reached(store: Store, start: bytes, end: bytes | None, after: i
         return
     try:
         for level in _LEVELS:
-            present = await _present(store, start, end, level)
-            if present >= after:
+            current = await _current_revision(store, start, end, level)
+            if current >= after:
                 return
     except NotApplied:
         return
     raise InvalidRequest(
-        f"revision {after} is in the future; the store is at {present}. Read the keys again and watch from there",
+        f"revision {after} is in the future; the store is at {current}. Read the keys again and watch from there",
         code="future_revision",
     )
 
 
-async def _present(store: Store, start: bytes, end: bytes | None, level: Level = "linearizable") -> int:
+async def _current_revision(store: Store, start: bytes, end: bytes | None, level: Level = "linearizable") -> int:
     """The present revision, after which a watch gets all new changes. The caller may only read its own range."""
     page = await store.range(start, end, level=level, limit=1, keys_only=True)
     return page.info.revision

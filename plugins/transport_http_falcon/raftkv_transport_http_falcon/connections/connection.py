@@ -1,7 +1,7 @@
 """A client connection: passes requests from its reader to the application, and sends the answers in order.
 
 uvicorn's own protocol has no limits on headers, bodies or time, and costs twice as much per request (20 µs against
-10 µs on the machine this was measured on), so this one uses asyncio directly.
+10 µs), so this one uses asyncio directly.
 """
 
 from __future__ import annotations
@@ -28,11 +28,10 @@ from raftkv_server.frontend.connections import (
     node_stopping,
     state_of,
 )
-from raftkv_transport_http_falcon.connections.common import Application, Common
 from raftkv_transport_http_falcon.connections.exchange import (
     ADDRESS,
     BODY,
-    GIVES_UP,
+    LONG_POLL,
     ROUTE,
     SAFE,
     STOPPING,
@@ -42,19 +41,20 @@ from raftkv_transport_http_falcon.connections.exchange import (
     begin,
     closing_response,
 )
-from raftkv_transport_http_falcon.connections.inflow import INFLOW
 from raftkv_transport_http_falcon.connections.reader import Phase, Reader
+from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY
+from raftkv_transport_http_falcon.connections.worker_state import Application, WorkerState
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
 __all__ = ["ServerConnection"]
 
 _LINGER_S: Final = 2.0
 _LINGER_BYTES: Final = 8 << 20
-_GONE_AFTER_S: Final = 1.0
+_PROBE_INTERVAL_S: Final = 1.0
 """Seconds before probing a half-closed client."""
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 _logger = logging.getLogger("raftkv.http")
-IDLE, READY, DEAF = Phase.IDLE, Phase.READY, Phase.DEAF
+IDLE, READY, DISCARDING = Phase.IDLE, Phase.READY, Phase.DISCARDING
 
 
 class ServerConnection(asyncio.Protocol):
@@ -64,7 +64,7 @@ class ServerConnection(asyncio.Protocol):
     __slots__ = (
         "_application",
         "_checked_until",
-        "_deaf_bytes",
+        "_discarded_bytes",
         "_drain_waiter",
         "_exchange",
         "_input",
@@ -75,26 +75,26 @@ class ServerConnection(asyncio.Protocol):
         "_queue",
         "_reader",
         "_server_state",
-        "common",
         "is_lost",
         "loop",
         "output",
+        "shared",
         "transport",
         "write",
     )
 
-    def __init__(self, common: Common, loop: asyncio.AbstractEventLoop, is_stale: bool = False) -> None:
+    def __init__(self, shared: WorkerState, loop: asyncio.AbstractEventLoop, is_stale: bool = False) -> None:
         """`is_stale`: see `Acceptor`."""
-        self.common = common
+        self.shared = shared
         self.loop = loop
         self.is_lost = False
-        self._limits = common.limits
-        self._server_state = common.server_state
+        self._limits = shared.limits
+        self._server_state = shared.server_state
         self._exchange: Exchange | None = None
         self._queue: deque[Exchange | bytes] = deque()
         self._next_is_due = False
         self._drain_waiter: asyncio.Future[None] | None = None
-        self._deaf_bytes = 0
+        self._discarded_bytes = 0
         self._is_stale = is_stale
         self._checked_until = 0.0
 
@@ -104,11 +104,11 @@ class ServerConnection(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
         self._is_tls = transport.get_extra_info("sslcontext") is not None
         self._input = Input(self.transport, self.data_received)
-        self.output = Output(self.transport, self.common.unread, self._drop)
+        self.output = Output(self.transport, self.shared.unread, self._drop)
         self.write: Callable[[bytes], None] = self.output.write if self._is_tls else self.transport.write
         """Sends an answer, or the beginning or end of a stream."""
         server = transport.get_extra_info("sockname")
-        self._application: Application = self.common.application_at(server)
+        self._application: Application = self.shared.application_at(server)
         client = (transport.get_extra_info("peername") or ())[:2]  # missing if the connection was reset meanwhile
         base_scope = {
             "type": "http",
@@ -121,11 +121,11 @@ class ServerConnection(asyncio.Protocol):
             SUBJECT: subject_of(transport.get_extra_info("peercert")),
             ROUTE: 0,
         }
-        self._reader = Reader(self, self.common, self.loop, base_scope)
+        self._reader = Reader(self, self.shared, self.loop, base_scope)
         connections = self._server_state.connections
         connections.add(cast(Any, self))  # the server only calls their shutdown()
         if len(connections) > self._limits.connections_max:
-            self.common.metrics.count_refused()
+            self.shared.metrics.count_refused()
             detail = "this worker has reached connections_max; try again"
             self._refuse(Problem(503, "too_many_connections", detail, retryable=True))
 
@@ -135,11 +135,11 @@ class ServerConnection(asyncio.Protocol):
         self.output.discard()
         self._server_state.connections.discard(self)
         self._wake_drain()
-        self.common.bodies_bytes -= self._reader.reserved
+        self.shared.bodies_bytes -= self._reader.reserved
         for exchange in (self._exchange, *self._queue):
             if not isinstance(exchange, Exchange):
                 continue
-            self.common.bodies_bytes -= exchange.reserved
+            self.shared.bodies_bytes -= exchange.reserved
             if (task := exchange.abandon()) is not None:
                 self._server_state.tasks.add(task)  # the server waits for these before it stops
                 task.add_done_callback(self._server_state.tasks.discard)
@@ -147,9 +147,9 @@ class ServerConnection(asyncio.Protocol):
         self._reader.close()
 
     def data_received(self, data: bytes) -> None:
-        if self._reader.phase == DEAF:
-            self._deaf_bytes += len(data)
-            if self._deaf_bytes > _LINGER_BYTES:
+        if self._reader.phase == DISCARDING:
+            self._discarded_bytes += len(data)
+            if self._discarded_bytes > _LINGER_BYTES:
                 self.transport.abort()
             return
         if len(data) > STEP_BYTES:
@@ -165,14 +165,14 @@ class ServerConnection(asyncio.Protocol):
         same. If it waits for a lock, it counts as gone, because otherwise a lock could be granted that nobody
         releases."""
         exchange = self._exchange
-        if exchange is None or exchange.is_endless or self._is_tls or GIVES_UP in exchange.scope:
+        if exchange is None or exchange.is_endless or self._is_tls or LONG_POLL in exchange.scope:
             return False
-        if self._reader.inflow is not None:
+        if self._reader.streamed_body is not None:
             self._refuse(Problem(400, "malformed_request", "the connection ended before the body did"))
             return True
         exchange.keep_alive = False
-        asks = exchange.is_revocable and exchange.scope["http_version"] == "1.1"
-        self._go_deaf(_GONE_AFTER_S if asks else 0.0)
+        asks = exchange.is_cancellable and exchange.scope["http_version"] == "1.1"
+        self._discard_input(_PROBE_INTERVAL_S if asks else 0.0)
         return True
 
     def pause_writing(self) -> None:
@@ -202,7 +202,7 @@ class ServerConnection(asyncio.Protocol):
 
     # called by the reader
 
-    def go_on(self) -> None:
+    def send_continue(self) -> None:
         if self._exchange is None:  # otherwise it would end up in the middle of an answer
             self.write(_CONTINUE)
 
@@ -226,7 +226,7 @@ class ServerConnection(asyncio.Protocol):
         """Raise Problem for a write that its client has given up, or may have. One that has only closed its side may
         still wait for the answer."""
         if scope["method"] not in SAFE and (self._is_stale or state_of(self.transport) == RESET):
-            self.common.bodies_bytes -= reserved
+            self.shared.bodies_bytes -= reserved
             if self._is_stale:
                 raise from_error(PauseDetector.refusal())
             raise Problem(400, "connection_closing", "the client has reset the connection")
@@ -234,10 +234,10 @@ class ServerConnection(asyncio.Protocol):
 
     # called by a body that is read while it arrives
 
-    def hold_back(self) -> None:
+    def pause_reading(self) -> None:
         self._input.pause()
 
-    def let_on(self, *, expected: bool) -> None:
+    def resume_reading(self, *, expected: bool) -> None:
         if expected:
             self.write(_CONTINUE)
         self._input.resume()
@@ -259,11 +259,11 @@ class ServerConnection(asyncio.Protocol):
     def finished(self, exchange: Exchange) -> None:
         self._exchange = None
         self._server_state.total_requests += 1
-        self.common.bodies_bytes -= exchange.reserved
-        inflow = self._reader.inflow
-        if inflow is not None and exchange.scope.get(INFLOW) == inflow:
-            inflow.break_off(Problem(400, "malformed_request", "the request was answered"))  # the rest is not read
-            self._say_last(b"")
+        self.shared.bodies_bytes -= exchange.reserved
+        streamed_body = self._reader.streamed_body
+        if streamed_body is not None and exchange.scope.get(STREAMED_BODY) == streamed_body:
+            streamed_body.abort(Problem(400, "malformed_request", "the request was answered"))  # the rest is not read
+            self._send_last(b"")
         elif not exchange.keep_alive:
             self._close()
         elif self._queue:
@@ -283,8 +283,8 @@ class ServerConnection(asyncio.Protocol):
             return
         outcome: RequestOutcome = "not_applied" if exchange.scope["method"] in SAFE else "unknown"
         problem = Problem(500, "internal_error", "the request failed; see the node's log", outcome=outcome)
-        self.common.bodies_bytes -= exchange.reserved
-        self._say_last(closing_response(problem, self.common.standing_headers(), exchange.scope["method"]))
+        self.shared.bodies_bytes -= exchange.reserved
+        self._send_last(closing_response(problem, self.shared.common_headers(), exchange.scope["method"]))
 
     # the queue, and the end
 
@@ -301,67 +301,67 @@ class ServerConnection(asyncio.Protocol):
             return
         following = self._queue.popleft()
         if isinstance(following, bytes):
-            self._say_last(following)
+            self._send_last(following)
             return
         if following.age_s > PAUSE_MIN_S and state_of(self.transport) != ESTABLISHED:
             self._is_stale = True  # the client may have given up, also on the requests that are still unread
         if self._is_stale and following.scope["method"] not in SAFE:
             self._refuse_queued(following)
             return
-        if not self._queue and self._reader.phase != DEAF:
+        if not self._queue and self._reader.phase != DISCARDING:
             self._input.resume()
         self._exchange = following
         following.task = begin(self._application(following), loop=self.loop)
 
     def _refuse_queued(self, write: Exchange) -> None:
         """Refuse a write that may be out of date, and forget the requests behind it."""
-        self.common.bodies_bytes -= sum(each.reserved for each in (write, *self._queue) if isinstance(each, Exchange))
+        self.shared.bodies_bytes -= sum(each.reserved for each in (write, *self._queue) if isinstance(each, Exchange))
         self._queue.clear()
         problem = from_error(PauseDetector.refusal())
-        self.common.metrics.observe(0, problem.status, 0.0)
-        self._say_last(closing_response(problem, self.common.standing_headers(), write.scope["method"]))
+        self.shared.metrics.observe(0, problem.status, 0.0)
+        self._send_last(closing_response(problem, self.shared.common_headers(), write.scope["method"]))
 
     def _refuse(self, problem: Problem) -> None:
         """Stop reading requests, and answer with an error once the previous requests are answered."""
-        if self._reader.phase == DEAF:
+        if self._reader.phase == DISCARDING:
             return
-        if self._reader.inflow is not None:  # its reader answers, and reports how much was written
-            self._reader.inflow.break_off(problem)
-            self._go_deaf()
+        if self._reader.streamed_body is not None:  # its reader answers, and reports how much was written
+            self._reader.streamed_body.abort(problem)
+            self._discard_input()
             return
-        self.common.metrics.observe(0, problem.status, 0.0)
-        response = closing_response(problem, self.common.standing_headers(), self._reader.method)
+        self.shared.metrics.observe(0, problem.status, 0.0)
+        response = closing_response(problem, self.shared.common_headers(), self._reader.method)
         self._reader.drop_body()
-        self._go_deaf()
+        self._discard_input()
         if self._exchange is None and not self._queue:
-            self._say_last(response)
+            self._send_last(response)
         else:
             self._queue.append(response)
 
-    def _say_last(self, response: bytes) -> None:
+    def _send_last(self, response: bytes) -> None:
         """Send the last response, and close the connection once the client has had time to read it. Closing with
         unread input would reset the connection, and the client might never see the response."""
         self._exchange = None
         self.write(response)
         if self.transport.can_write_eof():
             self.transport.write_eof()
-            self._go_deaf(_LINGER_S)
+            self._discard_input(_LINGER_S)
             self._input.resume()
         else:
             self._close()
 
     def _close(self) -> None:
         """Close the connection once the client has read the remaining output, or after `write_timeout_s`."""
-        self._go_deaf()
+        self._discard_input()
         self.output.close()
 
-    def _go_deaf(self, deadline_s: float = 0.0) -> None:
+    def _discard_input(self, deadline_s: float = 0.0) -> None:
         """Discard all further input. `deadline_s`: seconds until the connection is closed or, while an answer is due,
         until the client is probed; 0: never."""
-        self._reader.phase = DEAF
+        self._reader.phase = DISCARDING
         self._reader.deadline = self.loop.time() + deadline_s if deadline_s else 0.0
 
-    # called by the hub and by uvicorn's server
+    # called by the connection manager and by uvicorn's server
 
     def expire(self, now: float) -> None:
         """Called periodically: act on a deadline that has passed."""
@@ -373,23 +373,23 @@ class ServerConnection(asyncio.Protocol):
             return
         elif reader.phase == IDLE:
             self._close()
-        elif reader.phase == DEAF:
-            self._expire_deaf()
+        elif reader.phase == DISCARDING:
+            self._expire_discarding()
         else:
             self._refuse(reader.too_slow())
 
-    def _expire_deaf(self) -> None:
+    def _expire_discarding(self) -> None:
         """Probe a half-closed client, or close a connection that has had its last answer."""
         exchange = self._exchange
         if exchange is None:
             self._close()
         elif exchange.state == Exchange.WAITING:
             self.write(_CONTINUE)  # a live client ignores it; if there is none, the connection breaks
-            self._go_deaf(_GONE_AFTER_S)
+            self._discard_input(_PROBE_INTERVAL_S)
         elif exchange.is_endless:
             self.transport.abort()
         else:
-            self._go_deaf()  # sending the rest shows whether the client is there
+            self._discard_input()  # sending the rest shows whether the client is there
 
     def shutdown(self) -> None:
         """Called when the server stops. Idle connections, watches and requests that wait for a lock end now; other
@@ -408,14 +408,10 @@ class ServerConnection(asyncio.Protocol):
             self._close()
         else:
             exchange.keep_alive = False
-            if self._reader.inflow is not None:
+            if self._reader.streamed_body is not None:
                 self._refuse(problem)
-            elif GIVES_UP in exchange.scope:
+            elif LONG_POLL in exchange.scope:
                 exchange.scope[STOPPING] = True
                 exchange.abandon()
-                self.write(closing_response(problem, self.common.standing_headers(), exchange.scope["method"]))
+                self.write(closing_response(problem, self.shared.common_headers(), exchange.scope["method"]))
                 self._close()
-
-
-Connection = ServerConnection
-"""The name of this class in release 0.1.1."""

@@ -1,7 +1,7 @@
 """One request and its response, between a connection and the application.
 
 The application starts when the request is complete (bodies are bounded), so a slow client never occupies a task. The
-only exception is an import (`inflow`). A response is sent in one write, headers and body, unless it is a stream.
+only exception is an import (`streamed_body`). A response is sent in one write, unless it is a stream.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from time import perf_counter
 from typing import Any, Final, Protocol
 
 from raftkv_server.frontend.connections import Output
-from raftkv_transport_http_falcon.connections.common import Common
-from raftkv_transport_http_falcon.connections.inflow import INFLOW
+from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY
+from raftkv_transport_http_falcon.connections.worker_state import WorkerState
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, title_of
 
 __all__ = [
     "ADDRESS",
     "BODY",
     "FINITE",
-    "GIVES_UP",
+    "LONG_POLL",
     "ROUTE",
     "SAFE",
     "STOPPING",
@@ -37,7 +37,7 @@ __all__ = [
 Scope = dict[str, Any]
 """An ASGI scope, which Falcon reads, with the additional keys below."""
 
-GIVES_UP: Final = "raftkv.gives_up"
+LONG_POLL: Final = "raftkv.long_poll"
 """Scope key that marks a request that may wait long. It is cancelled if its client disconnects or the node stops."""
 
 FINITE: Final = "raftkv.finite"
@@ -80,7 +80,7 @@ def _status_line(status: int) -> bytes:
 _STATUS_LINES: Final = {status: _status_line(status) for status in range(100, 600)}
 
 
-def closing_response(problem: Problem, standing_headers: bytes, method: str) -> bytes:
+def closing_response(problem: Problem, common_headers: bytes, method: str) -> bytes:
     """Encode a problem as the last response on a connection. `method` is the request's."""
     body = problem.body()
     head = (
@@ -88,13 +88,13 @@ def closing_response(problem: Problem, standing_headers: bytes, method: str) -> 
         + "".join(f"{name}: {value}\r\n" for name, value in problem.headers.items())
         + "\r\n"
     )
-    return _STATUS_LINES[problem.status] + standing_headers + head.encode() + (b"" if method == "HEAD" else body)
+    return _STATUS_LINES[problem.status] + common_headers + head.encode() + (b"" if method == "HEAD" else body)
 
 
 class Channel(Protocol):
     """The part of a connection that an exchange uses."""
 
-    common: Common
+    shared: WorkerState
     loop: asyncio.AbstractEventLoop
     is_lost: bool
     output: Output
@@ -140,9 +140,9 @@ class Exchange:
         return perf_counter() - self._began
 
     @property
-    def is_revocable(self) -> bool:
+    def is_cancellable(self) -> bool:
         """Whether it can be cancelled: it changes nothing, or undoes its changes when the client disconnects."""
-        return self.scope["method"] in SAFE or GIVES_UP in self.scope
+        return self.scope["method"] in SAFE or LONG_POLL in self.scope
 
     @property
     def is_endless(self) -> bool:
@@ -155,7 +155,7 @@ class Exchange:
         task = self.task
         if task is None or task.done():
             return None
-        if self.is_revocable:
+        if self.is_cancellable:
             task.cancel()
         return task
 
@@ -168,13 +168,13 @@ class Exchange:
         if self.state != self.FINISHED:
             self._connection.fail(self)
 
-    def answer(self, status: int, headers: dict[str, str], body: bytes, *, goes_on: bool = False) -> None:
-        """Send a response, or with `goes_on` only its beginning. For a HEAD, the body is replaced by its length."""
+    def answer(self, status: int, headers: dict[str, str], body: bytes, *, is_stream: bool = False) -> None:
+        """Send a response, or with `is_stream` only its beginning. For a HEAD, the body is replaced by its length."""
         connection, scope = self._connection, self.scope
         if connection.is_lost:
             self.state = self.FINISHED
             return
-        if INFLOW in scope and not scope[INFLOW].is_whole:
+        if STREAMED_BODY in scope and not scope[STREAMED_BODY].is_whole:
             self.keep_alive = False
         headers.pop("content-length", None)  # Falcon's answer to OPTIONS has one
         lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
@@ -182,7 +182,7 @@ class Exchange:
             raise ValueError("a response header contains a line break")
         if status in _BODYLESS:
             body = b""
-        elif not goes_on:
+        elif not is_stream:
             lines += f"content-length: {len(body)}\r\n"
         elif scope["http_version"] == "1.1":
             lines += "transfer-encoding: chunked\r\n"
@@ -191,13 +191,13 @@ class Exchange:
         if scope["method"] == "HEAD":
             body = b""
         end = b"\r\n" if self.keep_alive else b"connection: close\r\n\r\n"
-        common = connection.common
-        if common.dated is common.server_state.default_headers and common.fixed.keys().isdisjoint(headers):
-            standing = common.standing
+        shared = connection.shared
+        if shared.uvicorn_headers is shared.server_state.default_headers and shared.fixed.keys().isdisjoint(headers):
+            cached_headers = shared.cached_headers
         else:
-            standing = common.standing_headers(headers)
-        connection.write(b"".join((_STATUS_LINES[status], standing, lines.encode("latin-1"), end, body)))
-        if goes_on:
+            cached_headers = shared.common_headers(headers)
+        connection.write(b"".join((_STATUS_LINES[status], cached_headers, lines.encode("latin-1"), end, body)))
+        if is_stream:
             self.state = self.STREAMING
         else:
             self._finish(status)
@@ -206,7 +206,7 @@ class Exchange:
         """Send a response of any length. Each part is sent once the client has read enough of the previous ones."""
         connection, scope = self._connection, self.scope
         async with aclosing(parts):
-            self.answer(status, headers, b"", goes_on=True)
+            self.answer(status, headers, b"", is_stream=True)
             if scope["method"] != "HEAD" and status not in _BODYLESS:
                 is_chunked = scope["http_version"] == "1.1"
                 if not is_chunked:
@@ -230,5 +230,5 @@ class Exchange:
     def _finish(self, status: int) -> None:
         self.state = self.FINISHED
         connection = self._connection
-        connection.common.metrics.observe(self.scope[ROUTE], status, perf_counter() - self._began)
+        connection.shared.metrics.observe(self.scope[ROUTE], status, perf_counter() - self._began)
         connection.finished(self)

@@ -6,11 +6,11 @@ llhttp, inside httptools, is strict: it refuses duplicate, negative or huge Cont
 next to Transfer-Encoding, bare line feeds and the like. This module adds the limits on size, number and time. A
 reader is always in one of these phases, each with its own deadline:
 
-    IDLE    between requests (keepalive_s; before the first one header_timeout_s)
-    HEAD    in a request line or headers (header_timeout_s)
-    BODY    in a body (body_timeout_s)
-    READY   a request is complete and being answered (deadlines are the application's)
-    DEAF    all further input is discarded
+    IDLE        between requests (keepalive_s; before the first one header_timeout_s)
+    HEAD        in a request line or headers (header_timeout_s)
+    BODY        in a body (body_timeout_s)
+    READY       a request is complete and being answered (deadlines are the application's)
+    DISCARDING  all further input is discarded
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ import httptools
 
 from raftkv_core.limits import VALUE_BYTES_MAX
 from raftkv_server.frontend.connections import head_without_upgrade, node_stopping
-from raftkv_transport_http_falcon.connections.common import Common
 from raftkv_transport_http_falcon.connections.exchange import Scope
-from raftkv_transport_http_falcon.connections.inflow import INFLOW, Inflow, Source
+from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY, Source, StreamedBody
+from raftkv_transport_http_falcon.connections.worker_state import WorkerState
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
 __all__ = ["KEY_PATH", "Phase", "Reader", "Receiver"]
@@ -42,7 +42,7 @@ _IMPORT: Final = (b"POST", b"/v1/import")
 
 _ASCII: Final = bytes(range(128))
 _READ_BYTES: Final = 256 << 10
-"""The most that one read returns. The size of a head is checked exactly once it is complete; until then, it may
+"""The maximum that one read returns. The size of a head is checked exactly once it is complete; until then, it may
 exceed the limit by this much."""
 _WIRE_FACTOR: Final = 8
 """Maximum overhead of chunked bodies. Chunks of one byte take six on the wire; more than this is abuse."""
@@ -63,10 +63,10 @@ class Phase(IntEnum):
     HEAD = 1
     BODY = 2
     READY = 3
-    DEAF = 4
+    DISCARDING = 4
 
 
-IDLE, HEAD, BODY, READY, DEAF = Phase
+IDLE, HEAD, BODY, READY, DISCARDING = Phase
 
 
 class Receiver(Source, Protocol):
@@ -79,7 +79,7 @@ class Receiver(Source, Protocol):
     def admit(self, scope: Scope) -> bool:
         """Check a request before its body arrives. Returns whether the body will be read. Raises Problem."""
 
-    def go_on(self) -> None:
+    def send_continue(self) -> None:
         """Send `100 Continue`, which the client waits for before it sends the body."""
 
 
@@ -91,7 +91,6 @@ class Reader:
         "_base_scope",
         "_body",
         "_chunked",
-        "_common",
         "_content_length",
         "_expect",
         "_fields",
@@ -107,22 +106,23 @@ class Reader:
         "_read_bytes",
         "_receiver",
         "_scope",
+        "_shared",
         "_target",
         "_upgrading",
         "_wire_bytes",
         "deadline",
-        "inflow",
         "phase",
         "reserved",
+        "streamed_body",
     )
 
     def __init__(
-        self, receiver: Receiver, common: Common, loop: asyncio.AbstractEventLoop, base_scope: Scope
+        self, receiver: Receiver, shared: WorkerState, loop: asyncio.AbstractEventLoop, base_scope: Scope
     ) -> None:
         """`base_scope`: the entries that the scopes of all requests share."""
         self._receiver = receiver
-        self._common = common
-        self._limits = common.limits
+        self._shared = shared
+        self._limits = shared.limits
         self._loop = loop
         self._base_scope = base_scope
         self._parser: Any = httptools.HttpRequestParser(self)
@@ -133,18 +133,18 @@ class Reader:
         self.deadline = loop.time() + self._limits.header_timeout_s
         self.reserved = 0
         """Share of `bodies_bytes` that the body being read takes."""
-        self.inflow: Inflow | None = None
+        self.streamed_body: StreamedBody | None = None
         """The body that is being passed on while it arrives."""
 
     def close(self) -> None:
         """End the reader, and break its reference cycle with the parser."""
-        self.phase = DEAF
+        self.phase = DISCARDING
         self._parser = None
-        if self.inflow is not None:
-            self.inflow.break_off(
+        if self.streamed_body is not None:
+            self.streamed_body.abort(
                 Problem(400, "malformed_request", "the client disconnected before the end of the body")
             )
-            self.inflow = None
+            self.streamed_body = None
 
     def feed(self, data: bytes) -> None:
         """Parse received data. Raises Problem for an invalid request; then the connection cannot be read any
@@ -167,10 +167,10 @@ class Reader:
                 raise self._header_too_large()
             if not self.deadline:
                 self.deadline = self._loop.time() + self._limits.header_timeout_s
-        elif self.phase == BODY and self.inflow is None:
+        elif self.phase == BODY and self.streamed_body is None:
             if not self._wire_bytes and (self.reserved or self._chunked) and not self._receiver.admit(self._scope):
                 self.drop_body()
-                self._hand_on_body()
+                self._stream_body()
                 return
             if self._chunked:
                 self._reserve(len(self._body) - self.reserved)
@@ -215,7 +215,7 @@ class Reader:
             raise Problem(500, "internal_error", "the request could not be processed; see the node's log") from cause
         if isinstance(error, httptools.HttpParserInvalidURLError) and (line := self._refused_line(data)):
             return self._encode_target(line)
-        if self.phase != DEAF:  # data after the last request is ignored
+        if self.phase != DISCARDING:  # data after the last request is ignored
             raise Problem(400, "malformed_request", f"this is not a valid HTTP/1.1 request: {error}") from error
         return b""
 
@@ -270,7 +270,7 @@ class Reader:
     # called by the parser
 
     def on_message_begin(self) -> None:
-        if self.phase == DEAF:  # the owner ignores this error, as it already has the last request
+        if self.phase == DISCARDING:  # the owner ignores this error, as it already has the last request
             raise Problem(400, "connection_closing", "the connection closes after the previous request")
         self.phase = HEAD
         self.deadline = 0.0
@@ -346,13 +346,13 @@ class Reader:
         if self._upgrading:
             return
         if (method, raw_path) == _IMPORT:
-            self._hand_on_body()
+            self._stream_body()
         elif self._content_length or self._chunked:
             if self._content_length > _SMALL_BYTES:
                 self._reserve(self._content_length)
             if self._expect:
                 self._receiver.admit(self._scope)
-                self._receiver.go_on()
+                self._receiver.send_continue()
 
     def _check_head(self) -> None:
         """Check the exact size. Only needed if the head arrived together with much other data."""
@@ -360,19 +360,19 @@ class Reader:
         if len(self._fields) > self._limits.headers_max or size > self._limits.header_bytes_max:
             raise self._header_too_large()
 
-    def _hand_on_body(self) -> None:
+    def _stream_body(self) -> None:
         timeout_s = self._limits.body_timeout_s
-        self.inflow = Inflow(self._receiver, self._loop, timeout_s=timeout_s, expected=self._expect)
-        self._scope[INFLOW] = self.inflow
+        self.streamed_body = StreamedBody(self._receiver, self._loop, timeout_s=timeout_s, expected=self._expect)
+        self._scope[STREAMED_BODY] = self.streamed_body
         try:
             self._receiver.take(self._scope, b"", keep_alive=self._keep_alive, reserved=0)
         except Problem:
-            self.inflow = None  # no handler reads it, so the connection must answer
+            self.streamed_body = None  # no handler reads it, so the connection must answer
             raise
 
     def on_body(self, part: bytes) -> None:
-        if self.inflow is not None:
-            self.inflow.feed(part)
+        if self.streamed_body is not None:
+            self.streamed_body.feed(part)
             return
         if not self._body:
             self._body = part
@@ -383,7 +383,7 @@ class Reader:
 
     def drop_body(self) -> None:
         """Discard the beginning of a body that will not be read."""
-        self._common.bodies_bytes -= self.reserved
+        self._shared.bodies_bytes -= self.reserved
         self.reserved = 0
         self._body = b""
 
@@ -391,25 +391,25 @@ class Reader:
         """Reserve memory for a body, within the limits for one body and for those of all connections."""
         if self.reserved + size > self._limits.body_bytes_max:
             raise self._body_too_large()
-        common = self._common
-        if common.bodies_bytes + size > self._limits.bodies_bytes_max:
+        shared = self._shared
+        if shared.bodies_bytes + size > self._limits.bodies_bytes_max:
             raise Problem(503, "overloaded", "too many request bodies are being received; try again", retryable=True)
-        common.bodies_bytes += size
+        shared.bodies_bytes += size
         self.reserved += size
 
     def on_message_complete(self) -> None:
         if self._upgrading:
             return  # it is parsed again without the offer
-        if self.inflow is not None:
-            inflow, self.inflow = self.inflow, None
-            if self.phase != DEAF:
-                self.phase = READY if self._keep_alive else DEAF
+        if self.streamed_body is not None:
+            streamed_body, self.streamed_body = self.streamed_body, None
+            if self.phase != DISCARDING:
+                self.phase = READY if self._keep_alive else DISCARDING
                 self.deadline = 0.0
-            inflow.end()
+            streamed_body.end()
             return
         if self._chunked:
             self._reserve(len(self._body) - self.reserved)
-        self.phase = READY if self._keep_alive else DEAF
+        self.phase = READY if self._keep_alive else DISCARDING
         self.deadline = 0.0
         body, self._body = self._body, b""
         reserved, self.reserved = self.reserved, 0

@@ -19,13 +19,13 @@ from raftkv_core.errors import RequestError, RequestOutcome, StorageError
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth import Access
 from raftkv_server.frontend.worker import tune_gc
+from raftkv_transport_http_falcon.api.access_control import AccessControl
 from raftkv_transport_http_falcon.api.answers import Response
-from raftkv_transport_http_falcon.api.gate import Gate
 from raftkv_transport_http_falcon.api.requests import Request
 from raftkv_transport_http_falcon.api.service import Service
 from raftkv_transport_http_falcon.connections.exchange import SAFE, Exchange
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, from_error, title_of
-from raftkv_transport_http_falcon.serving.added import add_routes
+from raftkv_transport_http_falcon.serving.plugin_routes import add_routes
 from raftkv_transport_http_falcon.serving.routes import Router
 
 __all__ = ["Connect", "Site"]
@@ -127,19 +127,22 @@ class Site:
         self.management = App() if service.settings.management_bind else None
 
     async def open(self) -> None:
-        """Connect to the node, and set up the routes behind their gates."""
+        """Connect to the node, and set up the routes with their access control."""
         service, settings = self.service, self.service.settings
         service.node = await self._connect()
         self._access = Access(service.node)
-        door = partial(self._access.door, names=settings.access == "names")
-        clients, managers = door(token_file=settings.token_file), door(token_file=settings.management_token_file)
+        authenticator = partial(self._access.door, names=settings.access == "names")
+        clients, managers = (
+            authenticator(token_file=settings.token_file),
+            authenticator(token_file=settings.management_token_file),
+        )
         if not (clients.is_open and managers.is_open):
             await self._access.start()
-        gate = Gate(settings.bind, clients, hosts=_hosts(settings.hosts, settings.advertise))
-        self.data.router = Router(service, "http", gate)
+        access_control = AccessControl(settings.bind, clients, hosts=_hosts(settings.hosts, settings.advertise))
+        self.data.router = Router(service, "http", access_control)
         if self.management is not None:
-            gate = Gate(settings.management_bind, managers, hosts=settings.hosts)
-            self.management.router = Router(service, "management", gate)
+            access_control = AccessControl(settings.management_bind, managers, hosts=settings.hosts)
+            self.management.router = Router(service, "management", access_control)
 
     async def close(self) -> None:
         await self._access.close()

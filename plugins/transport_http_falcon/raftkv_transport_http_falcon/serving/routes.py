@@ -15,29 +15,28 @@ from falcon.routing import map_http_methods, set_default_responders
 
 from raftkv_core.errors import RequestError
 from raftkv_transport_http_falcon.api import (
-    callers,
-    claims,
+    bulk_import,
     cluster,
     counters,
     export,
     kv,
     leases,
     listing,
-    load,
+    locks,
+    monitoring,
     openapi,
-    operations,
-    settings,
     transactions,
+    users,
     watch,
 )
+from raftkv_transport_http_falcon.api.access_control import AccessControl
 from raftkv_transport_http_falcon.api.description import Operation, Responder, Right, operation_of
-from raftkv_transport_http_falcon.api.gate import Gate
 from raftkv_transport_http_falcon.api.parameters import Limits
 from raftkv_transport_http_falcon.api.requests import Request, decode_key
 from raftkv_transport_http_falcon.api.service import Service
 from raftkv_transport_http_falcon.connections.exchange import ROUTE, SAFE
-from raftkv_transport_http_falcon.first_version import keys as first_keys
-from raftkv_transport_http_falcon.first_version import management
+from raftkv_transport_http_falcon.legacy import keys as legacy_keys
+from raftkv_transport_http_falcon.legacy import management
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
 __all__ = ["ROUTES", "Route", "Router", "names"]
@@ -73,35 +72,35 @@ ROUTES: Final = (
     Route("http", "/v1/kv/{key}", kv.KeyResource),
     Route("http", "/v1/kv", listing.RangeResource),
     Route("http", "/v1/export", export.ExportResource),
-    Route("http", "/v1/import", load.ImportResource),
+    Route("http", "/v1/import", bulk_import.ImportResource),
     Route("http", "/v1/counters/{key}", counters.CounterResource),
     Route("http", "/v1/leases", leases.LeasesResource),
     Route("http", "/v1/leases/keepalive", leases.KeepaliveResource),
     Route("http", "/v1/leases/{lease}", leases.LeaseResource),
-    Route("http", "/v1/locks/{name}", claims.LockResource),
-    Route("http", "/v1/elections/{name}", claims.ElectionResource),
-    Route("http", "/v1/semaphores/{name}", claims.SemaphoreResource),
+    Route("http", "/v1/locks/{name}", locks.LockResource),
+    Route("http", "/v1/elections/{name}", locks.ElectionResource),
+    Route("http", "/v1/semaphores/{name}", locks.SemaphoreResource),
     Route("http", "/v1/txn", transactions.TransactionResource),
     Route("http", "/v1/watch", watch.WatchResource),
     Route("http", "/v1/changes", watch.ChangesResource),
-    Route("http", "/v1/status", operations.StatusResource),
+    Route("http", "/v1/status", monitoring.StatusResource),
     Route("http", "/v1/members", cluster.MembersResource),
-    Route("http", "/livez", operations.LiveResource),
-    Route("http", "/readyz", operations.ReadyResource),
-    Route("http", "/health", operations.HealthResource),
-    Route("http", "/metrics", operations.MetricsResource),
-    Route("http", "/version", operations.VersionResource),
+    Route("http", "/livez", monitoring.LiveResource),
+    Route("http", "/readyz", monitoring.ReadyResource),
+    Route("http", "/health", monitoring.HealthResource),
+    Route("http", "/metrics", monitoring.MetricsResource),
+    Route("http", "/version", monitoring.VersionResource),
     Route("http", "/openapi.json", openapi.OpenapiResource),
-    Route("http", "/insert-val", first_keys.InsertResource, first_keys.not_found),
-    Route("http", "/get-val", first_keys.GetResource, first_keys.not_found),
+    Route("http", "/insert-val", legacy_keys.InsertResource, legacy_keys.not_found),
+    Route("http", "/get-val", legacy_keys.GetResource, legacy_keys.not_found),
     Route("management", "/join", management.JoinResource, management.method_not_allowed),
     Route("management", "/remove", management.RemoveResource, management.method_not_allowed),
     Route("management", "/v1/members", cluster.MembersAdminResource),
     Route("management", "/v1/leader", cluster.LeaderResource),
-    Route("management", "/v1/settings", settings.SettingsResource),
-    Route("management", "/v1/names", callers.NamesResource),
-    Route("management", "/v1/names/{caller}", callers.NameResource),
-    Route("management", "/v1/can", callers.CanResource),
+    Route("management", "/v1/settings", cluster.SettingsResource),
+    Route("management", "/v1/names", users.UsersResource),
+    Route("management", "/v1/names/{caller}", users.UserResource),
+    Route("management", "/v1/can", users.CanResource),
     Route("management", "/openapi.json", openapi.ManagementOpenapiResource),
     Route("management", "/status", management.StatusResource, management.method_not_allowed),
     Route("management", "/health", management.HealthResource, management.method_not_allowed),
@@ -145,7 +144,7 @@ def _without_conditions(responder: Responder) -> Responder:
     return respond
 
 
-def _checked_again(responder: Responder, right: Right, gate: Gate) -> Responder:
+def _checked_again(responder: Responder, right: Right, access_control: AccessControl) -> Responder:
     """Wrap a plugin's `responder` for a read, so that a caller whose right was withdrawn meanwhile gets nothing more.
     Our own handlers read through `req.store`, which does this itself."""
 
@@ -153,7 +152,7 @@ def _checked_again(responder: Responder, right: Right, gate: Gate) -> Responder:
         async with aclosing(stream):
             async for part in stream:
                 try:
-                    gate.admit(req.fields, req.scope, right, changes=False)
+                    access_control.admit(req.fields, req.scope, right, changes=False)
                 except RequestError as error:
                     raise from_error(error) from None
                 yield part
@@ -162,9 +161,9 @@ def _checked_again(responder: Responder, right: Right, gate: Gate) -> Responder:
         try:
             await responder(req, resp, **parameters)
         except Exception:  # errors may reveal data, too
-            gate.admit(req.fields, req.scope, right, changes=False)
+            access_control.admit(req.fields, req.scope, right, changes=False)
             raise
-        gate.admit(req.fields, req.scope, right, changes=False)
+        access_control.admit(req.fields, req.scope, right, changes=False)
         if resp.stream is not None:
             resp.stream = parts(req, cast("AsyncGenerator[bytes, None]", resp.stream))
 
@@ -174,8 +173,8 @@ def _checked_again(responder: Responder, right: Right, gate: Gate) -> Responder:
 class Router:
     """Finds the routes of one listener, and applies its access rules."""
 
-    def __init__(self, service: Service, listener: str, gate: Gate) -> None:
-        self._gate = gate
+    def __init__(self, service: Service, listener: str, access_control: AccessControl) -> None:
+        self._access_control = access_control
         self._counted = service.counters.routes
         self._paths = service.paths[listener] = {}
         self._exact: dict[bytes, _Methods] = {}
@@ -213,7 +212,7 @@ class Router:
             if is_own and operation.changes and "If-Match" not in operation.parameters:
                 responder = _without_conditions(responder)
             if not is_own and not operation.changes:
-                responder = _checked_again(responder, operation.right, self._gate)
+                responder = _checked_again(responder, operation.right, self._access_control)
             methods[method] = _Handler(responder, operation.right, operation.changes, operation.limits, number)
         self._paths[route.path] = operations
         if brace:
@@ -236,7 +235,7 @@ class Router:
             else:
                 methods = self._unknown
         responder, right, changes, req.limits, scope[ROUTE] = methods[req.method]
-        if (store := self._gate.admit(req.fields, scope, right, changes)) is not None:
+        if (store := self._access_control.admit(req.fields, scope, right, changes)) is not None:
             req.store = store
         if b"%" in raw_path:
             parameters = {name: decode_key(raw) for name, raw in parameters.items()}
@@ -254,9 +253,9 @@ class Router:
     async def _missing(self, req: Request, resp: Response) -> None:
         """The responder for unknown paths."""
         if not req.scope["raw_path"].startswith(b"/v1/"):
-            await first_keys.not_found(req, resp)
+            await legacy_keys.not_found(req, resp)
             return
-        if other := next((route.listener for route in ROUTES if _leads(route.path, req.path)), None):
+        if other := next((route.listener for route in ROUTES if _matches(route.path, req.path)), None):
             key = "bind" if other == "http" else "management_bind"
             hint = f"it is on the listener at [transport.http] {key}"
         else:
@@ -264,6 +263,6 @@ class Router:
         raise Problem(404, "not_found", f"there is no such path here; {hint}")
 
 
-def _leads(route: str, path: str) -> bool:
+def _matches(route: str, path: str) -> bool:
     before, brace, _parameter = route.partition("{")
     return path.startswith(before) if brace else path == route

@@ -31,8 +31,8 @@ from raftkv_server.frontend.worker import (
 from raftkv_transport_http_falcon.api.service import Service
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
-from raftkv_transport_http_falcon.serving.added import added_routes
 from raftkv_transport_http_falcon.serving.app import Connect, Site
+from raftkv_transport_http_falcon.serving.plugin_routes import find_routes
 from raftkv_transport_http_falcon.serving.routes import names
 from raftkv_transport_http_falcon.serving.sockets import adjust, choose, listen
 from raftkv_transport_http_falcon.serving.worker import HttpWorker
@@ -41,7 +41,7 @@ __all__ = ["HttpServer", "serve"]
 
 _ENVIRONMENT_OF_GUNICORN: Final = ("GUNICORN_PID", "GUNICORN_FD", "LISTEN_PID", "LISTEN_FDS")
 _BOOT_FAILURES: Final = (Arbiter.WORKER_BOOT_ERROR, Arbiter.APP_LOAD_ERROR)
-_STUCK_S: Final = 30
+_WORKER_TIMEOUT_S: Final = 30
 """A worker is replaced if its event loop is blocked for this long."""
 
 
@@ -58,7 +58,7 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
         self.config = config
         self.settings = settings
         self.counters = Counters(
-            names(route.path for _, route in added_routes(config.disabled)), settings.worker_count
+            names(route.path for _, route in find_routes(config.disabled)), settings.worker_count
         )
         self._connect = connect
         self._descriptors = [each.detach() for each in sockets]
@@ -70,8 +70,8 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
             "bind": [f"fd://{descriptor}" for descriptor in self._descriptors],
             "workers": settings.worker_count,
             "worker_class": HttpWorker,
-            "worker_tmp_dir": next(iter(self._places()), None),
-            "timeout": _STUCK_S,
+            "worker_tmp_dir": next(iter(self._heartbeat_directories()), None),
+            "timeout": _WORKER_TIMEOUT_S,
             "graceful_timeout": math.ceil(settings.graceful_timeout_s),
             "keepalive": math.ceil(settings.keepalive_s),
             "forwarded_allow_ips": "",
@@ -81,7 +81,7 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
             "proc_name": f"raftkv-http {self.config.node.id}",
             "logger_class": _Logger,
             "loglevel": self.config.logging.level,
-            "when_ready": self._say_where,
+            "when_ready": self._log_listeners,
             "pre_fork": self._before_fork,
             "post_fork": _after_fork,
             "child_exit": self._after_exit,
@@ -90,7 +90,7 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
         for name, value in chosen.items():
             self.cfg.set(name, value)
 
-    def _places(self) -> list[str]:
+    def _heartbeat_directories(self) -> list[str]:
         """Directories for the workers' heartbeat files: in memory, if possible."""
         memory = ["/dev/shm"] if os.access("/dev/shm", os.W_OK) else []  # noqa: S108
         return memory + temporary_places(Path(self.config.node.data_dir))
@@ -98,7 +98,7 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
     def load(self) -> Site:
         return Site(Service(self.config, self.settings, self.counters), self._connect)
 
-    def _say_where(self, arbiter: Arbiter) -> None:
+    def _log_listeners(self, arbiter: Arbiter) -> None:
         urls = ", ".join(dict.fromkeys(map(str, arbiter.LISTENERS)))
         _logger.info("listening at %s", urls.replace("http:", "https:") if self.settings.tls_cert_file else urls)
 
@@ -117,12 +117,12 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
         return listeners[:clients], listeners[clients:]
 
     def _before_fork(self, arbiter: Arbiter, worker: HttpWorker) -> None:
-        worker.slot = self.counters.take(worker.age)
+        worker.slot = self.counters.acquire(worker.age)
         clients, management = self._split(arbiter.LISTENERS)
         worker.sockets = [choose(clients, _taken(arbiter, arbiter.num_workers - 1)), *management]
 
     def _after_exit(self, _arbiter: Arbiter, worker: HttpWorker) -> None:
-        self.counters.give_back(worker.slot)
+        self.counters.release(worker.slot)
 
 
 def _taken(arbiter: Arbiter, count: int) -> list[Any]:

@@ -15,7 +15,7 @@ from gunicorn.arbiter import Arbiter  # type: ignore[import-untyped]
 from uvicorn import Config, Server
 from uvicorn_worker import UvicornWorker  # type: ignore[import-untyped]
 
-from raftkv_transport_http_falcon.connections.hub import Hub
+from raftkv_transport_http_falcon.connections.manager import ConnectionManager
 from raftkv_transport_http_falcon.serving.app import Site
 
 __all__ = ["HttpWorker"]
@@ -24,17 +24,17 @@ __all__ = ["HttpWorker"]
 class _Server(Server):
     """uvicorn's server without sockets of its own."""
 
-    def __init__(self, config: Config, hub: Hub) -> None:
+    def __init__(self, config: Config, manager: ConnectionManager) -> None:
         super().__init__(config)
-        self._hub = hub
+        self._manager = manager
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup([])
         if self.started:
-            self._hub.start(self.server_state, sockets or [])
+            self._manager.start(self.server_state, sockets or [])
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        await self._hub.acceptor.stop()
+        await self._manager.acceptor.stop()
         await super().shutdown(sockets)
 
 
@@ -74,7 +74,7 @@ class HttpWorker(UvicornWorker):  # type: ignore[misc]  # uvicorn-worker is not 
         if site.management is not None:
             host, port = self.sockets[-1].getsockname()[:2]
             management = (site.management, (host, port))
-        hub = Hub(
+        manager = ConnectionManager(
             site.data,
             management,
             server.settings,
@@ -83,7 +83,7 @@ class HttpWorker(UvicornWorker):  # type: ignore[misc]  # uvicorn-worker is not 
         )
         self.config.app = site
         asyncio.get_running_loop().add_signal_handler(signal.SIGQUIT, self.handle_exit, signal.SIGQUIT, None)
-        uvicorn = _Server(self.config, hub)
+        uvicorn = _Server(self.config, manager)
         await uvicorn.serve([getattr(each, "sock", each) for each in self.sockets])  # gunicorn wraps those it made
         if not uvicorn.started:
             sys.exit(Arbiter.WORKER_BOOT_ERROR)

@@ -18,13 +18,13 @@ from falcon.asgi import Response
 
 from raftkv_core.errors import RequestError
 from raftkv_server.locks import Claim, Held, HolderInfo, holding
-from raftkv_transport_http_falcon.api import shapes
+from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import respond
-from raftkv_transport_http_falcon.api.description import NOTHING, document, like, reads, writes
+from raftkv_transport_http_falcon.api.description import NO_CONTENT, document, reads, with_description, writes
 from raftkv_transport_http_falcon.api.leases import lease_id, read_lease, read_ttl_ms
 from raftkv_transport_http_falcon.api.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
-from raftkv_transport_http_falcon.connections.exchange import ADDRESS, GIVES_UP, STOPPING
+from raftkv_transport_http_falcon.connections.exchange import ADDRESS, LONG_POLL, STOPPING
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["ElectionResource", "LockResource", "SemaphoreResource"]
@@ -38,11 +38,11 @@ class LockResource(Resource):
     """A lock, with one holder at a time, or several who all share it."""
 
     KIND = b"locks"
-    HAS_PLACES = False
+    IS_SEMAPHORE = False
 
     @reads(
         "[a lock's holder and waiters](#locks-elections-semaphores)",
-        document(shapes.Claims),
+        document(schemas.Claims),
         *("wait_s.long", "after.token"),
         errors={409},
     )
@@ -54,20 +54,20 @@ class LockResource(Resource):
         if wait_s is None:
             claims = await req.store.claims(self.KIND).standing(text)
         else:
-            req.scope[GIVES_UP] = True
+            req.scope[LONG_POLL] = True
             claims = await req.store.claims(self.KIND).changed(text, after, wait_s)
-        rows, places = [self._row(claim) for claim in claims], len(holding(claims))
-        respond(req, resp, {"name": text, "holders": rows[:places], "waiting": rows[places:]})
+        rows, held = [self._row(claim) for claim in claims], len(holding(claims))
+        respond(req, resp, {"name": text, "holders": rows[:held], "waiting": rows[held:]})
 
     on_head = on_get
 
-    @writes("acquire it", document(shapes.Won), *_CLAIM, "shared", "Idempotency-Key")
+    @writes("acquire it", document(schemas.Won), *_CLAIM, "shared", "Idempotency-Key")
     async def on_post(self, req: Request, resp: Response, name: bytes) -> None:
-        req.scope[GIVES_UP] = True
+        req.scope[LONG_POLL] = True
         query = req.query()
         text = _name(name)
         holders = query.number("holders") or 1
-        if self.HAS_PLACES and "holders" not in query:
+        if self.IS_SEMAPHORE and "holders" not in query:
             raise Problem(400, "bad_parameter", "give the number of holders allowed at a time: ?holders=3")
         ttl_ms = read_ttl_ms(query) or _TTL_MS
         claim = await req.store.claims(self.KIND).claim(
@@ -81,11 +81,11 @@ class LockResource(Resource):
             ttl_ms=ttl_ms,
             wait_s=query.seconds("wait_s") or 0.0,
             lease=req.drawing()(),
-            comes_back=partial(_comes_back, req),
+            comes_back=partial(_will_retry, req),
         )
         respond(req, resp, {"name": text, **self._row(claim), "ttl_s": ttl_ms / 1_000})
 
-    @writes("release it", NOTHING, "lease")
+    @writes("release it", NO_CONTENT, "lease")
     async def on_delete(self, req: Request, resp: Response, name: bytes) -> None:
         query = req.query()
         if "lease" not in query:
@@ -96,7 +96,7 @@ class LockResource(Resource):
 
     def _row(self, claim: Claim) -> dict[str, Any]:
         row: dict[str, Any] = {"lease": lease_id(claim.lease)}
-        if not self.HAS_PLACES:  # fencing would exclude all holders but the newest
+        if not self.IS_SEMAPHORE:  # fencing would exclude all holders but the newest
             row["token"] = claim.token
         row.update({fact: getattr(claim.who, fact) for fact in ("holder", "address", "since")})
         return row
@@ -107,22 +107,26 @@ class ElectionResource(LockResource):
 
     KIND = b"elections"
 
-    on_get = on_head = like(LockResource.on_get, what="the leader, or wait for the next one")
-    on_post = like(LockResource.on_post, what="stand for election", parameters=(*_CLAIM, "Idempotency-Key"))
-    on_delete = like(LockResource.on_delete, what="resign")
+    on_get = on_head = with_description(LockResource.on_get, what="the leader, or wait for the next one")
+    on_post = with_description(
+        LockResource.on_post, what="stand for election", parameters=(*_CLAIM, "Idempotency-Key")
+    )
+    on_delete = with_description(LockResource.on_delete, what="resign")
 
 
 class SemaphoreResource(LockResource):
     """A semaphore: a lock with several holders. Each claim states how many."""
 
     KIND = b"semaphores"
-    HAS_PLACES = True
+    IS_SEMAPHORE = True
 
-    on_get = on_head = like(LockResource.on_get, what="a semaphore's holders and waiters")
-    on_post = like(LockResource.on_post, what="acquire a place", parameters=(*_CLAIM, "holders", "Idempotency-Key"))
+    on_get = on_head = with_description(LockResource.on_get, what="a semaphore's holders and waiters")
+    on_post = with_description(
+        LockResource.on_post, what="acquire a place", parameters=(*_CLAIM, "holders", "Idempotency-Key")
+    )
 
 
-def _comes_back(req: Request, error: BaseException) -> bool:
+def _will_retry(req: Request, error: BaseException) -> bool:
     """Whether the client will retry the request, on any node. It will not if it disconnected or its wait is over."""
     if b"idempotency-key" not in req.fields:
         return False

@@ -19,12 +19,12 @@ from raftkv_transport_http_falcon.connections.exchange import SAFE
 from raftkv_transport_http_falcon.hookspecs import HttpRoute
 from raftkv_transport_http_falcon.serving.routes import Route, Router
 
-__all__ = ["add_routes", "added_routes"]
+__all__ = ["add_routes", "find_routes"]
 
 _logger = logging.getLogger("raftkv.http")
 
 
-def added_routes(disabled: Collection[str]) -> Iterator[tuple[PluginEntryPoint, HttpRoute]]:
+def find_routes(disabled: Collection[str]) -> Iterator[tuple[PluginEntryPoint, HttpRoute]]:
     """Yield the routes of all usable plugins."""
     rows = Registry.discover(disabled).rows
     usable = {(row.distribution, row.entry_point) for row in rows if row.status == "ok"}
@@ -38,14 +38,14 @@ def added_routes(disabled: Collection[str]) -> Iterator[tuple[PluginEntryPoint, 
             manager.register(entry.load())
             manager.hook.raftkv_register_http_routes(register=found.append)
         except Exception as error:  # noqa: BLE001 - a plugin may raise anything
-            _complain(entry, error)
+            _log_failure(entry, error)
         else:
             yield from ((entry, route) for route in found)
 
 
 def add_routes(router: Router, service: Service) -> None:
     """Add the plugins' routes to the router and the OpenAPI description, once the store is connected."""
-    for entry, route in added_routes(service.config.disabled):
+    for entry, route in find_routes(service.config.disabled):
         try:
             resource = resolve_name(route.load)(service.node)
             operations = {
@@ -59,8 +59,8 @@ def add_routes(router: Router, service: Service) -> None:
             }
             router.add(Route("http", route.path, type(resource)), resource, operations)
         except Exception as error:  # noqa: BLE001
-            _complain(entry, error)
+            _log_failure(entry, error)
 
 
-def _complain(entry: PluginEntryPoint, error: Any) -> None:
+def _log_failure(entry: PluginEntryPoint, error: Any) -> None:
     _logger.error("a route of %s is not served: %s", entry.label, reason_of(error, entry.distribution))

@@ -1,6 +1,6 @@
 """A request body that is read while it arrives, for the only route with bodies of any length.
 
-    while part := await req.scope[INFLOW].read():
+    while part := await req.scope[STREAMED_BODY].read():
         ...
 
 The unread data is bounded: beyond the limit, the connection stops reading, and TCP slows the client down. The timeout
@@ -14,10 +14,10 @@ from typing import Final, Protocol
 
 from raftkv_transport_http_falcon.problems import Problem
 
-__all__ = ["INFLOW", "Inflow"]
+__all__ = ["STREAMED_BODY", "StreamedBody"]
 
-INFLOW: Final = "raftkv.inflow"
-"""Scope key for the `Inflow` of such a request."""
+STREAMED_BODY: Final = "raftkv.streamed_body"
+"""Scope key for the `StreamedBody` of such a request."""
 
 _WAITING_BYTES_MAX: Final = 256 << 10
 _PACE_BYTES: Final = 64 << 10
@@ -27,18 +27,18 @@ _PACE_BYTES: Final = 64 << 10
 class Source(Protocol):
     """The part of a connection that a body uses."""
 
-    def hold_back(self) -> None:
+    def pause_reading(self) -> None:
         """Stop reading from the client."""
 
-    def let_on(self, *, expected: bool) -> None:
+    def resume_reading(self, *, expected: bool) -> None:
         """Continue reading. `expected`: the client waits for `100 Continue`."""
 
     def set_deadline(self, deadline: float) -> None:
-        """Set the loop time at which the connection gives up on the client and calls `break_off`; 0: never."""
+        """Set the loop time at which the connection gives up on the client and calls `abort`; 0: never."""
 
 
-class Inflow:
-    """A body. The connection calls `feed`, `end` and `break_off`, the handler calls `read`."""
+class StreamedBody:
+    """A body. The connection calls `feed`, `end` and `abort`, the handler calls `read`."""
 
     def __init__(self, source: Source, loop: asyncio.AbstractEventLoop, *, timeout_s: float, expected: bool) -> None:
         self.is_whole = False
@@ -51,7 +51,7 @@ class Inflow:
         self._parts: list[bytes] = []
         self._size = 0
         self._paced = 0
-        self._patience_s = timeout_s
+        self._time_left_s = timeout_s
         self._problem: Problem | None = None
         self._reader: asyncio.Future[None] | None = None
 
@@ -62,9 +62,9 @@ class Inflow:
         self._size += len(part)
         self._paced += len(part)
         if self._paced >= _PACE_BYTES:
-            self._paced, self._patience_s = 0, self._timeout_s
+            self._paced, self._time_left_s = 0, self._timeout_s
         if self._size >= _WAITING_BYTES_MAX:
-            self._source.hold_back()
+            self._source.pause_reading()
         self._wake()
 
     def end(self) -> None:
@@ -73,7 +73,7 @@ class Inflow:
             self.is_whole = self.is_over = True
             self._wake()
 
-    def break_off(self, problem: Problem) -> None:
+    def abort(self, problem: Problem) -> None:
         """End the body with an error. `read` first returns the data that has arrived, and then raises `problem`."""
         if not self.is_over:
             self.is_over = True
@@ -86,13 +86,13 @@ class Inflow:
         if not self._parts and not self.is_over:
             self._reader = self._loop.create_future()
             began = self._loop.time()
-            self._source.set_deadline(began + self._patience_s)
-            self._source.let_on(expected=self._expected)
+            self._source.set_deadline(began + self._time_left_s)
+            self._source.resume_reading(expected=self._expected)
             self._expected = False
             await self._reader
             if not self.is_over:  # otherwise the deadline is already that of the next request
                 self._source.set_deadline(0.0)
-            self._patience_s = max(0.001, self._patience_s - (self._loop.time() - began))
+            self._time_left_s = max(0.001, self._time_left_s - (self._loop.time() - began))
         if self._parts:
             parts, self._parts, self._size = self._parts, [], 0
             return b"".join(parts)

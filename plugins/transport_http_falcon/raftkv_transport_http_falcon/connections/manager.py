@@ -14,13 +14,13 @@ from functools import partial
 from uvicorn.server import ServerState
 
 from raftkv_server.frontend.connections import Acceptor
-from raftkv_transport_http_falcon.connections.common import Common
 from raftkv_transport_http_falcon.connections.connection import ServerConnection
+from raftkv_transport_http_falcon.connections.worker_state import WorkerState
 
-__all__ = ["Hub"]
+__all__ = ["ConnectionManager"]
 
 
-class Hub(Common):
+class ConnectionManager(WorkerState):
     """Accepts connections in place of uvicorn's server, which still stops them."""
 
     acceptor: Acceptor

@@ -10,9 +10,9 @@ from falcon.asgi import Response
 import raftkv_core
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.transport import Store
-from raftkv_transport_http_falcon.api import shapes
+from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import TEXT, respond
-from raftkv_transport_http_falcon.api.description import Answer, Operation, document, tells, text
+from raftkv_transport_http_falcon.api.description import Answer, Operation, document, reports, text
 from raftkv_transport_http_falcon.api.requests import Request
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.metrics import exposition
@@ -40,7 +40,7 @@ async def _reasons(store: Store) -> tuple[bool, list[str]]:
 class StatusResource(Resource):
     """GET `/v1/status`: the node's status."""
 
-    @tells("[the node's status](#status-health-metrics)", document(shapes.Status), right="any")
+    @reports("[the node's status](#status-health-metrics)", document(schemas.Status), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
         respond(req, resp, await req.store.status())
 
@@ -50,7 +50,7 @@ class StatusResource(Resource):
 class LiveResource(Resource):
     """GET `/livez`: this process answers. It ignores the node's state, as restarting this process would not help."""
 
-    @tells("whether this process answers", text(), right="open")
+    @reports("whether this process answers", text(), right="open")
     async def on_get(self, _req: Request, resp: Response) -> None:
         resp.content_type = TEXT
         resp.data = b"ok\n"
@@ -82,7 +82,9 @@ class ReadyResource(Resource):
 class HealthResource(Resource):
     """GET `/health`: whether the node is ready, in etcd's format."""
 
-    @tells("the same in etcd's format", document(shapes.Health), document(shapes.Health, status=503), right="open")
+    @reports(
+        "the same in etcd's format", document(schemas.Health), document(schemas.Health, status=503), right="open"
+    )
     async def on_get(self, req: Request, resp: Response) -> None:
         ready, reasons = await _reasons(self._service.node)
         answer: dict[str, Any] = {"health": "true" if ready else "false"}
@@ -97,15 +99,15 @@ class HealthResource(Resource):
 class VersionResource(Resource):
     """GET `/version`: the versions of the release and the API."""
 
-    @tells("the versions of the release and the API", document(shapes.Version), right="any")
+    @reports("the versions of the release and the API", document(schemas.Version), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
         respond(req, resp, {"version": raftkv_core.__version__, "api": "v1"})
 
 
 class MetricsResource(Resource):
-    """GET `/metrics`: the counters of all workers and the node's figures, for Prometheus."""
+    """GET `/metrics`: the counters of all workers and the node's metrics, for Prometheus."""
 
-    @tells("metrics for Prometheus", Answer(200, {"*/*": None}), right="metrics")
+    @reports("metrics for Prometheus", Answer(200, {"*/*": None}), right="metrics")
     async def on_get(self, req: Request, resp: Response) -> None:
         try:
             status = await req.store.status()

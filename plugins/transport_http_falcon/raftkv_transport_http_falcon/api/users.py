@@ -1,4 +1,4 @@
-"""`/v1/names` and `/v1/can`: manage callers' names, rights and tokens, for `raftkv token`."""
+"""`/v1/names` and `/v1/can`: manage users, their rights and their tokens, for `raftkv token`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import msgspec
 from falcon.asgi import Response
 
 from raftkv_server.auth import Administration
-from raftkv_transport_http_falcon.api import shapes
+from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, respond, wants_msgpack
 from raftkv_transport_http_falcon.api.description import document, reads, writes
 from raftkv_transport_http_falcon.api.documents import read_document
@@ -16,15 +16,15 @@ from raftkv_transport_http_falcon.api.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem
 
-__all__ = ["CanResource", "NameResource", "NamesResource"]
+__all__ = ["CanResource", "UserResource", "UsersResource"]
 
 _FLAGS: Final = ("admin", "metrics", "subject")
 
 
-class NamesResource(Resource):
-    """GET: list the names."""
+class UsersResource(Resource):
+    """GET: list the users."""
 
-    @reads("[list names](#names-and-rights) with their rights", document(shapes.Names), right="admin")
+    @reads("[list names](#names-and-rights) with their rights", document(schemas.Names), right="admin")
     async def on_get(self, req: Request, resp: Response) -> None:
         req.query()
         respond(req, resp, await Administration(req.store).list())
@@ -32,27 +32,27 @@ class NamesResource(Resource):
     on_head = on_get
 
 
-class NameResource(Resource):
-    """POST: create a name or add to it. DELETE: remove it, or parts of it."""
+class UserResource(Resource):
+    """POST: create a user or add to it. DELETE: remove it, or parts of it."""
 
     @writes(
         "create a name, or add rights or a token to it",
-        document(shapes.NameChanged),
-        body={JSON: shapes.Grant, MSGPACK: None},
+        document(schemas.NameChanged),
+        body={JSON: schemas.Grant, MSGPACK: None},
         right="admin",
     )
     async def on_post(self, req: Request, resp: Response, caller: bytes) -> None:
         req.query()
         wants_msgpack(req)  # raises 406 before a token is made that nobody would see
         try:
-            grant = msgspec.convert(await read_document(req) if req.body() else {}, shapes.Grant)
+            grant = msgspec.convert(await read_document(req) if req.body() else {}, schemas.Grant)
         except msgspec.ValidationError as error:
-            fields = ", ".join(shapes.Grant.__struct_fields__)
+            fields = ", ".join(schemas.Grant.__struct_fields__)
             raise Problem(400, "malformed_body", f"{error}; the fields are {fields}") from None
         respond(req, resp, await Administration(req.store).add(_text(caller), **msgspec.structs.asdict(grant)))
 
     @writes(
-        "remove a name, or parts of it", document(shapes.NameChanged), "id", "read", "write", *_FLAGS, right="admin"
+        "remove a name, or parts of it", document(schemas.NameChanged), "id", "read", "write", *_FLAGS, right="admin"
     )
     async def on_delete(self, req: Request, resp: Response, caller: bytes) -> None:
         wants_msgpack(req)  # raises 406 before anything is removed
@@ -60,11 +60,11 @@ class NameResource(Resource):
 
 
 class CanResource(Resource):
-    """GET: whether a name has a right."""
+    """GET: whether a user has a right."""
 
     @reads(
         "whether a name has a right",
-        document(shapes.Allowed),
+        document(schemas.Allowed),
         "name.caller",
         "right",
         "key",
@@ -80,9 +80,9 @@ class CanResource(Resource):
 
 
 def _parts(req: Request) -> dict[str, Any]:
-    """Read which parts of a name to remove.
+    """Read which parts of a user to remove.
 
-    Raises Problem 400 for a parameter that selects nothing, because a request without parts removes the whole name.
+    Raises Problem 400 for a parameter that selects nothing, because a request without parts removes the whole user.
     """
     parts: dict[str, Any] = {"read": [], "write": []}
     for pair in req.scope["query_string"].split(b"&"):  # one by one, because rules may be repeated

@@ -11,7 +11,7 @@ from raftkv_server.frontend.connections import UnreadBudget
 from raftkv_transport_http_falcon.metrics import WorkerMetrics
 from raftkv_transport_http_falcon.plugin import HttpSettings
 
-__all__ = ["Common"]
+__all__ = ["WorkerState"]
 
 
 class Application(Protocol):
@@ -28,7 +28,7 @@ class Application(Protocol):
 _WILDCARDS: Final = ("0.0.0.0", "::")  # noqa: S104 - compared with, not bound
 
 
-class Common:
+class WorkerState:
     """State shared by the connections of one worker."""
 
     def __init__(
@@ -54,10 +54,10 @@ class Common:
             "content-security-policy": "default-src 'none'; sandbox",
             "cache-control": "no-store",
         }
-        self.dated: list[tuple[bytes, bytes]] | None = None
-        """The uvicorn headers that are in `standing`. uvicorn replaces its list once a second."""
-        self.standing = b""
-        """Cached `standing_headers()`, valid while `dated` is still uvicorn's list."""
+        self.uvicorn_headers: list[tuple[bytes, bytes]] | None = None
+        """The uvicorn headers that are in `cached_headers`. uvicorn replaces its list once a second."""
+        self.cached_headers = b""
+        """Cached `common_headers()`, valid while `uvicorn_headers` is still uvicorn's list."""
 
     def application_at(self, server: tuple[Any, ...]) -> Application:
         """The application of the listener that accepted a connection. `server`: the connection's local address."""
@@ -66,11 +66,11 @@ class Common:
         application, (host, port) = self._management
         return application if server[1] == port and host in (server[0], *_WILDCARDS) else self._data
 
-    def standing_headers(self, own: Container[str] = ()) -> bytes:
+    def common_headers(self, own: Container[str] = ()) -> bytes:
         """The headers of every response: node, date, and protection in browsers. `own`: names that the response sets
         itself."""
-        self.dated = self.server_state.default_headers
-        lines = {name.decode(): value.decode("latin-1") for name, value in self.dated} | self.fixed
+        self.uvicorn_headers = self.server_state.default_headers
+        lines = {name.decode(): value.decode("latin-1") for name, value in self.uvicorn_headers} | self.fixed
         encoded = {name: f"{name}: {value}\r\n".encode("latin-1") for name, value in lines.items()}
-        self.standing = b"".join(encoded.values())
+        self.cached_headers = b"".join(encoded.values())
         return b"".join(line for name, line in encoded.items() if name not in own)

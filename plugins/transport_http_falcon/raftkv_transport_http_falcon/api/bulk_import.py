@@ -24,14 +24,14 @@ from raftkv_core.errors import RequestError
 from raftkv_core.limits import TXN_OPERATIONS_MAX
 from raftkv_core.values import raise_for_status
 from raftkv_server.auth import LimitedStore
-from raftkv_transport_http_falcon.api import shapes
+from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import NDJSON, respond, wants_msgpack
 from raftkv_transport_http_falcon.api.description import document, writes
 from raftkv_transport_http_falcon.api.documents import decode_json
 from raftkv_transport_http_falcon.api.requests import Request
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.api.transactions import put_of_row
-from raftkv_transport_http_falcon.connections.inflow import INFLOW, Inflow
+from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY, StreamedBody
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
 __all__ = ["ImportResource"]
@@ -40,7 +40,7 @@ _PUTS: Final = 256
 """Puts in a transaction: few enough to delay others no longer than one large value does."""
 _BYTES: Final = 256 << 10
 """Size of the lines at which a transaction is sent."""
-_AT_ONCE_MAX: Final = 8
+_IMPORTS_MAX: Final = 8
 """Concurrent imports in one worker; each takes a few MiB."""
 
 assert _PUTS <= TXN_OPERATIONS_MAX
@@ -53,9 +53,11 @@ class _Leased:
 class ImportResource(Resource):
     """POST: import. Each worker has one instance, which counts its running imports."""
 
-    _under_way = 0
+    _running = 0
 
-    @writes("import an export's lines", document(shapes.Written, "Raftkv-Revision"), "timeout_s", body={NDJSON: None})
+    @writes(
+        "import an export's lines", document(schemas.Written, "Raftkv-Revision"), "timeout_s", body={NDJSON: None}
+    )
     async def on_post(self, req: Request, resp: Response) -> None:
         """Import the body. Raises Problem with `line` and `written`."""
         if req.text_field(b"content-type").partition(";")[0].strip().lower() != NDJSON:
@@ -66,16 +68,16 @@ class ImportResource(Resource):
             detail = "an import takes no Idempotency-Key; repeating it writes the same values again"
             raise Problem(400, "bad_precondition", detail)
         timeout_s = req.timeout_s
-        if self._under_way >= _AT_ONCE_MAX:
+        if self._running >= _IMPORTS_MAX:
             raise Problem(
-                429, "overloaded", f"{_AT_ONCE_MAX} imports are already running here; try again", retryable=True
+                429, "overloaded", f"{_IMPORTS_MAX} imports are already running here; try again", retryable=True
             )
-        self._under_way += 1
+        self._running += 1
         try:
             load = _Import(req.store, timeout_s)
-            await load.run(_puts(req.scope[INFLOW], self._service.settings.body_bytes_max))
+            await load.run(_puts(req.scope[STREAMED_BODY], self._service.settings.body_bytes_max))
         finally:
-            self._under_way -= 1
+            self._running -= 1
         if not load.written:
             load.revision = (await req.store.get_many([]))[1].revision
         resp.set_header("raftkv-revision", str(load.revision))
@@ -93,7 +95,7 @@ class _Import:
         self._store = store
         self._timeout_s = timeout_s
         self._waiting: list[tuple[int, Operation]] = []
-        self._under_way: asyncio.Task[None] | None = None
+        self._running: asyncio.Task[None] | None = None
 
     async def run(self, puts: AsyncIterator[tuple[int, int, Operation | _Leased | Problem]]) -> None:
         size = 0
@@ -118,30 +120,30 @@ class _Import:
 
     async def _begin(self) -> None:
         """Start to write the waiting lines, after the previous transaction. Meanwhile, the next lines are read."""
-        if self._under_way is not None:
-            await self._under_way
+        if self._running is not None:
+            await self._running
         waiting, self._waiting = self._waiting, []
-        self._under_way = asyncio.ensure_future(self._write(waiting))
+        self._running = asyncio.ensure_future(self._write(waiting))
 
     async def _finish(self) -> None:
         await self._begin()
-        assert self._under_way is not None
-        await self._under_way
+        assert self._running is not None
+        await self._running
 
     async def _write(self, waiting: list[tuple[int, Operation]]) -> None:
         """Write lines, in smaller transactions if the store refuses them as too large."""
-        most = _PUTS
+        maximum = _PUTS
         while waiting:
-            part = waiting[:most]
+            part = waiting[:maximum]
             try:
                 command = commands.txn([], [put for _line, put in part])
                 outcome = raise_for_status(await self._store.propose(command, timeout_s=self._timeout_s))
             except RequestError as error:
                 if error.code == "too_large" and len(part) > 1:
-                    most = len(part) // 2
+                    maximum = len(part) // 2
                     continue
                 raise self._stopped(from_error(error), part[0][0]) from error
-            del waiting[:most]
+            del waiting[:maximum]
             self.written += len(part)
             self.revision = outcome.revision
 
@@ -151,12 +153,14 @@ class _Import:
         return problem
 
 
-async def _puts(inflow: Inflow, line_bytes_max: int) -> AsyncIterator[tuple[int, int, Operation | _Leased | Problem]]:
+async def _puts(
+    streamed_body: StreamedBody, line_bytes_max: int
+) -> AsyncIterator[tuple[int, int, Operation | _Leased | Problem]]:
     """Yield the number, size and put of each line with a key. Ends after a Problem."""
     number, rest, is_whole = 0, b"", False
     while not is_whole:
         try:
-            part = await inflow.read()
+            part = await streamed_body.read()
         except Problem as problem:
             yield number + 1, 0, problem
             return

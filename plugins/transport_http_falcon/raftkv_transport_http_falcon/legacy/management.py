@@ -11,13 +11,12 @@ from falcon.asgi import Response
 from raftkv_core.errors import InvalidRequest, RequestError
 from raftkv_core.interfaces.consensus import Member
 from raftkv_core.interfaces.transport import Store
-from raftkv_transport_http_falcon.api import shapes
+from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import JSON, TEXT
-from raftkv_transport_http_falcon.api.cluster import add_member, check_member, remove_member
-from raftkv_transport_http_falcon.api.description import Answer, Operation, like, tells, text
+from raftkv_transport_http_falcon.api.cluster import ADD_S, CHANGE_S, add_member, check_member, remove_member
+from raftkv_transport_http_falcon.api.description import Answer, Operation, reports, text, with_description
 from raftkv_transport_http_falcon.api.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
-from raftkv_transport_http_falcon.membership import ADD_S, CHANGE_S
 
 __all__ = ["HealthResource", "JoinResource", "RemoveResource", "StatusResource", "method_not_allowed"]
 
@@ -61,7 +60,7 @@ class JoinResource(_ChangeResource):
     `Raftkv-Cluster-Id`.
     """
 
-    on_get = on_post = like(
+    on_get = on_post = with_description(
         _ChangeResource.answer,
         what="[join the cluster](#the-management-listener), as nodes with `JOIN_ADDR` do",
         answers=(text(200, "Raftkv-Cluster-Id"), text(400), text(500)),
@@ -92,7 +91,7 @@ class JoinResource(_ChangeResource):
 class RemoveResource(_ChangeResource):
     """Remove the member `peerID`; with `force`, even if the others cannot form a majority."""
 
-    on_get = on_post = like(
+    on_get = on_post = with_description(
         _ChangeResource.answer,
         what="remove a member",
         answers=(text(), text(400), text(500)),
@@ -110,7 +109,7 @@ class RemoveResource(_ChangeResource):
 class StatusResource(Resource):
     """GET: whether this node is the leader, and the leader's address."""
 
-    @tells("whether this node leads, and the leader's address", Answer(200, {JSON: shapes.Leading}), right="any")
+    @reports("whether this node leads, and the leader's address", Answer(200, {JSON: schemas.Leading}), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
         status = await req.store.status()
         leader = status.get("leader")
@@ -123,7 +122,7 @@ class StatusResource(Resource):
 class HealthResource(Resource):
     """GET: always `OK`."""
 
-    @tells("`OK`", text(), right="open")
+    @reports("`OK`", text(), right="open")
     async def on_get(self, _req: Request, resp: Response) -> None:
         resp.content_type = TEXT
         resp.data = b"OK"

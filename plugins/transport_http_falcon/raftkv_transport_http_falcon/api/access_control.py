@@ -1,9 +1,9 @@
 """Access control of a listener: credentials, the Host header, and requests that browsers send for other sites.
 
-    store = gate.admit(fields, scope, "write", changes=True)      # limited to the caller's rights
+    store = access_control.admit(fields, scope, "write", changes=True)      # limited to the caller's rights
 
 - If the listener has a token file or `access = "names"`, every request except health checks needs a token
-  (`Authorization: Bearer …`) or a client certificate whose subject belongs to a name.
+  (`Authorization: Bearer …`) or a client certificate whose subject belongs to a user.
 - Changes that a browser sends for another site (Origin, Sec-Fetch-Site) are refused: a web page must not be able to
   write to a store on its visitor's machine.
 - On a loopback listener without tokens, Host must be an address or a known name. Otherwise, a web page could read
@@ -23,20 +23,20 @@ from raftkv_transport_http_falcon.api.description import Right
 from raftkv_transport_http_falcon.connections.exchange import ADDRESS, SUBJECT, Scope
 from raftkv_transport_http_falcon.problems import Problem
 
-__all__ = ["Gate"]
+__all__ = ["AccessControl"]
 
-_HOSTS_REMEMBERED: Final = 1_000
+_CACHED_HOSTS_MAX: Final = 1_000
 
 
-class Gate:
+class AccessControl:
     """The access rules of one listener."""
 
-    def __init__(self, bind: str, door: Authenticator, *, hosts: Collection[str] = ()) -> None:
+    def __init__(self, bind: str, authenticator: Authenticator, *, hosts: Collection[str] = ()) -> None:
         """`hosts`: names allowed in Host, in addition to addresses, `localhost` and this machine's name."""
-        self._door = door
-        self._everybody = door.enter() if door.is_open else None
+        self._authenticator = authenticator
+        self._open_store = authenticator.enter() if authenticator.is_open else None
         address = Address.parse(bind)
-        self._checks_host = door.is_open and address.is_loopback
+        self._checks_host = authenticator.is_open and address.is_loopback
         self._names = {name.lower() for name in (*hosts, address.host, socket.gethostname(), "localhost")}
         self._good_hosts: set[bytes] = set()
 
@@ -44,7 +44,7 @@ class Gate:
         """Return the caller's store, which checks its rights on keys; None if the route needs no credential.
         `changes`: whether the request may change something.
 
-        Raises Problem 403 or 421, Unauthorized, Forbidden, or Unavailable if the node cannot confirm its names.
+        Raises Problem 403 or 421, Unauthorized, Forbidden, or Unavailable if the node cannot confirm its users.
         """
         if self._checks_host:
             host = fields.get(b"host", b"")
@@ -52,14 +52,14 @@ class Gate:
                 self._check_host(host)
         if changes and (b"origin" in fields or b"sec-fetch-site" in fields):
             self._check_site(fields)
-        if self._everybody is not None:
-            return self._everybody
+        if self._open_store is not None:
+            return self._open_store
         if right == "open":
             return None
         header = fields.get(b"authorization", b"")
         token = header[7:].strip() if header[:7].lower() == b"bearer " else b""
         if token:
-            store = self._door.enter(token, "", scope[ADDRESS])
+            store = self._authenticator.enter(token, "", scope[ADDRESS])
         else:  # a header that we cannot read must not fall back on the certificate
             store = self._without_token("" if b"authorization" in fields else scope[SUBJECT], scope[ADDRESS])
         if right in ("admin", "metrics"):
@@ -68,7 +68,7 @@ class Gate:
 
     def _without_token(self, subject: str, address: str) -> LimitedStore:
         try:
-            return self._door.enter(b"", subject, address)
+            return self._authenticator.enter(b"", subject, address)
         except Unauthorized as error:
             if subject:
                 raise
@@ -82,7 +82,7 @@ class Gate:
                 "unknown_host",
                 f"this listener does not serve the name {name!r}; use its address, or add the name to hosts",
             )
-        if len(self._good_hosts) < _HOSTS_REMEMBERED:
+        if len(self._good_hosts) < _CACHED_HOSTS_MAX:
             self._good_hosts.add(host)
 
     def _check_site(self, fields: Mapping[bytes, bytes]) -> None:
