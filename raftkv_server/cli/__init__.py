@@ -1,8 +1,14 @@
-"""The command line, `raftkv`: one module per command or group, imported when the command runs.
+"""The `raftkv` command, and the commands that run or maintain a node. Those of clients are in `raftkv_client.cli`.
 
-Importing this package imports no command module, no plugin and no typer (tests check that), which keeps
-`raftkv --help` and the commands that only supervise nodes fast. `cli/lazy.py` describes what a command's module must
-provide, `cli/errors.py` the exit codes.
+Importing this package imports no command module, no plugin and no typer, which keeps `raftkv --help` and the
+supervisor fast. Read it in this order:
+
+    root, lazy, plugin             find a command without importing the others
+    errors, terminal               exit codes; confirmation and progress
+    serve, up/                     run one node, or a cluster on this machine
+    config, plugins, version       write and inspect a configuration and an installation
+    backup, seal                   backup and restore; the first step of a migration
+    recover, migrate, offline/     change the data directory of a stopped node
 """
 
 from __future__ import annotations

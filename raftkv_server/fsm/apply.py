@@ -100,7 +100,7 @@ class Applier:
         """The current state. Only commands change it."""
         self.identity: EpochIdentity = meta.identity
         self.next_history_id = meta.next_history_id
-        """Id of the history that `raftkv migrate` begins after the seal; b"" if the store is not sealed."""
+        """Id of the epoch that `raftkv migrate` begins after the seal; b"" if the store is not sealed."""
         self.settings: dict[str, int] = meta.settings
         self.members: dict[str, MemberReport] = {
             key.decode(): _decode_member(row) for key, row in buffer.scan("members", b"", None)
@@ -113,9 +113,9 @@ class Applier:
         """How far the newest tick could advance the clock; None if it had no effect."""
         self.users = Users(buffer, self.state)
         self.users_seen: dict[str, int] = {}
-        """The newest change of names that each member has reported to enforce. It is not part of the store."""
+        """The newest change of users that each member has reported to enforce. It is not part of the store."""
         self._principal: Principal | None = None
-        """The name that sent the current command."""
+        """The user that sent the current command."""
         self._aux = AuxRows(buffer, self.state)
         self.idempotency = IdempotencyTable(buffer, self.state, self._aux)
         self.leases = Leases(buffer, self.state, self._aux)
@@ -140,7 +140,7 @@ class Applier:
         """16 bytes, or b"" before genesis."""
         self.is_sealed = self.state.sealed_index > 0
         self.accepts_commands = bool(self.history_id) and not self.is_sealed
-        """Whether a history has begun and is not sealed. Otherwise, commands are refused."""
+        """Whether an epoch has begun and is not sealed. Otherwise, commands are refused."""
 
     @property
     def _is_format_1(self) -> bool:
@@ -526,7 +526,7 @@ class Applier:
         self._refresh_epoch()
 
     def _check_base(self, stated: Base) -> None:
-        """Raise unless this store holds the data that the history begins with. A difference would otherwise show only
+        """Raise unless this store holds the data that the epoch begins with. A difference would otherwise show only
         much later."""
         mine = self.state.base
         if stated == mine:
@@ -543,7 +543,7 @@ class Applier:
         )
 
     def _seal(self, next_history_id: bytes) -> None:
-        """End this history. Another engine may continue from this position, under the new id. Every member then holds
+        """End this epoch. Another engine may continue from this position, under the new id. Every member then holds
         exactly the entries up to here, so no later command may change anything."""
         if next_history_id == self.history_id:
             raise CommandRefused(Status.INVALID, "a history is not sealed for itself; draw a new id")
@@ -634,7 +634,7 @@ _PAUSING_HANDLERS: Final[Mapping[int, Callable[..., Steps[Any]]]] = {
     Op.EXPIRE: Applier._expire,
 }
 _USER_OPERATIONS: Final = frozenset((Op.NAME_ADD, Op.NAME_REMOVE))
-"""Operations that encode all names again."""
+"""Operations that encode all users again."""
 
 _SEQUENCES_FORMAT: Final = format_of(Op.IN_TURN)
 _USERS_FORMAT: Final = format_of(Op.BY)

@@ -1,12 +1,11 @@
-"""Remembers the outcomes of commands by idempotency key, so that a retry gets the same answer and is not applied
-again.
+"""Stores the outcomes of commands by idempotency key, so that a retry gets the same answer and is not applied again.
 
-A row of `dedupe` contains a hash of the command, its expiry and the answer. Commands sent in turn
-(`commands/sequence_numbers.py`) share one row, under the client's name from their keys. It also contains the number
-of the last turn, before the answer. Such a row is kept for one to two times the configured time, so that not every
+A row of `dedupe` contains a hash of the command, its expiry and the answer. Commands with sequence numbers
+(`commands/sequence_numbers.py`) share one row, under the client id from their keys. It also contains the last
+sequence number, before the answer. Such a row is kept for one to two times the configured time, so that not every
 write has to move it in the expiry index.
 
-The keys of a name begin with its `Principal.scope`. A name may hold as many as are still free, so however many names
+The keys of a user begin with its `Principal.scope`. A user may hold as many as are still free, so however many users
 fill their shares, there is room for another.
 """
 
@@ -33,7 +32,7 @@ __all__ = ["IdempotencyTable"]
 
 _HEAD: Final = bytes((FORMAT, 0))
 _SEQUENCE_HEAD: Final = b"\x93\xcf"
-"""The start of an array of three elements, the first being a turn's number in 8 bytes."""
+"""The start of an array of three elements, the first being a sequence number in 8 bytes."""
 _NIL: Final = b"\xc0"
 _pack: Final = msgpack.Packer(autoreset=True).pack
 EXPIRED_KEYS_MAX: Final = 256
@@ -41,7 +40,7 @@ EXPIRED_KEYS_MAX: Final = 256
 
 
 _LastWrite = tuple[int, int, bytes, bytes]
-"""Number of the turn, revision of the answer, the command with its head, and expiry of the client's row."""
+"""Sequence number, revision of the answer, the command with its head, and expiry of the client's row."""
 
 
 class IdempotencyTable:
@@ -53,7 +52,7 @@ class IdempotencyTable:
         self._aux = aux
         self._expiries = Expiries(buffer, "dedupe_expiry")
         self._sequences: dict[bytes, _LastWrite] = {}
-        """Turns by client name that `write_sequences` has yet to write."""
+        """The last writes, by client id, that `write_sequences` has yet to write."""
         self._keys_of: Counter[bytes] = Counter()
         self._bytes_of: Counter[bytes] = Counter()
         """Both by scope."""
@@ -94,17 +93,17 @@ class IdempotencyTable:
 
     def knows(self, key: bytes, sequence: int = 0) -> bool:
         """Return whether the command with this key was applied, so that a retry would only be answered. `sequence` is
-        its number, if it has one."""
+        its sequence number, if it has one."""
         row = self._buffer.get("dedupe", split_sequence_number(key)[0]) if sequence else None
         if row is not None and (last := _last_sequence(row)):
             return last == sequence
         return self._buffer.get("dedupe", key) is not None
 
     def sequence_of(self, key: bytes) -> int:
-        """Return the turn in the key of a command that was sent without a turn's head, if other commands of this
+        """Return the sequence number in the key of a command without a sequence head, if other commands of this
         client had one; otherwise 0."""
-        name, sequence = split_sequence_number(key)
-        row = self._buffer.get("dedupe", name) if sequence else None
+        client_id, sequence = split_sequence_number(key)
+        row = self._buffer.get("dedupe", client_id) if sequence else None
         return sequence if row is not None and _last_sequence(row) else 0
 
     def answer(
@@ -124,7 +123,7 @@ class IdempotencyTable:
         last = 0 if row is None else _last_sequence(row)
         if 0 < last < sequence:
             return None
-        if not last:  # it may have been sent without a turn, while some members did not know turns
+        if not last:  # it may have been sent without a sequence number, while members were older
             row = self._buffer.get("dedupe", key) or row
         if last > sequence or (row is None and sequence > 1):
             reason = (
@@ -147,35 +146,35 @@ class IdempotencyTable:
     def next_put(
         self, data: bytes, revision: int, settings: Mapping[str, int], scope: bytes = b""
     ) -> tuple[bytes, bytes] | None:
-        """Return key and value if the command is a plain put and the client's next turn, and needs no other handling.
+        """Return key and value if the command is a plain put with a new sequence number, and needs no other handling.
         The caller must execute it as `revision`, which is remembered."""
         put = decode_sequenced_put(data)
         if put is None:
             return None
         idempotency_key, key, value = put
-        name, number = split_sequence_number(scope + idempotency_key)
-        before = self._sequences.get(name) or self._previous_write(name, settings)
+        client_id, number = split_sequence_number(scope + idempotency_key)
+        before = self._sequences.get(client_id) or self._previous_write(client_id, settings)
         if before is None or number <= before[0]:
             return None
-        self._sequences[name] = number, revision, data, before[3]
+        self._sequences[client_id] = number, revision, data, before[3]
         return key, value
 
-    def _previous_write(self, name: bytes, settings: Mapping[str, int]) -> _LastWrite | None:
-        """Return a client's last turn, if its row will be kept long enough."""
-        row = self._buffer.get("dedupe", name) if name else None
+    def _previous_write(self, client_id: bytes, settings: Mapping[str, int]) -> _LastWrite | None:
+        """Return a client's last write, if its row will be kept long enough."""
+        row = self._buffer.get("dedupe", client_id) if client_id else None
         if row is None or not (last := _last_sequence(row)) or _expiry(row) < self._expiry(settings):
             return None
         return last, 0, b"", row[10:18]
 
     def write_sequences(self) -> None:
-        """Write the rows for turns seen by `next_put`. Call this before reading these rows or their counters. They
+        """Write the rows for the puts seen by `next_put`. Call this before reading these rows or their counters. They
         are written late because most would be replaced at once."""
         if not self._sequences:
             return
         sequences, self._sequences = self._sequences, {}
-        for name, (number, revision, data, expiry) in sequences.items():
+        for client_id, (number, revision, data, expiry) in sequences.items():
             answer = _SEQUENCE_HEAD + number.to_bytes(8, "big") + _pack(revision) + _NIL
-            self._put(name, _HEAD + _request_hash(data[INNER_OFFSET:]) + expiry + answer)
+            self._put(client_id, _HEAD + _request_hash(data[INNER_OFFSET:]) + expiry + answer)
 
     def _expiry(self, settings: Mapping[str, int]) -> int:
         """Return the earliest expiry for a key remembered now."""
@@ -225,5 +224,5 @@ def _expiry(row: bytes) -> int:
 
 
 def _last_sequence(row: bytes) -> int:
-    """Return the last turn in a row; 0 if the row belongs to a single command."""
+    """Return the last sequence number in a row; 0 if the row belongs to a single command."""
     return int.from_bytes(row[20:28], "big") if row[18:20] == _SEQUENCE_HEAD else 0

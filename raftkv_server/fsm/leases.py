@@ -2,7 +2,7 @@
 
 | table | key | row after format and flags |
 |---|---|---|
-| lease | id | ttl (ms), expiry (by the cluster's clock), own (a put made it for its key alone), [author] |
+| lease | id | ttl (ms), expiry (by the cluster's clock), own (a put made it for its key alone), [principal] |
 | lease_keys | id, key | - |
 | lease_expiry | expiry, id | - |
 
@@ -10,9 +10,9 @@ A lease ends with its keys in one revision, up to the limits of a wide transacti
 of an ordinary one. A larger lease has expiry 0 while it ends: no client can use it any more, and further `expire`
 commands remove the rest.
 
-A lease belongs to the name that made it. Its row keeps that author (`commands/principal.py`) with the epoch in which
-its keys were last found writable, so renewals look at the keys again only after the name has lost a right. A revoke
-always does from format 5 on, because an admin may have attached any key.
+A lease belongs to the user that made it. Its row keeps that principal (`commands/principal.py`) with the rights
+version at which its keys were last found writable, so renewals check the keys again only after the user has lost a
+right. A revoke always does from format 5 on, because an admin may have attached any key.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class LeaseRow(NamedTuple):
     principal_id: bytes = b""
 
     def due_ms(self, state: State, tick_ms: int) -> int:
-        """Return when the lease expires. After a new history began on existing data, it first gets its full time to
+        """Return when the lease expires. After a new epoch began on existing data, it first gets its full time to
         live again."""
         if not state.lease_grace_ms:
             return self.expiry_ms
@@ -82,7 +82,7 @@ class Leases:
         self._aux = aux
         self._expiries = Expiries(buffer, "lease_expiry")
         self.principal: Principal | None = None
-        """The name that sent the current command."""
+        """The user that sent the current command."""
 
     def grant(self, lease: int, ttl_ms: int, tick_ms: int, *, own: bool = False) -> None:
         """Create a lease. Raises Refusal if the id is taken."""
@@ -94,9 +94,9 @@ class Leases:
 
     def keep_alive(self, leases: Sequence[int], tick_ms: int) -> list[int]:
         """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists. Raises Refusal for
-        another name's lease.
+        another user's lease.
 
-        Clients renew all their leases together. So among several, one whose keys the name may no longer write
+        Clients renew all their leases together. So among several, one whose keys the user may no longer write
         counts as gone, and the others go on.
         """
         if self.principal is None:
@@ -116,7 +116,7 @@ class Leases:
         return row.ttl_ms
 
     def check_revoke(self, lease: int) -> None:
-        """Raise Refusal if the current name may not end the lease."""
+        """Raise Refusal if the current user may not end the lease."""
         self._check_rights(lease)
         if self.principal and self._state.form >= LEASE_RULES_FORM and self._has_foreign_key(lease, self.principal):
             raise CommandRefused(
@@ -126,7 +126,7 @@ class Leases:
             )
 
     def needs_format_5(self, lease: int, principal: Principal | None = None) -> bool:
-        """Return whether ending the lease now, in the name of `principal`, has another result from format 5 on. It
+        """Return whether ending the lease now, as `principal`, has another result from format 5 on. It
         may be called while an entry is paused."""
         row = self._row(lease)
         if row is None or not row.expiry_ms:
@@ -152,8 +152,8 @@ class Leases:
             )
 
     def _has_lost(self, lease: int) -> bool:
-        """Return whether the lease has a key that the current name may not write. Raises Refusal if it is another
-        name's."""
+        """Return whether the lease has a key that the current user may not write. Raises Refusal if it is another
+        user's."""
         principal, row = self.principal, self._row(lease)
         if principal is None or principal.is_admin or row is None or row.principal_id == principal.encoded:
             return False
@@ -245,7 +245,7 @@ class Leases:
             self._move(lease, row, 0)
 
     def is_over(self, lease: int, seen_expiry_ms: int, tick_ms: int) -> bool:
-        """Return whether the lease still has the expiry that the leader saw, and that time has passed. A new history
+        """Return whether the lease still has the expiry that the leader saw, and that time has passed. A new epoch
         may have extended it."""
         row = self._row(lease)
         if row is None or row.expiry_ms != seen_expiry_ms:

@@ -169,7 +169,7 @@ class StateMachine(Applier):
 
     @property
     def history_bytes(self) -> int:
-        """Stream bytes of the changes above the compacted revision."""
+        """Snapshot bytes of the changes above the compacted revision."""
         state = self.state
         return state.history_total - total_before(self._buffer.get, state, state.compacted + 1)
 
@@ -211,7 +211,7 @@ class StateMachine(Applier):
         return checks
 
     def metrics(self) -> dict[str, int | float]:
-        """Return figures about the store's contents."""
+        """Return metrics about the store's contents."""
         state = self.state
         return {
             "keys": state.keys,
@@ -233,7 +233,7 @@ class StateMachine(Applier):
         """Apply entries in order. Returns the outcomes of those that were not applied before.
 
         `prev_index` is the index before the first entry. Raises MachineFault for a gap, and for an entry that is
-        damaged, belongs to another history or has a format that this release cannot read; nothing of that entry is
+        damaged, belongs to another epoch or has a format that this release cannot read; nothing of that entry is
         applied. After a fault in the middle of an entry (a storage failure or a bug), nothing more is written to
         storage.
 
@@ -316,9 +316,9 @@ class StateMachine(Applier):
         raise MachineFault(f"entry {at.index} could not be applied, which is a bug: {error!r}") from error
 
     def _check_epoch(self, history_id: bytes, commands: Sequence[bytes]) -> None:
-        """Raise MachineFault for an entry of another history, unless it is a genesis. On a store with a history, a
+        """Raise MachineFault for an entry of another epoch, unless it is a genesis. On a store with an epoch, a
         genesis alone in its entry is refused as a command: a leader that missed the outcome of its first genesis
-        proposes another, with a new history id."""
+        proposes another, with a new epoch id."""
         mine = self.history_id
         if commands[0][1:2] == _GENESIS and (not mine or len(commands) == 1):
             return
@@ -425,13 +425,13 @@ class StateMachine(Applier):
                 self.durable = max(self.durable, commits.popleft())
 
     def mark_durable(self, position: Position) -> None:
-        """Note that a stream file outside of storage keeps everything up to `position`."""
+        """Note that a snapshot file outside of storage keeps everything up to `position`."""
         self.durable = max(self.durable, position)
 
     # ---------------------------------------------------------------- reloading and closing
 
     def reload(self) -> None:
-        """Read the state again, after storage was switched to another store (a stream was installed).
+        """Read the state again, after storage was switched to another store (a snapshot was installed).
 
         No commit may be running. Pending changes belonged to the old store and are dropped.
         """

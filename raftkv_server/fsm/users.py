@@ -1,6 +1,6 @@
-"""The names of callers, with their rights and the SHA-256 of their tokens.
+"""The users, with their rights and the SHA-256 of their tokens.
 
-All names are one row of `meta`, which the node also sends to its workers. Ordinary keys would let clients of older
+All users are one row of `meta`, which the node also sends to its workers. Ordinary keys would let clients of older
 members write them, and a new table would break released storage engines. The row is part of the second digest.
 """
 
@@ -22,9 +22,9 @@ from raftkv_server.fsm.storage.meta import USERS_KEY, State
 __all__ = ["Principal", "User", "Users", "decode_users"]
 
 USERS_BYTES_MAX: Final = VALUE_BYTES_MAX
-"""Room for about 8,000 names with a token and three rules each."""
+"""Room for about 8,000 users with a token and three rules each."""
 RULES_MAX: Final = 256
-"""Limit on the rules of a name, which apply may have to compare with the keys of a lease."""
+"""Limit on the rules of a user, which apply may have to compare with the keys of a lease."""
 SCOPE_BYTES_MAX: Final = 66
 """Length of the longest `Principal.scope`."""
 
@@ -33,7 +33,7 @@ _MASK: Final = (1 << 64) - 1
 
 class User(NamedTuple):
     rights_version: int
-    """The number of the change that created the name, or last took something from it: see `principals`."""
+    """The number of the change that created the user, or last took something from it: see `commands/principal.py`."""
     read: tuple[str, ...] = ()
     write: tuple[str, ...] = ()
     admin: bool = False
@@ -44,7 +44,7 @@ class User(NamedTuple):
 
 
 class Principal:
-    """The details that apply needs about the name that sent a command."""
+    """The details that apply needs about the user that sent a command."""
 
     __slots__ = ("encoded", "is_admin", "name", "scope", "tag", "writable")
 
@@ -60,7 +60,7 @@ class Principal:
 
 
 def decode_users(row: bytes) -> tuple[int, dict[str, User]]:
-    """Return the number of changes so far, and the names. b"" stands for a store that never had one."""
+    """Return the number of changes so far, and the users. b"" stands for a store that never had one."""
     if not row:
         return 0, {}
     check_head("list of names", row)
@@ -69,7 +69,7 @@ def decode_users(row: bytes) -> tuple[int, dict[str, User]]:
 
 
 class Users:
-    """The names of one store."""
+    """The users of one store."""
 
     def __init__(self, buffer: WriteBuffer, state: State) -> None:
         self._buffer = buffer
@@ -78,7 +78,7 @@ class Users:
         self.number, self._users = decode_users(self.row)
         principals = (Principal(name, known) for name, known in self._users.items())
         self.principals = {principal_id.encoded: principal_id for principal_id in principals}
-        """The current authors, by their encoded form."""
+        """The current principals, by their encoded form."""
 
     def add(  # noqa: PLR0917 - in the order of the encoding
         self,
@@ -91,7 +91,7 @@ class Users:
         digest: bytes,
         created_s: int,
     ) -> int:
-        """Create a name, or add to it. A subject replaces the one that it had. Returns the number of the change."""
+        """Create a user, or add to it. A subject replaces the one that it had. Returns the number of the change."""
         old = self._users.get(name) or User(self.number + 1)
         for other, known in self._users.items():
             if subject and known.subject == subject and other != name:
@@ -124,9 +124,9 @@ class Users:
         subject: bool,
         token_id: bytes,
     ) -> int:
-        """Take something from a name, or remove the name if nothing is given. Returns the number of the change.
+        """Take something from a user, or remove the user if nothing is given. Returns the number of the change.
 
-        Removing something that the name does not have is refused, so that a typing error cannot pass for a withdrawn
+        Removing something that the user does not have is refused, so that a typing error cannot pass for a withdrawn
         right.
         """
         old = self._users.get(name)

@@ -10,30 +10,22 @@ The other modules are not on the write path. `machine` calls some of them (`on_a
 changed more than keys, or when enough was written that free space must be measured again; timers in `runtime` call
 the rest.
 
-A read asks `barrier` for the index that makes it fresh enough, and then opens a storage snapshot itself, in the node
+A read asks `barrier` for the index that makes it fresh enough, and then opens a read transaction itself, in the node
 or in a worker (`raftkv_server.reads`). While a node decides alone, workers know that index without asking
-(`acknowledged`):
+(`ipc/acknowledged.py`):
 
     server, store ─► barrier ─► consensus engine: which index is committed?
                         └─────► committer: does storage show it?
 
-A good order to read the modules:
+Read it in this order:
 
-    runtime, assembly                      starting, stopping and failing; the parts and how they are connected
-    server, admission, batches, proposer   commands on their way to the engine
-    machine, committer                     entries coming back from it: applied, answered, stored
-    barrier, store                         reads
-    watched, early                         watched key ranges, and notifying their watchers
-
-The rest, by topic:
-
-    leading                                     commands that the leader proposes by itself
-    costly, revokes                             commands that wait: long transactions, and revokes of leases
-    space, digest_check, formats, lag_monitor   checks on every member: free space, equal data, releases, its own lag
-    checks, join, full                          startup: matching store and log, joining a cluster, a full disk
-    outgoing, stream_file, copies               the whole store as a stream: to a member, a file, a backup
-    revisions                                   where a restored or recovered store may continue its revisions
-    status, advertising, sealing                status reports, client URLs, and sealing a store for migration
-    names, audit                                telling workers the names of callers; the audit log
-    environment, faults                         the clock and network given to plugins, and attributing plugin errors
+    runtime, assembly      starting, stopping and failing; the parts and how they are connected
+    server, store          where requests arrive: from workers, and from transports in this process
+    writes/                `admission`, `batches` and `proposer`, then the node's own commands (`leader_tasks`)
+    machine                entries coming back from the engine: applied and answered
+    storage/               `committer`, then free space, snapshots, backups and integrity checks
+    reads/                 `barrier`, then the watch registry and the node's lag
+    join, status           joining a cluster; status and readiness
+    users, audit           sending the users to workers; the audit log
+    environment, faults    the clock and network given to plugins; blaming a plugin for its errors
 """

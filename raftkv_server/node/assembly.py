@@ -127,7 +127,7 @@ class Assembly:
         begins_log: bool = False,
     ) -> None:
         """Open storage, machine and log. `make_engine` replaces the configured engine. Pass `begins_log` when another
-        engine takes over the store: the core's log then begins at the store's position, in its history.
+        engine takes over the store: the core's log then begins at the store's position, in its epoch.
 
         Raises ConfigError, DataDirectoryError or StorageError, after closing everything it opened.
         """
@@ -469,7 +469,7 @@ class Assembly:
         return await self.node_machine.snapshot()
 
     def _users_confirmed_at(self) -> float | None:
-        """A node that has not applied its own log, or whose data is faulty, cannot vouch for its names."""
+        """A node that has not applied its own log, or whose data is faulty, cannot vouch for its users."""
         if self.started and self._replays and self.machine.applied >= self.node_machine.applied:
             self._has_replayed = True  # later backlogs hold only entries that `complete_at` allows for
         return self.lag_monitor.complete_at if self._has_replayed and not self.digest_check.faulty else None
@@ -515,7 +515,7 @@ class Assembly:
         return min(durable_index, max(durable_index - keep.keep_entries, beyond_bytes))
 
     def _on_epoch(self, cluster_id: bytes, history_id: bytes) -> None:
-        """Record a history that begins or is joined in the data directory and the log, before storage commits it."""
+        """Record an epoch that begins or is joined in the data directory and the log, before storage commits it."""
         self.env.data.adopt_cluster_id(cluster_id.hex())
         if self._log is not None:
             known = self._log.history_id
@@ -577,7 +577,7 @@ class Assembly:
         return None if self._log is None else describe_log(self._log)
 
     async def bootstrap_if_configured(self) -> None:
-        """Bootstrap a cluster if the configuration asks for it, the store has no history, and the engine agrees."""
+        """Bootstrap a cluster if the configuration asks for it, the store has no epoch, and the engine agrees."""
         if not self.env.config.node.bootstrap or not self.is_new:
             return
         members = self.configured_members()
@@ -600,7 +600,7 @@ class Assembly:
 
     @property
     def is_new(self) -> bool:
-        """Whether the store is empty: no history, and nothing applied."""
+        """Whether the store is empty: no epoch, and nothing applied."""
         return not self.machine.history_id and not self.machine.applied.index
 
     def close_storage(self) -> None:

@@ -52,8 +52,8 @@ class NodeMachine:
         fatal: Fatal,
         blame: Blame,
     ) -> None:
-        """`on_epoch(cluster id, history id)` makes both durable where the node keeps them. It is called before
-        anything of that history is committed to storage. `thread(name)` makes an executor with one thread."""
+        """`on_epoch(cluster id, epoch id)` makes both durable where the node keeps them. It is called before
+        anything of that epoch is committed to storage. `thread(name)` makes an executor with one thread."""
         self._machine = machine
         self._storage = storage
         self._committer = committer
@@ -77,7 +77,8 @@ class NodeMachine:
         self._history_id = machine.history_id
         self._restoring = asyncio.Lock()
         self._redo: list[Callable[[], object]] | None = None
-        """Changes made to the old store while a stream replaces it, to be repeated on the new one; otherwise None."""
+        """Changes made to the old store while a snapshot replaces it, to be repeated on the new one; otherwise
+        None."""
         self.on_applied: list[Callable[[], None]] = []
         """Called after entries that may have changed more than keys, and once `committer.check_at_bytes` have been
         logged."""
@@ -231,18 +232,18 @@ class NodeMachine:
     async def make_durable(self, index: int) -> None:
         await self._committer.make_durable(index)
 
-    # ---------------------------------------------------------------- streams
+    # ---------------------------------------------------------------- snapshots
 
     async def snapshot(self) -> Snapshot:
         """Pin a snapshot. Its label is at least the index applied at the time of the call."""
         label = self.applied
         await self._committer.make_durable(label.index)
-        stream = await self._begin_snapshot(self._storage.read)
-        assert stream.label >= label
-        return stream
+        snapshot = await self._begin_snapshot(self._storage.read)
+        assert snapshot.label >= label
+        return snapshot
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> Position:
-        """Install a stream. A stream at or below the applied index is read and checked, but not installed.
+        """Install a snapshot. A snapshot at or below the applied index is read and checked, but not installed.
 
         The engine may go on applying entries meanwhile. Entries that arrive while the store is being switched are
         applied to the old store, which gives their outcomes, and again to the new one.
@@ -251,7 +252,7 @@ class NodeMachine:
             return await self._restore(chunks)
 
     async def restored(self) -> None:
-        """Wait until no stream is being installed and no entry is in the backlog. After a cancelled `restore`,
+        """Wait until no snapshot is being installed and no entry is in the backlog. After a cancelled `restore`,
         storage may still be busy."""
         async with self._restoring:
             await self._backlog_done()
@@ -300,8 +301,8 @@ class NodeMachine:
                 )
 
     async def _switch(self, meta: Meta, restore: Restore) -> None:
-        """Replace the store. The order makes it crash-safe: first the log records the history, then the store has it,
-        then the engine resets the log. A start accepts a store that is ahead of its log in the same history."""
+        """Replace the store. The order makes it crash-safe: first the log records the epoch, then the store has it,
+        then the engine resets the log. A start accepts a store that is ahead of its log in the same epoch."""
         self._redo = [partial(self._machine.set_engine_state, *each) for each in self._machine.engine_pending]
         try:
             await self._committer.pause()

@@ -58,7 +58,7 @@ LEADER_WAIT_S: Final = 3.0
 """A node without a leader for this long is considered to be waiting for other members."""
 
 SWITCH_INTERVAL_S: Final = 0.0005
-"""Thread switch interval, shorter than the default of 5 ms. Otherwise a storage commit or a stream would delay the
+"""Thread switch interval, shorter than the default of 5 ms. Otherwise a storage commit or a snapshot would delay the
 event loop, and the event loop would delay the log's thread."""
 
 

@@ -93,7 +93,7 @@ waiting."""
 SPANS_PER_MESSAGE: Final = 1_000
 
 SNAPSHOT_WINDOW_BYTES: Final = 4 << 20
-"""How many bytes a stream may initially be ahead of its receiver."""
+"""How many bytes a snapshot may initially be ahead of its receiver."""
 
 
 @dataclass(frozen=True)
@@ -184,7 +184,7 @@ class NodeServer:
             self._acknowledged = None
 
     def acknowledged(self, index: int) -> None:
-        """Tell workers that a read at `index` is fresh enough without asking; 0 means that they must ask."""
+        """Notify workers that a read at `index` is fresh enough without asking; 0 means that they must ask."""
         if self._acknowledged is not None:
             self._acknowledged.publish(index)
 
@@ -199,7 +199,7 @@ class NodeServer:
         return True
 
     def publish_standing(self, standing: Standing) -> None:
-        """Publish the standing: at once if term or history changed, otherwise with each worker's next frame."""
+        """Publish the standing: at once if term or epoch changed, otherwise with each worker's next frame."""
         before = self.standing
         if standing != before:
             self.standing = standing
@@ -208,7 +208,7 @@ class NodeServer:
                     connection.push_news()
 
     def publish_leader_state(self, state: LeaderState) -> None:
-        """Tell all workers at once if the state has changed."""
+        """Notify all workers at once if the state has changed."""
         if state is not self.leader_state:
             self.leader_state = state
             for connection in self.connections:
@@ -452,7 +452,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self._services.logger.exception("a call on the node socket failed", method=call.method)
             self.send(from_error(call.id, 1, failed(f"{call.method} failed: {error!r}", retryable=False)))
 
-    # ---------------------------------------------------------------- streams
+    # ---------------------------------------------------------------- snapshots
 
     def _credit(self, message: Credit) -> None:
         if message.id in self._streams:
@@ -464,19 +464,19 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
 
     async def _stream(self, stream_id: int) -> None:
         window = self._streams[stream_id] = _Window()
-        stream = await self._services.begin_snapshot()
+        snapshot = await self._services.begin_snapshot()
         try:
-            self.send(Result(stream_id, pack((*stream.label, stream.length_bytes))))
-            async for chunk in stream.chunks():
+            self.send(Result(stream_id, pack((*snapshot.label, snapshot.length_bytes))))
+            async for chunk in snapshot.chunks():
                 await window.take(len(chunk))
                 self.flush(Chunk(stream_id, chunk, True))
             self.send(Chunk(stream_id, b"", False))
         finally:
-            await stream.close()
+            await snapshot.close()
 
 
 class _Window:
-    """Flow control for a stream: the bytes it may send before its receiver grants more."""
+    """Flow control for a snapshot: the bytes it may send before its receiver grants more."""
 
     def __init__(self) -> None:
         self._bytes = SNAPSHOT_WINDOW_BYTES

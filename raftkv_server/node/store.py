@@ -91,7 +91,7 @@ class LocalStore(ReadingStore):
         self._pause_detector = pause_detector
         self._leader_monitor = Monitor()
         self._transports: dict[str, Mapping[str, float]] = {}
-        """The figures that each transport reported."""
+        """The metrics that each transport reported."""
 
     async def get_rows(
         self, keys: Sequence[bytes], *, level: Level, timeout_s: float

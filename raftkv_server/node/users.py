@@ -1,8 +1,8 @@
-"""Tells workers the names of callers, and finds out when all members enforce a change of them.
+"""Sends the users to workers, and finds out when all members enforce a change of them.
 
-A worker asks for names again and again; each request confirms that it enforces the last answer. Once all its workers
+A worker asks for users again and again; each request confirms that it enforces the last answer. Once all its workers
 have, a member reports that through the log. Each answer says how long it may be trusted, so a worker that is cut off
-from the leader, or from its node, stops admitting names by itself.
+from the leader, or from its node, stops admitting users by itself.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ __all__ = ["UserPublisher"]
 LONG_POLL_S: Final = 1.0
 """How long a worker's request waits for a change. Its answer also extends the worker's trust."""
 POLL_INTERVAL_S: Final = 0.05
-"""The same wait while the node cannot confirm its names, so that workers admit them soon after it can."""
+"""The same wait while the node cannot confirm its users, so that workers admit them soon after it can."""
 CONFIRM_S: Final = 0.005
-"""Interval at which a change looks for confirmations."""
+"""Interval at which a change checks for confirmations."""
 FORGET_S: Final = 30.0
 """A worker that has not asked for this long is taken for dead."""
 RECONNECT_S: Final = 1.5

@@ -1,1 +1,11 @@
-"""Processes of a node: its supervisor, the children, and signals."""
+"""What a node needs from the operating system: supervised processes, a data directory and logging.
+
+The supervisor imports this package before any plugin or event loop. Read it in this order:
+
+    supervisor, launch                               start, restart and stop the node and its transports
+    children, signals, stalls                        child processes, signals, and a node blocked by its disk
+    datadir, socketdir, temporary                    the data directory, and places outside of it
+    addresses, join_credentials                      checks before a start
+    observability, log_format, nonblocking_stderr    logging
+    build_info, python_build                         the installed commit and the interpreter
+"""

@@ -66,7 +66,7 @@ def follow_supervisor(environ: Mapping[str, str] = os.environ) -> None:
 
 
 def notify_ready(environ: Mapping[str, str] = os.environ) -> None:
-    """Tell the supervisor, if there is one, that clients can connect. Ignore a supervisor that has ended."""
+    """Notify the supervisor, if there is one, that clients can connect. Ignore a supervisor that has ended."""
     if number := environ.get(READY_FD):
         fd = int(number)
         try:

@@ -163,7 +163,7 @@ class Migration(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     to: str
     """Name of the new engine."""
     history_id: str
-    """Id of the new history, 32 hex digits."""
+    """Id of the new epoch, 32 hex digits."""
     members: tuple[tuple[str, str, str], ...]
     """Node id, address and data directory id of each member."""
 

@@ -1,1 +1,13 @@
-"""Reads and watches, served by the node in its own process and by each worker in its own."""
+"""Reads and watches, served by the node in its own process and by each worker in its own.
+
+Read it in this order:
+
+    store                          the reading half of `Store`
+    scheduler, slow_reads          run a read on a view that is fresh enough, in a thread if it is long
+    revision_notifier              wakes reads that wait for a revision
+    feed, position                 deliver changes to the watches of one process
+    ranges, spans                  which ranges are watched, and at which revisions they changed
+    leader, pacing                 end waits on a node that is cut off; keep the event loop responsive
+
+A *view* is what one read transaction sees. The node's side, barriers and watch registry, is in `node/reads`.
+"""

@@ -1,10 +1,10 @@
 """Delivers changes to the watches of one process.
 
-The node reports which watched ranges changed at which revisions (`node.reads.watched`). The feed reads these changes
-once and passes each to the watches of its key; other watches are not woken, and no compaction concerns them. Watches
-of the same range get the same page object, so a transport can encode it once. A watch reads storage itself until it
-has caught up, and again if it fell too far behind the feed. Early watches also take pages that the node sends ahead
-of storage (`node.reads.watch_fast_path`), and the feed does not read those changes for them again.
+The node reports which watched ranges changed at which revisions (`node.reads.watch_registry`). The feed reads these
+changes once and passes each to the watches of its key; other watches are not woken, and no compaction concerns them.
+Watches of the same range get the same page object, so a transport can encode it once. A watch reads storage itself
+until it has caught up, and again if it fell too far behind the feed. Early watches also take pages that the node
+sends ahead of storage (`node.reads.watch_fast_path`), and the feed does not read those changes for them again.
 
     feed = Feed(subscribe, notifier.hurry)
     feed.changes = store.changes
@@ -319,7 +319,7 @@ class Feed:
             self._reading = None
 
     async def _deliver(self, spans: Sequence[RevisionSpan], revision: int) -> None:
-        """Deliver the changes of the stretches, which end at `revision` or before. Raises Unavailable."""
+        """Deliver the changes of the spans, which end at `revision` or before. Raises Unavailable."""
         pacer, needed = Pacer(), []
         for span in spans:
             if any(watch.needs(span.last) for watch in self._watches_of(span.wanted)):

@@ -1,4 +1,4 @@
-"""Tells watches and other waits when their node has lost its leader.
+"""Notifies watches and other waits when their node has lost its leader.
 
 A node that is cut off from its peers still answers clients, but applies nothing, so its watches would look like "no
 change". The node follows its engine's reports with `LeaderTimer`, and pushes the state to each worker's monitor.

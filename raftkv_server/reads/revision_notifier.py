@@ -1,8 +1,8 @@
 """Announces new revisions to reads that wait for one. Watches use `Feed` instead.
 
-news.announce(7)                    # storage shows revision 7 now
-await news.reached(8)               # returns when it shows 8 or later
-stop = news.subscribe(callback)     # called with each new revision
+notifier.announce(7)                    # storage shows revision 7 now
+await notifier.reached(8)               # returns when it shows 8 or later
+stop = notifier.subscribe(callback)     # called with each new revision
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Runs reads on storage snapshots, in the node's process and in workers.
+"""Runs reads on read transactions, in the node's process and in workers.
 
 A read that must be fresh waits for a barrier, and one read transaction then serves all reads that wait for the same
-barrier. The transaction must have reached the barrier's index. If it has not, because a stream was installed and this
-process still has the old store open, the store is reopened once.
+barrier. The transaction must have reached the barrier's index. If it has not, because a snapshot was installed and
+this process still has the old store open, the store is reopened once.
 
 A stale read with a staleness limit is served at once if the newest barrier of this process is recent enough.
 Otherwise it waits for a new barrier, from which later reads benefit.
@@ -97,7 +97,7 @@ class ReadScheduler:
         return None if state.index < index else (function(txn), state)
 
     def _keep(self, index: int) -> tuple[ReadTransaction, State]:
-        """Return a snapshot that all reads of this loop iteration share, because opening one costs more than a read.
+        """Return a view that all reads of this loop iteration share, because opening one costs more than a read.
         It is renewed if it has not reached `index`."""
         if self._kept is None:
             self._loop.call_soon(self._loop.call_soon, self.close_view)  # after the waiting readers have answered
@@ -110,7 +110,7 @@ class ReadScheduler:
         return self._kept
 
     def close_view(self) -> None:
-        """Close the shared snapshot, so that the next read opens a new one."""
+        """Close the shared view, so that the next read opens a new one."""
         kept, self._kept = self._kept, None
         if kept is not None:
             kept[0].close()
@@ -126,11 +126,11 @@ class ReadScheduler:
         slow: bool = False,
         whole_range: bool = False,
     ) -> tuple[ResultT, ReadInfo]:
-        """Run `function` on a snapshot that is fresh enough. Returns its result, and which snapshot it was.
+        """Run `function` on a view that is fresh enough. Returns its result, and which view it was.
 
-        `max_lag_s` limits a stale read: the snapshot contains everything acknowledged longer ago than that. Set
+        `max_lag_s` limits a stale read: the view contains everything acknowledged longer ago than that. Set
         `slow` if the read may take long, and also `whole_range` if its time grows with the size of the range. Raises
-        the errors of `function`, and Unavailable if there is no such snapshot in time.
+        the errors of `function`, and Unavailable if there is no such view in time.
         """
         self._check_open()
         deadline = self._loop.time() + timeout_s
@@ -202,7 +202,7 @@ class ReadScheduler:
     def after_barrier(
         self, function: Callable[[ReadTransaction], ResultT], level: Level, timeout_s: float
     ) -> asyncio.Future[tuple[ResultT, State]]:
-        """Run `function` on a snapshot that is as fresh as `level`. Returns its result and the snapshot's state. A
+        """Run `function` on a view that is as fresh as `level`. Returns its result and the view's state. A
         shorter `run`, without its options."""
         self._check_open()
         deadline = self._loop.time() + timeout_s
@@ -264,7 +264,7 @@ class ReadScheduler:
                 future.set_exception(error)
 
     def _fresh(self, index: int) -> tuple[ReadTransaction, State]:
-        """Return a shared snapshot that has reached `index`, for use in this loop iteration."""
+        """Return a shared view that has reached `index`, for use in this loop iteration."""
         txn, state = self._keep(index)
         if state.index < index:
             self.close_view()
@@ -276,7 +276,7 @@ class ReadScheduler:
 
 
 def _nothing(_txn: ReadTransaction) -> None:
-    """Do nothing, for reads that only need a fresh snapshot."""
+    """Do nothing, for reads that only need a fresh view."""
 
 
 def _boottime() -> float:

@@ -53,7 +53,7 @@ class SlowReads:
         deadline: float | None = None,
         whole_range: bool = False,
     ) -> tuple[ResultT, State]:
-        """Run `function` on a snapshot that has reached `index`. Returns its result and the snapshot's state.
+        """Run `function` on a view that has reached `index`. Returns its result and the view's state.
 
         `deadline` is in event loop time. Raises the errors of `function`, Overloaded if the read timed out before it
         began, and Unavailable if it timed out while running.

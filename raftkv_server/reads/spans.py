@@ -17,7 +17,7 @@ from raftkv_server.reads.ranges import Range
 __all__ = ["RevisionSpan", "RevisionSpans", "spans_of"]
 
 SPANS_MAX: Final = 16
-"""Limit on the stretches of one range. Beyond it, the oldest two become one."""
+"""Limit on the spans of one range. Beyond it, the oldest two become one."""
 
 
 class RevisionSpan(NamedTuple):
@@ -29,7 +29,7 @@ class RevisionSpan(NamedTuple):
 
 
 def spans_of(wanted: Range, revisions: Sequence[int]) -> list[RevisionSpan]:
-    """Return the stretches of a range that changed at these revisions, which are in order and may repeat."""
+    """Return the spans of a range that changed at these revisions, which are in order and may repeat."""
     newest = [*dict.fromkeys(revisions)][-SPANS_MAX:]
     return [
         RevisionSpan(wanted, revisions[0] - 1, newest[0]),
@@ -38,7 +38,7 @@ def spans_of(wanted: Range, revisions: Sequence[int]) -> list[RevisionSpan]:
 
 
 class RevisionSpans:
-    """The stretches of many ranges. Those of one range are in order and do not overlap."""
+    """The spans of many ranges. Those of one range are in order and do not overlap."""
 
     def __init__(self) -> None:
         self._by_range: dict[Range, list[RevisionSpan]] = {}
@@ -62,7 +62,7 @@ class RevisionSpans:
         self._by_range.pop(wanted, None)
 
     def take(self, revision: int) -> list[RevisionSpan]:
-        """Remove and return everything up to `revision`. A stretch that reaches beyond it is split."""
+        """Remove and return everything up to `revision`. A span that reaches beyond it is split."""
         taken: list[RevisionSpan] = []
         by_range, self._by_range = self._by_range, {}
         for wanted, known in by_range.items():

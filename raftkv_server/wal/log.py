@@ -155,8 +155,8 @@ class DurableLog(Contents):
             self._writer.trim(first)
 
     def reset(self, base: Position, history_id: bytes | None = None) -> None:
-        """Begin a new log after `base`, in another history if `history_id` is given. After a crash before it is
-        durable, the old log and the old history are still there."""
+        """Begin a new log after `base`, in another epoch if `history_id` is given. After a crash before it is
+        durable, the old log and the old epoch are still there."""
         self._begin(base)
         if history_id is not None:
             self.history_id = history_id
@@ -165,7 +165,7 @@ class DurableLog(Contents):
         self._writer.reset(base, Ballot(self.term, self.vote), history_id)
 
     def set_history(self, history_id: bytes) -> None:
-        """Set the history that the log belongs to. Blocks until that is durable, which takes about 1 ms.
+        """Set the epoch that the log belongs to. Blocks until that is durable, which takes about 1 ms.
 
         Raises DataDirectoryError if it cannot be written, after calling `on_failed`.
         """
@@ -176,7 +176,7 @@ class DurableLog(Contents):
         if self._resets:
             raise RuntimeError("a reset is in progress: pass the history to `reset`, or wait until it is flushed")
         try:
-            # The entry that begins the history must survive if its id does, with or without `sync`.
+            # The entry that begins the epoch must survive if its id does, with or without `sync`.
             for indexed in self._frames.segments:
                 indexed.segment.file.sync()
             self._pointer.update(history_id=history_id)
@@ -212,7 +212,7 @@ class DurableLog(Contents):
     def waiting_s(self) -> float:
         return 0.0 if self._flushed == self._writer.ticket else self._executor.time() - self._moved_at
 
-    # Disk space, figures and closing.
+    # Disk space, metrics and closing.
 
     def release_reserve(self) -> None:
         """Free the reserved disk space, so that replay and trimming can finish. Blocks while the file is removed."""

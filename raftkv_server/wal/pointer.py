@@ -1,4 +1,4 @@
-"""The pointer file: says which log the segments belong to, where that begins, and its history.
+"""The pointer file: says which log the segments belong to, where that begins, and its epoch.
 
 It is always replaced as a whole (write a new file, sync, rename), so a crash leaves either the old one or the new
 one. So a reset or a trim happens at one moment: segments below `first` are then no longer part of the log, whether or
@@ -29,7 +29,7 @@ ID_BYTES: Final = 16
 
 
 class Pointer(NamedTuple):
-    """The contents of the pointer file. `history_id` is b"" until a history begins; `first` is the number of the
+    """The contents of the pointer file. `history_id` is b"" until an epoch begins; `first` is the number of the
     log's first segment."""
 
     log_id: bytes

@@ -3,7 +3,7 @@
     migrate(config_for, "sidecar", registry, logger, confirm)      # on every node, before any is started
 
 Nothing changes after a seal, so every member that applied it holds exactly the same data. On each member, this resets
-the position to the seal's and starts the new engine there, with the history that the seal names and the same members.
+the position to the seal's and starts the new engine there, with the epoch that the seal names and the same members.
 Indexes, revisions and kept history continue.
 
 Only the store can tell whether the seal was applied, never the log: an entry that is only in the log may not be
@@ -175,6 +175,6 @@ def _plan(found: SealedNode, new: Config, to: str, registry: Registry) -> Migrat
 
 
 def _continue_epoch(history_id: str, txn: WriteTransaction) -> None:
-    """Start the new history, unless an earlier attempt has done so."""
+    """Start the new epoch, unless an earlier attempt has done so."""
     if read_meta(txn).identity.history_id.hex() != history_id:
         continue_after_seal(txn)

@@ -40,7 +40,7 @@ def change_store(
 
 
 async def begin_engine(env: NodeEnvironment, members: Sequence[Member], *, begins_log: bool = False) -> None:
-    """Bootstrap the engine at the store's position if `begins_log` (see `Assembly`), else with a new history.
+    """Bootstrap the engine at the store's position if `begins_log` (see `Assembly`), else with a new epoch.
 
     Raises DataDirectoryError.
     """

@@ -3,7 +3,7 @@
     recover(config, registry, logger, confirm)     # on a stopped node; then start it
 
 It first applies every entry of the surviving log, committed or not, because acknowledged writes may be among them.
-Then the store begins a new history (`fsm.snapshots.epochs`), so that no node of the old one can join and no revision
+Then the store begins a new epoch (`fsm.snapshots.epochs`), so that no node of the old one can join and no revision
 is reused. Finally, the engine is bootstrapped with this node alone. After a crash in between, no node can start on
 the directory until `recover` has completed.
 """

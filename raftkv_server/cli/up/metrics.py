@@ -1,4 +1,4 @@
-"""Figures that `raftkv up` computes from the nodes' statuses: writes per second, and whether digests agree.
+"""Metrics that `raftkv up` computes from the nodes' statuses: writes per second, and whether digests agree.
 
 It polls all nodes at the same moments (`next_round`); otherwise their answers could not be compared.
 """
@@ -21,7 +21,7 @@ _DIGESTS_KEPT: Final = 60
 """Nodes under load rarely report the same index, so a minute of digests is kept to find one in common."""
 
 Place = tuple[str, int]
-"""History and applied index. Two nodes at the same place must hold the same data."""
+"""Epoch and applied index. Two nodes at the same place must hold the same data."""
 
 
 def next_round(now: float) -> float:
@@ -41,7 +41,7 @@ class Samples:
         """Time and revision of the last rate calculation."""
 
     def take(self, status: Mapping[str, Any], now: float) -> None:
-        """Record an answer that arrived at `now`. A new history resets the rate: its first revisions are not
+        """Record an answer that arrived at `now`. A new epoch resets the rate: its first revisions are not
         writes."""
         if status["history_id"] != self._history:
             self._history = status["history_id"]

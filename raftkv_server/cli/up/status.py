@@ -2,7 +2,7 @@
 configured.
 
 `raftkv up` supervises all nodes in one thread, which a stopped node must not hold up. The client of the node socket
-needs an event loop, so this module runs one, in short turns, whenever `step` is called.
+needs an event loop, so this module runs one, briefly, whenever `step` is called.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ __all__ = ["StatusProbe"]
 ANSWER_S: Final = 60.0
 """Long, because a suspended node answers once it resumes, and the end of a node is noticed anyway."""
 ITERATIONS: Final = 10
-"""Turns of the loop per `step`: more than an answer needs to reach its waiter."""
+"""Iterations of the loop per `step`: more than an answer needs to reach its waiter."""
 
 _STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decoder(dict[str, Any])
 

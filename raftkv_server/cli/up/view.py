@@ -71,7 +71,7 @@ class Plain:
         for row in rows:
             alarm = row.digest if row.digest != "same" else ""
             role = row.role if len(rows) > 1 and row.state == "ready" else ""
-            summary = (row.state, re.sub(r"\d+", "", row.detail), role, alarm)  # a new figure alone is not a change
+            summary = (row.state, re.sub(r"\d+", "", row.detail), role, alarm)  # a new number alone is not a change
             if self._shown.get(row.name) == summary:
                 continue
             self._shown[row.name] = summary

@@ -46,7 +46,7 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     keys: Sequence[bytes], values: Sequence[bytes], buffer: WriteBuffer, state: State, leases: Leases, tag: bytes
 ) -> bool:
     """Execute the puts of a transaction. The caller advances the revision. Returns False without doing anything if a
-    put may have to be refused, or if scans depend on the known keys. `tag` is that of their author, or b""."""
+    put may have to be refused, or if scans depend on the known keys. `tag` is that of their principal, or b""."""
     count, layer = len(keys), buffer.unordered()
     if layer is None or count > COMMAND_KEYS_MAX or len(set(keys)) < count:
         return False

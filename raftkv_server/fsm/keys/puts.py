@@ -62,8 +62,8 @@ def apply_put_run(  # noqa: PLR0917 - a single call for a run
     principals: Mapping[bytes, Principal],
 ) -> list[Outcome]:
     """Execute the encoded commands from position `start` up to the first that is not a plain put. Returns their
-    outcomes. `idempotency` is None if the format does not support turns, and `principals` empty if it has no
-    names."""
+    outcomes. `idempotency` is None if the format has no sequence numbers, and `principals` empty if it has no
+    users."""
     layer = buffer.unordered()
     if layer is None:
         return []

@@ -1,4 +1,4 @@
-"""Answers a transaction without writes from a snapshot, so that it needs no log entry and delays no write.
+"""Answers a transaction without writes from a view, so that it needs no log entry and delays no write.
 
     if only_reads(command):
         outcome = Query(command).answer(txn)
@@ -65,7 +65,7 @@ class Query:
         self._is_wide = op == Op.TXN_WIDE
 
     def answer(self, txn: ReadTransaction) -> Outcome:
-        """Return the outcome at the snapshot's revision."""
+        """Return the outcome at the view's revision."""
         return next(filter(None, self._steps(txn, STEP_ROWS)))
 
     def answer_if_quick(self, txn: ReadTransaction, rows_max: int) -> Outcome | None:

@@ -1,14 +1,14 @@
-"""Begins a new history on existing data.
+"""Begins a new epoch on existing data.
 
 `begin_new_epoch` is for restores and for recovery from a lost majority. It keeps everything that clients stored:
 keys, leases, settings, idempotency keys (the data contains their writes, so a retry must still find them), and the
-clock by which those expire. It drops everything that belonged to the old history: the position, the history's id, the
+clock by which those expire. It drops everything that belonged to the old epoch: the position, the epoch's id, the
 engine's state, the members' reports, and the changes, which are compacted. The next `genesis` starts at a revision
-far above that of the data, so that no revision seen in the lost part of the old history is used again. Every member
+far above that of the data, so that no revision seen in the lost part of the old epoch is used again. Every member
 compares the data that it begins with (`commands.Base`).
 
 `continue_after_seal` is for a change of engine. All members hold exactly the same data then, so everything stays,
-including the changes, and indexes and revisions continue. Only the old engine's state and the history's id are
+including the changes, and indexes and revisions continue. Only the old engine's state and the epoch's id are
 replaced; the id identifies nodes that were left behind.
 """
 
@@ -39,7 +39,7 @@ __all__ = [
 ]
 
 REVISIONS_PER_S: Final = 1 << 20
-"""A new history on existing data begins at this revision times the seconds since 1970."""
+"""A new epoch on existing data begins at this revision times the seconds since 1970."""
 REVISIONS_SKIPPED: Final = 1 << 32
 """Distance of the new revisions from those of the data, if the clock is wrong."""
 SHORT_REVISIONS_PER_S: Final = 1 << 14
@@ -51,7 +51,7 @@ SHORT_BASE_MAX: Final = 9 * 10**13
 def base_revision(revision: int, identity: EpochIdentity, now_s: float) -> int:
     """Return the base for the `genesis` of a store at `revision`: above all revisions that were ever used.
 
-    A store with data but no history was restored, or its cluster was abandoned. The same data may have been restored
+    A store with data but no epoch was restored, or its cluster was abandoned. The same data may have been restored
     before, so the new revisions begin by the clock, with more revisions per second than a cluster can write. Short
     revisions allow for fewer writes.
     """
@@ -67,7 +67,7 @@ def base_revision(revision: int, identity: EpochIdentity, now_s: float) -> int:
 def begin_new_epoch(txn: WriteTransaction, min_revision: int = 0, *, short: bool = False) -> None:
     """Rewrite `meta` and drop `members` in `txn`, which the caller commits.
 
-    The new history begins above `min_revision`, which must be the same on every member. With `short`, it begins at
+    The new epoch begins above `min_revision`, which must be the same on every member. With `short`, it begins at
     `SHORT_BASE_MAX` at the latest, if this member proposes its `genesis`.
     """
     meta = read_meta(txn)
@@ -90,7 +90,7 @@ def begin_new_epoch(txn: WriteTransaction, min_revision: int = 0, *, short: bool
 
 
 def continue_after_seal(txn: WriteTransaction) -> None:
-    """Continue the sealed store in `txn`, which the caller commits, in the history that its seal names. It continues
+    """Continue the sealed store in `txn`, which the caller commits, in the epoch that its seal names. It continues
     at the seal's position, because later entries changed nothing."""
     meta = read_meta(txn)
     state, identity = meta.state, meta.identity

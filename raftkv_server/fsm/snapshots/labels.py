@@ -1,12 +1,12 @@
 """Labels of backups: when a backup was made, and up to what time it contains all acknowledged writes.
 
     labelling = LabelWriter(Label(made_s, complete_s))
-    file.write(labelling.feed(chunk))       # for each chunk of the node's stream
+    file.write(labelling.feed(chunk))       # for each chunk of the node's snapshot
     file.write(labelling.finish())
 
 A label is a row of `meta`. Its key sorts before the others of that table, so it is the first row of the file. A
 release without labels restores it like any other `meta` row and ignores it. A later backup of that store contains it
-again. So a label names its history, and is ignored in backups of other histories.
+again. So a label names its epoch, and is ignored in backups of other epochs.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _LABEL: Final[msgspec.msgpack.Decoder[tuple[bytes, int, int | None]]] = msgspec.
     tuple[bytes, int, int | None]
 )
 _META: Final = 0
-"""Number of the `meta` table in a stream."""
+"""Number of the `meta` table in a snapshot."""
 
 
 class Label(NamedTuple):
@@ -42,7 +42,7 @@ class Label(NamedTuple):
 
 
 class LabelWriter:
-    """Inserts a label into a stream that passes through."""
+    """Inserts a label into a snapshot that passes through."""
 
     def __init__(self, label: Label) -> None:
         self._label = label
@@ -62,7 +62,7 @@ class LabelWriter:
         return self._pass(data[: -END.size])
 
     def finish(self) -> bytes:
-        """Return the last bytes to write. Raises StreamInvalid if the stream was damaged on its way."""
+        """Return the last bytes to write. Raises StreamInvalid if the snapshot was damaged on its way."""
         if len(self._rest) < END.size:
             raise StreamInvalid("the stream is cut short")
         last = self._pass(self._rest[: -END.size])

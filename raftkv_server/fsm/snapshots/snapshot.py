@@ -1,13 +1,13 @@
-"""Streams: the whole state as bytes, the same under every engine. Used for backup, restore, new members and
-migration.
+"""Snapshots: the whole state as bytes, the same under every engine. Used for backup, restore, new members and
+migration. Messages, errors and the data directory call one a *stream*.
 
 | part | bytes | |
 |---|---|---|
 | magic | 8 | `RAFTKVST` |
-| stream format, flags | 2, 2 | |
-| cluster id, history id | 16, 16 | |
+| snapshot format, flags | 2, 2 | |
+| cluster id, epoch id | 16, 16 | |
 | index, term, revision, compacted | 4 x 8 | the position and revisions of the data |
-| length | 8 | of the whole stream, known before its first byte |
+| length | 8 | of the whole snapshot, known before its first byte |
 | rows | | table number (1), key length (2), value length (4), key, value |
 | end | 1, 8 | 255, xxh3-64 of everything before |
 
@@ -59,7 +59,7 @@ END: Final = Struct(">BQ")
 END_MARK: Final = 255
 
 _TABLES: Final = ("meta", "members", "dedupe", "kv", "changes", "lease", "lease_keys")
-"""In stream order. The number of a table is its position here."""
+"""In snapshot order. The number of a table is its position here."""
 
 _NO_ID: Final = bytes(16)
 
@@ -76,7 +76,7 @@ class SnapshotHeader(NamedTuple):
 
 
 class SnapshotSource:
-    """Produces a stream of the data that `txn` sees. The caller closes the transaction, after the last chunk."""
+    """Produces a snapshot of the data that `txn` sees. The caller closes the transaction, after the last chunk."""
 
     def __init__(self, txn: ReadTransaction) -> None:
         self._txn = txn
@@ -90,7 +90,7 @@ class SnapshotSource:
         )
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield the stream in chunks of about 256 KiB. A row is never split."""
+        """Yield the snapshot in chunks of about 256 KiB. A row is never split."""
         checksum = xxhash.xxh3_64()
         piece = [self._header()]
         size = HEAD.size
@@ -126,7 +126,7 @@ class SnapshotSource:
 
 
 def read_header(data: bytes) -> SnapshotHeader:
-    """Read the header from a stream's first bytes. Raises StreamInvalid."""
+    """Read the header from a snapshot's first bytes. Raises StreamInvalid."""
     if len(data) < HEAD.size or not data.startswith(_MAGIC):
         raise StreamInvalid("this is no RaftKV stream: its first bytes are wrong")
     _magic, form, flags, cluster, history, index, term, revision, compacted, length = HEAD.unpack_from(data)
@@ -151,7 +151,7 @@ def install(
     *,
     with_changes: bool = True,
 ) -> Meta:
-    """Fill an empty store from a complete stream. `SnapshotInstaller` takes one in chunks."""
+    """Fill an empty store from a complete snapshot. `SnapshotInstaller` takes one in chunks."""
     installer = SnapshotInstaller(restore, progress, with_changes=with_changes)
     try:
         for chunk in chunks:
@@ -162,7 +162,7 @@ def install(
 
 
 class SnapshotInstaller:
-    """Fills an empty store from a stream and verifies it. The caller then activates the store, or discards it after
+    """Fills an empty store from a snapshot and verifies it. The caller then activates the store, or discards it after
     an error.
 
     The checksum, both digests and the counters are all recomputed. `progress` is called with the bytes done and the
@@ -212,7 +212,7 @@ class SnapshotInstaller:
 
 
 class _Reader:
-    """Decodes a stream, and checks its lengths and its checksum. An incomplete row waits for the next chunk."""
+    """Decodes a snapshot, and checks its lengths and its checksum. An incomplete row waits for the next chunk."""
 
     def __init__(self) -> None:
         self.header: SnapshotHeader | None = None

@@ -1,6 +1,6 @@
 """Writes the rows for members' reports, idempotency keys and leases, and indexes the latter two by expiry.
 
-All these rows are counted, and are part of streams and of the second digest. Expiry follows the cluster's clock,
+All these rows are counted, and are part of snapshots and of the second digest. Expiry follows the cluster's clock,
 which only `tick` commands advance. Each expiry allows for one extra interval, because that much time may have passed
 since the last tick. So nothing expires early.
 """
@@ -51,7 +51,7 @@ def expiry_ms(state: State, ttl_ms: int, tick_ms: int) -> int:
 
 
 class Expiries:
-    """An index of rows by expiry. It can be rebuilt from other rows, so it is not part of streams and digests."""
+    """An index of rows by expiry. It can be rebuilt from other rows, so it is not part of snapshots and digests."""
 
     def __init__(self, buffer: WriteBuffer, table: str) -> None:
         self._buffer = buffer

@@ -34,7 +34,8 @@ ROW_COST_BYTES: Final = 150
 """Memory that a pending row takes in addition to its bytes: dictionary slot and object headers."""
 
 PUT_TABLES: Final = frozenset(("kv", "changes", "next", "dedupe"))
-"""Tables in which a put of a key leaves rows, including puts with a turn, unless the key was deleted before."""
+"""Tables in which a put of a key leaves rows, including puts with a sequence number, unless the key was deleted
+before."""
 
 GAP_ROWS_MIN: Final = 16
 """Shortest run of deleted rows worth remembering."""

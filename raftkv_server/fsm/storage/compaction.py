@@ -5,7 +5,7 @@ commits remove the rows at or below C later, a limited number each time. Nothing
 whether those rows still exist.
 
 Each change of C itself leaves a stub, with its key and without a value, until C moves on. From these, a watch that
-starts exactly at C learns its deletes. Stubs are local: they are in no digest, no stream and no count of history
+starts exactly at C learns its deletes. Stubs are local: they are in no digest, no snapshot and no count of history
 bytes.
 """
 

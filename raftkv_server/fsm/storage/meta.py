@@ -1,7 +1,7 @@
 """The store's metadata in the `meta` table: position, counters, digests, identity and settings.
 
 Each storage transaction writes `State` as one row, so it always matches the data. The identity, the settings and the
-engine's state change rarely and have their own rows. A sealed store also has a row that names the next history.
+engine's state change rarely and have their own rows. A sealed store also has a row that names the next epoch.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ SETTINGS_KEY: Final = b"settings"
 ENGINE_KEY: Final = b"engine"
 SEAL_KEY: Final = b"seal"
 USERS_KEY: Final = b"names"
-"""Exists once a name was made: see `names`."""
+"""Exists once a user was made: see `fsm/users.py`."""
 LABEL_KEY: Final = b"backup"
 """Exists only in backups: see `labels`."""
 
@@ -40,7 +40,7 @@ _MASK: Final = (1 << 64) - 1
 
 @dataclass(slots=True)
 class State:
-    """Numbers that change with every entry. Bytes are counted as in a stream unless stated otherwise."""
+    """Numbers that change with every entry. Bytes are counted as in a snapshot unless stated otherwise."""
 
     index: int = 0
     term: int = 0
@@ -57,20 +57,20 @@ class State:
     live_bytes: int = 0
     """Table keys and rows of `kv`."""
     history_total: int = 0
-    """History bytes of all changes in this history. The bytes kept are this total minus the total before the oldest
+    """History bytes of all changes in this epoch. The bytes kept are this total minus the total before the oldest
     change kept."""
     aux_rows: int = 0
     aux_bytes: int = 0
-    """Rows of idempotency keys, leases and members, as in a stream."""
+    """Rows of idempotency keys, leases and members, as in a snapshot."""
     dedupe_keys: int = 0
     dedupe_bytes: int = 0
     """The part of `aux_bytes` that idempotency keys take."""
     leases: int = 0
     sealed_index: int = 0
-    """Index of the `seal` that ended this history; 0 if it is not sealed."""
+    """Index of the `seal` that ended this epoch; 0 if it is not sealed."""
     sealed_term: int = 0
     lease_grace_ms: int = 0
-    """The clock when this history began with leases of another one. Each of them gets its full time to live from then
+    """The clock when this epoch began with leases of another one. Each of them gets its full time to live from then
     on."""
     form: int = 2
     """The highest format of any executed command, at least 2. A release that does not know this format refuses to
@@ -83,12 +83,12 @@ class State:
 
     @property
     def sealed(self) -> Position:
-        """The position at which this history ended; (0, 0) if it is not sealed."""
+        """The position at which this epoch ended; (0, 0) if it is not sealed."""
         return Position(self.sealed_index, self.sealed_term)
 
     @property
     def base(self) -> Base:
-        """The data that a history starting from this state begins with."""
+        """The data that an epoch starting from this state begins with."""
         return Base(self.revision, self.clock_ms, self.kv_digest, self.local_digest)
 
     def copy(self) -> State:
@@ -127,7 +127,7 @@ class EpochIdentity:
     cluster_id: bytes = b""
     history_id: bytes = b""
     base_revision: int = 0
-    """Before genesis: the highest base that it may choose, or 0 for any (see `histories`)."""
+    """Before genesis: the highest base that it may choose, or 0 for any (see `snapshots/epochs.py`)."""
 
     def encode(self) -> bytes:
         packed: bytes = msgpack.packb([self.cluster_id, self.history_id, self.base_revision])
@@ -140,7 +140,7 @@ class EpochIdentity:
 
 
 def encode_seal(next_history_id: bytes) -> bytes:
-    """Encode the row of a sealed store: the id of the history that `raftkv migrate` begins, which is the same on
+    """Encode the row of a sealed store: the id of the epoch that `raftkv migrate` begins, which is the same on
     every member."""
     return bytes((FORMAT, 0)) + next_history_id
 
@@ -165,14 +165,14 @@ def decode_settings(row: bytes) -> dict[str, int]:
 
 @dataclass(slots=True)
 class Meta:
-    """The contents of the `meta` table in one snapshot."""
+    """The contents of the `meta` table in one view."""
 
     state: State
     identity: EpochIdentity
     settings: dict[str, int]
     engine_state: bytes
     next_history_id: bytes = b""
-    """Id of the history that may follow a sealed one; otherwise b""."""
+    """Id of the epoch that may follow a sealed one; otherwise b""."""
 
     @property
     def digest(self) -> int:

@@ -1,4 +1,4 @@
-"""Reads records, ranges and changes from a snapshot, at the newest or an older revision. Pure functions on a read
+"""Reads records, ranges and changes from a view, at the newest or an older revision. Pure functions on a read
 transaction.
 
 A read at an older revision Q starts at the key's newest record or tombstone, and steps back through the changes above
@@ -58,7 +58,7 @@ def get(txn: ReadTransaction, key: bytes, revision: int | None = None) -> Record
 
 
 def leases(txn: ReadTransaction, first: int, limit: int, *, keys: bool, owner: str | None = None) -> list[Lease]:
-    """Return the leases from id `first` on, of all names or of `owner`. With `keys`, return only the lease `first`,
+    """Return the leases from id `first` on, of all users or of `owner`. With `keys`, return only the lease `first`,
     with its keys."""
     meta = read_meta(txn)
     tick_ms = meta.settings["tick_ms"]
@@ -173,8 +173,8 @@ def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> boo
 def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: bytes | None) -> list[Change]:
     """Return the changes of the compacted revision in the range, from the rows that trimming keeps.
 
-    A store that was filled from a stream lacks these rows, and older releases removed them. They began with the
-    first, so that one proves that all are there. The base revision of a history has no changes."""
+    A store that was filled from a snapshot lacks these rows, and older releases removed them. They began with the
+    first, so that one proves that all are there. The base revision of an epoch has no changes."""
     if txn.get("changes", change_key(compacted, 0)) is None and compacted != read_meta(txn).identity.base_revision:
         raise _compacted(compacted - 1, compacted)
     found = []

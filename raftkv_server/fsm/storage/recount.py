@@ -1,7 +1,7 @@
 """Recomputes a store's counters and digests from its rows.
 
 The store updates these numbers with every entry, possibly for years, and nodes compare their data by them. So they
-are verified before a new history begins on the data.
+are verified before a new epoch begins on the data.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tells whether this node has applied everything its cluster has committed.
+"""Finds out whether this node has applied everything its cluster has committed.
 
 A follower learns of commits only up to the end of its own log, so after an absence it does not know which entries it
 lacks. The leader does: it returns the index that a linearizable read would wait for. A node that keeps up reaches
@@ -25,7 +25,7 @@ class LagMonitor:
     """Compares the applied index with the leader's commit index for as long as `run` is running."""
 
     def __init__(self, machine: StateMachine, engine: Consensus, clock: Clock, *, alone: bool) -> None:
-        """Set `alone` if the engine has no other members, or cannot tell their commit index."""
+        """Set `alone` if the engine has no other members, or cannot report their commit index."""
         self._machine = machine
         self._engine = engine
         self._clock = clock

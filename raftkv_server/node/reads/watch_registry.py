@@ -44,7 +44,7 @@ class Watcher(Protocol):
         which storage shows. `applied` is the newest revision."""
 
     def changed(self, revision: int, spans: Sequence[RevisionSpan]) -> None:
-        """Report that storage shows `revision`. The stretches contain all watched changes since the last call."""
+        """Report that storage shows `revision`. The spans contain all watched changes since the last call."""
 
     def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
         """Take all changes of a range above the revision `after`. Storage may not show them yet."""
@@ -172,7 +172,7 @@ class WatchRegistry:
         return places
 
     def _search(self, changes: Sequence[tuple[int, bytes]]) -> dict[Range, list[RevisionSpan]]:
-        """Return the stretches of each range that has changes."""
+        """Return the spans of each range that has changes."""
         by_key = sorted(changes, key=itemgetter(1))
         revisions, keys = [*map(itemgetter(0), by_key)], [*map(itemgetter(1), by_key)]
         found = {}
@@ -190,7 +190,7 @@ class WatchRegistry:
         return any(subscriber.ranges[wanted] for subscriber in self.ranges[wanted].watchers.values())
 
     def _note(self, spans: dict[Range, list[RevisionSpan]], pages: dict[Range, ChangesPage]) -> None:
-        """Keep the stretches for the next report, and send the early pages."""
+        """Keep the spans for the next report, and send the early pages."""
         needs_commit = False
         for wanted, some in spans.items():
             watched, page = self.ranges[wanted], pages.get(wanted)

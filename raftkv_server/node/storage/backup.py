@@ -1,8 +1,8 @@
 """Backup and restore: copies a running node's data to a file, and a file into an empty data directory.
 
-A backup file holds a stream (`raftkv_server.fsm.snapshots.snapshot`) with a label
-(`raftkv_server.fsm.snapshots.labels`). Restoring it begins a new history (`raftkv_server.fsm.snapshots.epochs`), so
-nodes of the old history cannot join in, and no revision is used twice.
+A backup file holds a snapshot (`raftkv_server.fsm.snapshots.snapshot`) with a label
+(`raftkv_server.fsm.snapshots.labels`). Restoring it begins a new epoch (`raftkv_server.fsm.snapshots.epochs`), so
+nodes of the old epoch cannot join in, and no revision is used twice.
 """
 
 from __future__ import annotations
@@ -66,22 +66,24 @@ async def backup(config: Config, to: Path, progress: Progress, *, stale: bool = 
         if not client.connected:
             raise client.unavailable()
         label_writer = LabelWriter(await _confirm(client, config.node.id, stale=stale))
-        stream = await client.backup()
+        snapshot = await client.backup()
         try:
             done = 0
             descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
             with os.fdopen(descriptor, "wb") as file:
-                async for chunk in stream.chunks():
+                async for chunk in snapshot.chunks():
                     file.write(label_writer.feed(chunk))
                     done += len(chunk)
-                    progress(done, stream.length_bytes)
-                if done != stream.length_bytes:
-                    raise Unavailable(f"the node ended the backup after {done} of {stream.length_bytes} bytes; retry")
+                    progress(done, snapshot.length_bytes)
+                if done != snapshot.length_bytes:
+                    raise Unavailable(
+                        f"the node ended the backup after {done} of {snapshot.length_bytes} bytes; retry"
+                    )
                 file.write(label_writer.finish())
                 file.flush()
                 os.fsync(descriptor)
         finally:
-            await stream.close()
+            await snapshot.close()
         partial.replace(to)
         try:
             sync(to.parent)

@@ -2,14 +2,14 @@
 
 | log | store | result |
 |---|---|---|
-| missing, or without a history | has a history | refused: the log was lost, with the latest acknowledged writes |
-| has another history | has a history | refused |
+| missing, or without an epoch | has an epoch | refused: the log was lost, with the latest acknowledged writes |
+| has another epoch | has an epoch | refused |
 | begins above the store's index | | refused: the entries between them are missing |
-| has an older term at the store's index | | accepted: a stream was installed over uncommitted entries |
+| has an older term at the store's index | | accepted: a snapshot was installed over uncommitted entries |
 | has a newer term at the store's index | | refused |
-| ends below the store's index | | accepted if a stream may have been installed; else refused: its end was lost |
+| ends below the store's index | | accepted if a snapshot may have been installed; else refused: its end was lost |
 
-The core's log records a history before a stream of it is activated. A log with a history may therefore lag behind the
+The core's log records an epoch before a snapshot of it is activated. A log with an epoch may therefore lag behind the
 store, or hold entries that a dead leader never committed; it then restarts at the store's position. An engine that
 keeps its own log says whether this can happen (`SurvivingLog.may_lag`), and resets the log itself.
 """
@@ -63,7 +63,7 @@ def describe_log(log: Log) -> SurvivingLog:
 
 def check_core_log(log: Log, directory: Path, store: Position, store_history: bytes) -> bool:
     """Raise DataDirectoryError unless the core's log in `directory` continues the store. Returns False if the store
-    came with a stream, so that the log must restart at the store's position."""
+    came with a snapshot, so that the log must restart at the store's position."""
     name = f"the log in {directory}"
     if store_history and not log.history_id:
         raise _lost(name, "has no history", store)

@@ -40,7 +40,7 @@ WATCHED_PAUSE_S: Final = 0.02
 """Pause between two commits that only watchers wait for."""
 
 SNAPSHOT_RETRY_INTERVAL_S: Final = 1.0
-"""Delay before writing the stream file again after the disk was full, unless a caller waits for it."""
+"""Delay before writing the snapshot file again after the disk was full, unless a caller waits for it."""
 
 
 class Committer:
@@ -315,7 +315,7 @@ class Committer:
             _finish(busy)
 
     def halt(self, reason: str) -> None:
-        """Stop committing: the last entry was applied incompletely, or the log does not know the store's history."""
+        """Stop committing: the last entry was applied incompletely, or the log does not know the store's epoch."""
         self._halted = reason
         self._end_waits(StorageError(reason))
 
@@ -371,7 +371,7 @@ class Committer:
             self.resume()
 
     async def pause(self) -> None:
-        """Wait until no commit and no stream file is being written, and start none until `resume`. Only one caller
+        """Wait until no commit and no snapshot file is being written, and start none until `resume`. Only one caller
         can pause at a time; others wait. A cancelled call has no effect."""
         await self._hold()
         try:
@@ -382,7 +382,7 @@ class Committer:
             raise
 
     async def _hold(self) -> None:
-        """Pause commits only; a stream file may still be written, which takes long."""
+        """Pause commits only; a snapshot file may still be written, which takes long."""
         await self._exclusive.acquire()
         self._paused = True
         try:

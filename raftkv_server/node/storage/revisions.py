@@ -1,4 +1,4 @@
-"""Checks that a new history on existing data can take its first revision from this machine's clock (see
+"""Checks that a new epoch on existing data can take its first revision from this machine's clock (see
 `fsm.snapshots.epochs`)."""
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ DATE_MAX_S: Final = 1 << 37
 
 
 def check_revisions(revision: int, made_s: int = 0, *, min_revision: int | None, short: bool) -> None:
-    """Raise ConfigError if a new history could reuse revisions of another history with this data, or if its
+    """Raise ConfigError if a new epoch could reuse revisions of another epoch with this data, or if its
     revisions cannot be `short`.
 
     The first revision follows the clock. So without `min_revision`, the clock must be ahead of the data's `revision`,

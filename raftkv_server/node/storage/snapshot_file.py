@@ -1,8 +1,8 @@
 """Opens the configured storage, and makes one that is not `durable` survive power loss.
 
-A storage that is not durable is written completely, as a stream, to a synced file: after a certain growth of the log,
-and at a clean stop. The file's position counts as *durable*, so the log keeps everything above it. A start loads the
-file and replays the log. A large state is written only after the log has grown by its size, so this costs at most
+A storage that is not durable is written completely, as a snapshot, to a synced file: after a certain growth of the
+log, and at a clean stop. The file's position counts as *durable*, so the log keeps everything above it. A start loads
+the file and replays the log. A large state is written only after the log has grown by its size, so this costs at most
 about as much as the log itself. While space is low, the file is written as soon as that frees space.
 """
 
@@ -37,7 +37,8 @@ _READ_BYTES: Final = 1 << 20
 def make_storage(
     config: Config, registry: Registry, data: DataDirectory, logger: Any = None
 ) -> tuple[Storage, SnapshotFile | None]:
-    """Open the configured storage. A storage that is not `durable` comes with a stream file, which is not loaded yet.
+    """Open the configured storage. A storage that is not `durable` comes with a snapshot file, which is not loaded
+    yet.
 
     Raises StorageError, PluginError or OSError.
     """
@@ -51,7 +52,7 @@ def make_storage(
 
 
 class SnapshotFile:
-    """The node's stream file, which each write replaces as a whole."""
+    """The node's snapshot file, which each write replaces as a whole."""
 
     is_space_low = False
     """Space is low: write the file as soon as that frees enough."""
@@ -128,8 +129,8 @@ class SnapshotFile:
         return self._path.with_name(_NAME + ".new")
 
 
-def chunks_of(stream: Path) -> Iterator[bytes]:
+def chunks_of(path: Path) -> Iterator[bytes]:
     """Yield the content of a file."""
-    with stream.open("rb") as file:
+    with path.open("rb") as file:
         while chunk := file.read(_READ_BYTES):
             yield chunk

@@ -1,12 +1,12 @@
-"""Sends a snapshot stream: to a backup, to a new member, or into a stream file.
+"""Sends a snapshot: to a backup, to a new member, or into a snapshot file.
 
-The stream is read from a pinned read transaction, which must stay on one thread and must be short. The receiver may
+The snapshot is read from a pinned read transaction, which must stay on one thread and must be short. The receiver may
 be slow, though. So a separate thread reads a few chunks ahead. If the receiver has not finished after `pin_max_s`,
 the thread writes the rest to a spool file at full speed and releases the pin, and the receiver is served from the
 file.
 
-If there is no room for the file, the stream fails, even one to a member: below the space threshold all members refuse
-growth, and the spool file could take the room needed by writes that were already admitted.
+If there is no room for the file, the snapshot fails, even one to a member: below the space threshold all members
+refuse growth, and the spool file could take the room needed by writes that were already admitted.
 """
 
 from __future__ import annotations
@@ -58,15 +58,15 @@ class SnapshotSender:
     async def begin(
         cls, read: Callable[[], ReadTransaction], spool_directory: Path, pin_max_s: float, keep_free_bytes: int = 0
     ) -> SnapshotSender:
-        """Pin the transaction that `read` opens. If spooling would leave less than `keep_free_bytes` free, the stream
-        fails instead. Raises StorageError."""
+        """Pin the transaction that `read` opens. If spooling would leave less than `keep_free_bytes` free, the
+        snapshot fails instead. Raises StorageError."""
         loop = asyncio.get_running_loop()
         sender = cls(loop, spool_directory, pin_max_s, keep_free_bytes)
         sender._thread = threading.Thread(target=sender._run, args=(read,), name="raftkv-stream", daemon=True)
         sender._thread.start()
         try:
             await sender._begun
-        except asyncio.CancelledError:  # the caller never gets the stream, so it cannot close it
+        except asyncio.CancelledError:  # the caller never gets the snapshot, so it cannot close it
             sender._closing.set()
             sender._slots.release()
             raise
@@ -81,7 +81,7 @@ class SnapshotSender:
             raise StorageError(f"the snapshot could not be read completely: {self._error}") from self._error
 
     async def close(self) -> None:
-        """End the stream and release the pin, whether or not all was read."""
+        """End the snapshot and release the pin, whether or not all was read."""
         self._closing.set()
         self._slots.release()
         await self._ended.wait()
@@ -121,7 +121,7 @@ class SnapshotSender:
                 self._put(chunk)
 
     def _take_room(self, spool: int, left: int) -> None:
-        """Allocate the rest of the stream at once, so that no other stream counts on the same space. Raises
+        """Allocate the rest of the snapshot at once, so that no other snapshot counts on the same space. Raises
         StorageFull if too little would be left."""
         if free_bytes(self._spool_directory) < left + self._keep_free_bytes:
             raise StorageFull(
@@ -131,7 +131,7 @@ class SnapshotSender:
         os.posix_fallocate(spool, 0, left)
 
     def _wait_for_slot(self, timeout_s: float | None) -> bool:
-        """Return False if the stream is closed or no slot becomes free in time."""
+        """Return False if the snapshot is closed or no slot becomes free in time."""
         got = self._slots.acquire(timeout=None if timeout_s is None else max(0.0, timeout_s))
         return got and not self._closing.is_set()
 

@@ -84,11 +84,11 @@ def queue_bytes_max(limits: LimitSettings, low_bytes: int, members: int) -> int:
 
 
 class Reserves:
-    """The disk space held back by storage and the log for a full disk, and the space that the next stream file will
+    """The disk space held back by storage and the log for a full disk, and the space that the next snapshot file will
     need."""
 
     def __init__(self, storage: Storage, snapshot_file: SnapshotFile | None, free: Callable[[Path], int]) -> None:
-        """Pass `snapshot_file` for a storage that is kept in a stream file."""
+        """Pass `snapshot_file` for a storage that is kept in a snapshot file."""
         self._storage = storage
         self._snapshot_file = snapshot_file
         self._free = free
@@ -98,7 +98,7 @@ class Reserves:
     def free_bytes(self, directory: Path) -> int:
         """Return the free space that growth may use outside of storage.
 
-        Space for refilling the reserves and for the next stream file is not available. If there is room for another
+        Space for refilling the reserves and for the next snapshot file is not available. If there is room for another
         log segment, and storage reuses its own space, the log's disk sets no limit; otherwise space freed by deletes
         in storage could never be used again.
         """
@@ -242,7 +242,7 @@ class SpaceMonitor:
 
     def check(self) -> None:
         """Measure and report after applied entries. Between two polls, a fast writer could use up all remaining
-        space, and deletes may need more than that. In a new history, requests wait for the first report."""
+        space, and deletes may need more than that. In a new epoch, requests wait for the first report."""
         if self._committer.logged_bytes >= self._measured_at_bytes + self._check_every_bytes:
             self.measure()
         self.report()

@@ -54,7 +54,7 @@ _CLIENTS: Final = frozenset(
 """Operations that clients may propose; only nodes propose the others."""
 
 STEP_PARTS: Final = 8_192
-"""Compares and operations that are checked before the event loop gets a turn, which takes about 15 milliseconds."""
+"""Compares and operations that are checked before the event loop may run, which takes about 15 milliseconds."""
 PART_BYTES: Final = 256
 """This many bytes of a command count as one more part: attributes take long to check."""
 
@@ -181,7 +181,7 @@ class Admission:
             asyncio.get_running_loop().call_soon(self._check_more)
 
     def _check(self, command: bytes) -> tuple[bytes, list[Any]]:
-        """Return the author and the decoded form of a command that may be proposed now; raise the client's error
+        """Return the principal and the decoded form of a command that may be proposed now; raise the client's error
         otherwise."""
         principal_id, command = split_principal(command)
         if len(command) > limits.COMMAND_BYTES_MAX:

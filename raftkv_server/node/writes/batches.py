@@ -117,7 +117,7 @@ class Proposal:
         self.position: Position | None = None
         """Position that `Consensus.submit` returned."""
         self.restored_index = 0
-        """Index of the last installed stream when the engine got the proposal."""
+        """Index of the last installed snapshot when the engine got the proposal."""
         self.in_doubt = False
         """It does not count towards the proposer's window, because it may never be applied."""
         self.again = True

@@ -45,7 +45,7 @@ def cost_of(command: Sequence[Any], state: State) -> int:
 
 
 class CostlyQueue:
-    """Batches of one costly command each. There is a line for each name and order of cost, and the lines take turns,
+    """Batches of one costly command each. There is a line for each user and order of cost, and the lines take turns,
     so a lock's transaction does not wait for all the large ones of another client."""
 
     def __init__(self) -> None:

@@ -24,7 +24,7 @@ TIMEOUT_S: Final = 10.0
 EXPIRIES_MAX: Final = 512
 """Limit on lease expiries in flight. More would delay clients' commands."""
 LARGE_MAX: Final = 16
-"""The same limit for leases of 16 keys or more, which take longer to look at and to end."""
+"""The same limit for leases of 16 keys or more, which take longer to check and to end."""
 FETCHED_MAX: Final = 8 * EXPIRIES_MAX
 """Limit on expired leases fetched at once."""
 INTERVAL_MIN_MS: Final = 100
@@ -37,7 +37,7 @@ NO_TERM: Final = 0
 
 
 class Genesis:
-    """Begins a history on an empty store, before anything else is proposed. Call `poll` whenever leadership or the
+    """Begins an epoch on an empty store, before anything else is proposed. Call `poll` whenever leadership or the
     machine may have changed."""
 
     def __init__(

@@ -13,14 +13,14 @@ applied. If it fails, the error says truthfully what that means:
 - Never given to the engine (queue full, node stopping, deadline passed): `not_applied`. This includes commands read
   after their deadline because this process was suspended: the client may have written something newer since.
 - Refused by the engine, or lost: queued again while the deadline allows, as during an election, then `not_applied`.
-- Given to the engine but not applied by the deadline, hidden by an installed stream, or in flight at a stop:
+- Given to the engine but not applied by the deadline, hidden by an installed snapshot, or in flight at a stop:
   `unknown`.
 
 Only `_detect_lost` decides that an entry is lost. Engines just report the term in which an entry may enter the log,
 and its position. A leader that dies or is cut off may have replicated the entry, so another leader may still commit
 it. A forwarded entry may sit in a connection indefinitely, and the leader of that term may still accept it. An
 applied entry of a later term settles both cases: terms in a log never decrease, so everything of the earlier term has
-been applied here by then, either as entries, which answers their proposers, or within a stream, which does not list
+been applied here by then, either as entries, which answers their proposers, or within a snapshot, which does not list
 its commands. The start of a later term alone settles nothing.
 
 No command has its own task, timer or future. A batch costs one object, an entry costs one task if the engine must
@@ -225,7 +225,7 @@ class Proposer:
         return sink.future
 
     def set_history(self, history_id: bytes) -> None:
-        """Set the history for new entries. Before genesis it is b"", and batches stay queued."""
+        """Set the epoch for new entries. Before genesis it is b"", and batches stay queued."""
         self._history_id = history_id
         if self._queue or self._costly.lines:
             self._wake()
@@ -340,7 +340,8 @@ class Proposer:
             self._detect_lost()
 
     def restored(self, position: Position) -> None:
-        """Note that a stream was installed. The outcome of entries at or below its position cannot be known here."""
+        """Note that a snapshot was installed. The outcome of entries at or below its position cannot be known
+        here."""
         self._restored_index = position.index
         self._applied = position
         self._detect_lost()

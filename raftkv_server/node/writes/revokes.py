@@ -1,6 +1,6 @@
 """Raises the store's format before the first revoke whose result depends on it (`formats.py`).
 
-Raising it ends the way back to an older release, so the node first looks at the lease. It must see every key that was
+Raising it ends the way back to an older release, so the node first checks the lease. It must see every key that was
 attached before the request, also through other members, and therefore waits as for a linearizable read. Once the
 store has format 5, revokes no longer wait.
 """
@@ -43,7 +43,7 @@ class RevokeGate:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def add(self, batch: Batch, lease: int, principal_id: bytes) -> None:
-        """Pass a batch of one revoke to the proposer, at once or after looking at its lease."""
+        """Pass a batch of one revoke to the proposer, at once or after checking its lease."""
         if not self._can_raise_format():
             self._proposer.add(batch)
             return
@@ -75,7 +75,7 @@ class RevokeGate:
         if machine.leases.weight(lease) < COMMAND_WEIGHT_MAX and not needs_format():
             return
         async with self._checking:
-            await asyncio.sleep(0)  # a look at a large lease takes milliseconds, and many revokes share a barrier
+            await asyncio.sleep(0)  # checking a large lease takes milliseconds, and many revokes share a barrier
             if needs_format():
                 with suppress(RequestError):  # if the cause lasts, the proposer reports it for the revoke
                     await self._proposer.propose(commands.format_5(), deadline - self._now())

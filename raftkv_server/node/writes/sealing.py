@@ -1,4 +1,4 @@
-"""Seals a store, which ends its history so that `raftkv migrate` can continue it with another engine.
+"""Seals a store, which ends its epoch so that `raftkv migrate` can continue it with another engine.
 
     sealed = await seal(config)          # asks the running node of `config`; the cluster seals once
 
@@ -36,7 +36,7 @@ RETRY_INTERVAL_S: Final = 0.1
 
 
 class Sealed(Struct, frozen=True):
-    """The position at which a history ended. Ids have 32 hex digits, the digest 16."""
+    """The position at which an epoch ended. Ids have 32 hex digits, the digest 16."""
 
     index: int
     term: int
@@ -47,7 +47,7 @@ class Sealed(Struct, frozen=True):
 
 
 class Sealing:
-    """The node's side: proposes the seal, and reports where the history ended."""
+    """The node's side: proposes the seal, and reports where the epoch ended."""
 
     def __init__(
         self,

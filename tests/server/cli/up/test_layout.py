@@ -496,7 +496,7 @@ def test_what_to_paste_leads_to_nodes_elsewhere() -> None:
 
     def pasted(http: int, management: int) -> str:
         urls = [("http", f"http://127.0.0.1:{http}"), ("management", f"http://127.0.0.1:{management}")]
-        return "\n".join(up_module.to_paste([Row("node1", "ready", urls=urls)]))
+        return "\n".join(up_module.example_commands([Row("node1", "ready", urls=urls)]))
 
     assert "export" not in pasted(8080, 6000)
     moved = pasted(8180, 6100)
@@ -504,7 +504,7 @@ def test_what_to_paste_leads_to_nodes_elsewhere() -> None:
     assert "  export RAFTKV_MANAGEMENT_URL=http://127.0.0.1:6100\n" in moved
     assert "RAFTKV_URL" not in pasted(8080, 6100)
     rows = [Row(f"node{n}", "ready", urls=[("http", f"http://127.0.0.1:{8179 + n}")]) for n in (1, 2)]
-    assert "  export RAFTKV_URL=http://127.0.0.1:8180,http://127.0.0.1:8181" in up_module.to_paste(rows)
+    assert "  export RAFTKV_URL=http://127.0.0.1:8180,http://127.0.0.1:8181" in up_module.example_commands(rows)
 
 
 def test_ports_that_stayed_are_told(tmp_path: Path, alone: Registry) -> None:

@@ -51,7 +51,7 @@ class Bench:
         self.tape = tape
         self.storage = Disk()
         self.storage.commits_at_risk = at_risk
-        self.machine = StateMachine(self.storage, storage_durable=options.get("keeper") is None)
+        self.machine = StateMachine(self.storage, storage_durable=options.get("snapshot_file") is None)
         self.storage.syncs = 0
         self.faults: list[str] = []
         self.committer = Committer(
@@ -368,7 +368,7 @@ class Keeper:
 
 
 def test_a_storage_that_is_not_durable_is_kept_elsewhere(run: Run, tape: Any, eventually: Any) -> None:
-    """The keeper decides the durable position. It is called when due or for a waiter, not for every commit."""
+    """The snapshot file decides the durable position. It is called when due or for a waiter, not for every commit."""
 
     async def work() -> None:
         snapshot_file = Keeper()
@@ -388,7 +388,7 @@ def test_a_storage_that_is_not_durable_is_kept_elsewhere(run: Run, tape: Any, ev
     run(work())
 
 
-def test_a_keeper_is_asked_again_for_who_came_meanwhile(run: Run, tape: Any) -> None:
+def test_the_snapshot_file_is_written_again_for_a_later_waiter(run: Run, tape: Any) -> None:
     """A wait for a later index, begun while an earlier one is being kept, is not forgotten."""
 
     async def work() -> None:
@@ -418,7 +418,7 @@ def test_a_keeper_is_asked_again_for_who_came_meanwhile(run: Run, tape: Any) -> 
 
 
 def test_commits_go_on_while_the_state_is_kept(run: Run, tape: Any) -> None:
-    """Writing the keeper's file may take long. Maintenance does not wait for it, or readers would too."""
+    """Writing the snapshot file may take long. Maintenance does not wait for it, or readers would too."""
 
     async def work() -> None:
         snapshot_file = Keeper()
