@@ -16,7 +16,7 @@ from raftkv_core.config.text import as_tables, fresh_cluster_id, render, show
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_server.cli.lazy import installed_plugins, names_of
-from raftkv_server.cli.up.layout import consensus_engines
+from raftkv_server.cli.up.layout import SECRET_FILE, consensus_engines
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.join_credentials import check_join_files
 
@@ -24,7 +24,6 @@ __all__ = ["app"]
 
 app = typer.Typer(add_completion=False, help="Write, check and show configuration files.")
 
-_SECRET = "cluster.secret"  # noqa: S105 - the name of its file
 _TITLE = """\
 raftkv: configuration of node {node}, written by `raftkv config new`.
 Every key is listed; those that are commented out show their default. An environment variable
@@ -61,7 +60,7 @@ def new(
     registry = installed_plugins()
     shared = str(path) != "-" and consensus in consensus_engines(registry)
     if shared:
-        values["cluster.secret_file"] = _SECRET
+        values["cluster.secret_file"] = SECRET_FILE
     text = render(registry, values, title=_TITLE.format(node=node_id))
     if str(path) == "-":
         typer.echo(text, nl=False)
@@ -71,14 +70,14 @@ def new(
             file.write(text)
     except FileExistsError:
         raise ConfigError(f"{path} exists; pass --force to overwrite it, with a new cluster id") from None
-    if shared and make_secret(path.parent / _SECRET):
-        typer.echo(f"wrote {path.parent / _SECRET}; copy it to every node of the cluster")
+    if shared and make_secret(path.parent / SECRET_FILE):
+        typer.echo(f"wrote {path.parent / SECRET_FILE}; copy it to every node of the cluster")
     typer.echo(f"wrote {path}; start the node with: raftkv serve {path}")
 
 
 @app.command()
 def secret(
-    path: Annotated[Path, typer.Argument(metavar="FILE", help="Where to write.")] = Path(_SECRET),
+    path: Annotated[Path, typer.Argument(metavar="FILE", help="Where to write.")] = Path(SECRET_FILE),
 ) -> None:
     """Create the secret of a cluster. Run this once, then copy the file to every node.
 

@@ -11,10 +11,10 @@ import typer
 from raftkv_core.config import Config, load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
-from raftkv_server.cli.confirmation import confirm_by_name
 from raftkv_server.cli.lazy import names_of
 from raftkv_server.cli.offline.migration import SealedNode
 from raftkv_server.cli.offline.migration import migrate as change_engine
+from raftkv_server.cli.terminal import confirm_by_name
 from raftkv_server.process.observability import configure_logging, get_logger
 
 __all__ = ["migrate"]

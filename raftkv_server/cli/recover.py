@@ -11,9 +11,9 @@ from raftkv_core.config import load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_server.cli.backup import MinRevision, ShortRevisions
-from raftkv_server.cli.confirmation import confirm_by_name
 from raftkv_server.cli.offline.recovery import Survivor
 from raftkv_server.cli.offline.recovery import recover as make_cluster
+from raftkv_server.cli.terminal import confirm_by_name
 from raftkv_server.process.observability import configure_logging, get_logger
 
 __all__ = ["recover"]

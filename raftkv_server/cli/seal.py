@@ -12,8 +12,7 @@ import typer
 from raftkv_core.config import Config, load_config
 from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_core.registry import Registry
-from raftkv_server.cli.confirmation import confirm_by_name
-from raftkv_server.cli.progress import progress
+from raftkv_server.cli.terminal import confirm_by_name, progress
 from raftkv_server.node.writes.sealing import Sealed, members_and_seal
 from raftkv_server.node.writes.sealing import seal as seal_cluster
 

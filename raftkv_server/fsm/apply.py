@@ -40,15 +40,15 @@ from raftkv_core.values import WRITER, Outcome, Position, Status
 from raftkv_server.fsm.format_1 import upgrade
 from raftkv_server.fsm.idempotency import IdempotencyTable
 from raftkv_server.fsm.keys.bulk_put import bulk_put
-from raftkv_server.fsm.keys.compare import holds
 from raftkv_server.fsm.keys.counters import add_decimal
 from raftkv_server.fsm.keys.puts import apply_put_run, remove_tombstone
-from raftkv_server.fsm.keys.wide import ROW_BYTES, Steps, WideExecutor
+from raftkv_server.fsm.keys.wide import ROW_BYTES, Steps, WideExecutor, holds
 from raftkv_server.fsm.leases import LEASE_RULES_FORM, Leases
 from raftkv_server.fsm.storage.aux_rows import AuxRows
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.compaction import HistoryBound
 from raftkv_server.fsm.storage.meta import (
+    DIGEST_MASK,
     IDENTITY_KEY,
     SEAL_KEY,
     SETTINGS_KEY,
@@ -70,8 +70,6 @@ SEALED: Final = (
 PAUSE_ROWS: Final = 2_500
 """Rows after which apply pauses between two commands, or within the end of a lease. A pause wakes all watchers, so
 one transaction of the usual kind stays below it."""
-
-_MASK: Final = (1 << 64) - 1
 
 
 class MemberReport(NamedTuple):
@@ -342,7 +340,7 @@ class Applier:
             prev = remove_tombstone(buffer, tkey, state.compacted)
             state.keys += 1
             state.live_bytes += len(tkey) + len(row)
-        state.kv_digest = (state.kv_digest + row_hash(key, row)) & _MASK
+        state.kv_digest = (state.kv_digest + row_hash(key, row)) & DIGEST_MASK
         buffer.put("kv", tkey, row)
         self._record_change(CHANGE_PUT, key, prev, old)
 
@@ -364,7 +362,7 @@ class Applier:
         _form, _flags, _create, mod, _version, lease, old_sub = RECORD_HEAD.unpack_from(old)
         if lease:
             self.leases.detach(lease, key)
-        state.kv_digest = (state.kv_digest - row_hash(key, old)) & _MASK
+        state.kv_digest = (state.kv_digest - row_hash(key, old)) & DIGEST_MASK
         state.keys -= 1
         state.live_bytes -= len(tkey) + len(old)
         buffer.put("kv", tkey, None)

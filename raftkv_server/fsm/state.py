@@ -126,11 +126,6 @@ class StateMachine(Applier):
     def compacted(self) -> int:
         return self._whole.compacted
 
-    @property
-    def has_expired(self) -> bool:
-        """Whether expired idempotency keys are left for the next tick."""
-        return self.idempotency.has_expired
-
     def remembers(self, idempotency_key: bytes, sequence: int) -> bool:
         """Return whether the command with this key was applied, so that a retry would only be answered."""
         self.idempotency.write_sequences()

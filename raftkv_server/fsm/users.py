@@ -17,7 +17,7 @@ from raftkv_core.commands.rules import TOKEN_ID_BYTES, Rules
 from raftkv_core.limits import FORMAT, VALUE_BYTES_MAX
 from raftkv_core.values import WRITER, Status
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
-from raftkv_server.fsm.storage.meta import USERS_KEY, State
+from raftkv_server.fsm.storage.meta import DIGEST_MASK, USERS_KEY, State
 
 __all__ = ["Principal", "User", "Users", "decode_users"]
 
@@ -27,8 +27,6 @@ RULES_MAX: Final = 256
 """Limit on the rules of a user, which apply may have to compare with the keys of a lease."""
 SCOPE_BYTES_MAX: Final = 66
 """Length of the longest `Principal.scope`."""
-
-_MASK: Final = (1 << 64) - 1
 
 
 class User(NamedTuple):
@@ -163,7 +161,7 @@ class Users:
                 Status.TOO_LARGE, f"names, rules and tokens would take over {USERS_BYTES_MAX} bytes; remove some"
             )
         digest = self._state.local_digest + row_hash(USERS_KEY, row)
-        self._state.local_digest = (digest - (row_hash(USERS_KEY, self.row) if self.row else 0)) & _MASK
+        self._state.local_digest = (digest - (row_hash(USERS_KEY, self.row) if self.row else 0)) & DIGEST_MASK
         self._buffer.put("meta", USERS_KEY, row)
         if name in self._users:
             del self.principals[encode_principal(name, self._users[name].rights_version)]

@@ -11,7 +11,6 @@ import json
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime, timezone
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -26,6 +25,7 @@ from raftkv_core.errors import ConfigError, InvalidRequest
 from raftkv_core.values import Outcome
 from raftkv_server.fsm.keys.wide import Steps
 from raftkv_server.fsm.state import StateMachine
+from raftkv_server.process.log_format import timestamp
 
 __all__ = ["AuditLog"]
 
@@ -86,7 +86,7 @@ class AuditLog:
         logs that and goes on."""
         if not self._path or not events:
             return
-        now = datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        now = timestamp()
         lines = "".join(json.dumps({"time": now, "node": self._node_id, **event}) + "\n" for event in events)
         try:
             with open(self._path, "ab", opener=_private) as file:

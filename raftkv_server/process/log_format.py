@@ -15,7 +15,7 @@ import msgspec
 
 from raftkv_core.config import LoggingSettings
 
-__all__ = ["LineLogger", "quoted"]
+__all__ = ["LineLogger", "quoted", "timestamp"]
 
 _LEVELS: Final = ("debug", "info", "warning", "error")
 
@@ -33,7 +33,7 @@ class LineLogger:
     def __call__(self, level: str, event: str, **fields: object) -> None:
         if _LEVELS.index(level) < self._lowest:
             return
-        now = datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        now = timestamp()
         fields = {**self._bound, **fields}
         if self._json:
             row: dict[str, Any] = {"timestamp": now, "level": level, "event": event, **fields}
@@ -43,6 +43,11 @@ class LineLogger:
             line = " ".join([now, f"[{level:<7}]", event, *parts])
         with suppress(OSError):  # keep serving despite a full disk or a closed terminal
             print(f"{line}\n", end="", file=self._to or sys.stderr, flush=True)
+
+
+def timestamp() -> str:
+    """Return the time in UTC, as logs show it."""
+    return datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def quoted(value: object) -> str:

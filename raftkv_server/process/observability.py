@@ -14,11 +14,10 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Mapping, MutableMapping
-from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from raftkv_core._util.schema import MASK, is_secret
-from raftkv_server.process.log_format import quoted
+from raftkv_server.process.log_format import quoted, timestamp
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
 
 if TYPE_CHECKING:
@@ -98,8 +97,7 @@ def _structlog() -> Any:
 
 
 def _stamp(_logger: object, _method: str, event: Event) -> Event:
-    now = datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    first = {"timestamp": now, "level": event.pop("level"), "event": event.pop("event")}
+    first = {"timestamp": timestamp(), "level": event.pop("level"), "event": event.pop("event")}
     return {**first, **event}
 
 

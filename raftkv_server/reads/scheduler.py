@@ -13,7 +13,6 @@ Reads that may take long (old revisions, large pages) continue in a thread (`slo
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -24,6 +23,7 @@ from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.interfaces.transport import ReadInfo
 from raftkv_server._util.deadlines import Deadlines
+from raftkv_server._util.pause_detector import boottime
 from raftkv_server.fsm.storage.meta import State, read_state
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_server.reads.slow_reads import SlowReads, behind
@@ -154,7 +154,7 @@ class ReadScheduler:
         self, function: Callable[[ReadTransaction], ResultT], max_lag_s: float, timeout_s: float
     ) -> tuple[ResultT, State]:
         began, index = self._known
-        if _boottime() - began > max_lag_s:
+        if boottime() - began > max_lag_s:
             try:
                 return await self.after_barrier(function, "linearizable", timeout_s)
             except Unavailable as error:
@@ -225,7 +225,7 @@ class ReadScheduler:
         if not reads:
             return
         timeout_s = max([deadline for _function, deadline, _future in reads]) - self._loop.time()
-        began = _boottime()
+        began = boottime()
         try:
             reached = self._barrier(level, max(0.001, timeout_s))
         except RequestError as error:
@@ -277,11 +277,6 @@ class ReadScheduler:
 
 def _nothing(_txn: ReadTransaction) -> None:
     """Do nothing, for reads that only need a fresh view."""
-
-
-def _boottime() -> float:
-    """Return seconds of a clock that continues while the machine is suspended."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def copy_error(error: Exception) -> Exception:

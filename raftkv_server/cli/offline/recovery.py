@@ -23,7 +23,7 @@ from raftkv_core.interfaces.consensus import Member, Position
 from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_core.registry import Registry
 from raftkv_server.cli.offline.parts import OfflineParts, begin_engine, change_store
-from raftkv_server.cli.progress import progress
+from raftkv_server.cli.terminal import progress
 from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
 from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.node.assembly import Assembly, NodeEnvironment

@@ -33,7 +33,7 @@ from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.registry import Registry
 from raftkv_server.process.datadir import DirectoryLock, Layout
 
-__all__ = ["HTTP_PORT", "ClusterOptions", "Node", "consensus_engines", "lay_out", "wipe"]
+__all__ = ["HTTP_PORT", "SECRET_FILE", "ClusterOptions", "Node", "consensus_engines", "lay_out", "wipe"]
 
 HTTP_PORT: Final = 8080
 _RAFT: Final = NodeSettings().raft_bind
@@ -46,8 +46,8 @@ _ETCD: Final = "transport.etcd.bind"
 _LOG: Final = "node.log"
 _SEGMENT: Final = "16MiB"
 """The smallest allowed size: all nodes preallocate two segments each at start, on one disk."""
-_SECRET: Final = "cluster.secret"  # noqa: S105 - the name of its file
-_OURS: Final = frozenset({_CONFIG, _DATA, _SECRET, _LOG, f"{_LOG}.1"})
+SECRET_FILE: Final = "cluster.secret"  # noqa: S105 - the name of its file
+_OURS: Final = frozenset({_CONFIG, _DATA, SECRET_FILE, _LOG, f"{_LOG}.1"})
 _TITLE: Final = """\
 raftkv: {node}, {of} on this machine, written by `raftkv up`.
 `raftkv serve` with this file starts this node alone. Every key is listed; those that are
@@ -142,7 +142,7 @@ def _check_ours(path: Path) -> None:
     names = _names(path)
     if foreign := sorted(names - _OURS):
         raise DataDirectoryError(f"{path} holds {foreign[0]!r}, which raftkv up did not create, {remedy}")
-    if names - {_SECRET} and _CONFIG not in names:
+    if names - {SECRET_FILE} and _CONFIG not in names:
         raise DataDirectoryError(f"{path} holds no {_CONFIG}, {remedy}")
     data = Layout(path / _DATA)
     known = {each.name for each in vars(data).values() if each.parent == data.path}
@@ -160,7 +160,7 @@ def _node_directories(root: Path) -> list[Path]:
     directories: list[Path] = []
     while (path := root / f"node{len(directories) + 1}").joinpath(_CONFIG).exists():
         directories.append(path)
-    if not directories and path.exists() and _names(path) - {_SECRET}:  # a crash may leave the secret alone
+    if not directories and path.exists() and _names(path) - {SECRET_FILE}:  # a crash may leave the secret alone
         raise DataDirectoryError(
             f"{path} is not empty and holds no {_CONFIG}; move it away, or choose another --data-dir"
         )
@@ -183,7 +183,7 @@ def _begin(root: Path, wanted: ClusterOptions, registry: Registry) -> list[Path]
     if wanted.storage:
         shared["storage.use"] = wanted.storage
     if count > 1:
-        shared |= {"cluster.members": names, "cluster.secret_file": _SECRET}
+        shared |= {"cluster.members": names, "cluster.secret_file": SECRET_FILE}
     texts = []
     for number, name in enumerate(names):
         values = {**shared, "node.id": name, "node.data_dir": _DATA, "node.bootstrap": number == 0}
@@ -193,7 +193,7 @@ def _begin(root: Path, wanted: ClusterOptions, registry: Registry) -> list[Path]
     for name, text in reversed(list(zip(names, texts, strict=True))):  # node1 last: it marks the cluster complete
         (root / name).mkdir(mode=0o700, parents=True, exist_ok=True)
         if count > 1:
-            write_file(root / name / _SECRET, secret)
+            write_file(root / name / SECRET_FILE, secret)
         (root / name / _CONFIG).write_text(text, encoding="utf-8")
     return [root / name for name in names]
 

@@ -33,11 +33,10 @@ from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FOR
 from raftkv_server.fsm.keys.puts import POINTER_BYTES, remove_tombstone
 from raftkv_server.fsm.leases import Leases
 from raftkv_server.fsm.storage.buffer import ROW_COST_BYTES, WriteBuffer
-from raftkv_server.fsm.storage.meta import State
+from raftkv_server.fsm.storage.meta import DIGEST_MASK, State
 
 __all__ = ["bulk_put"]
 
-_MASK: Final = (1 << 64) - 1
 _PLACES: Final = [place.to_bytes(4, "big") for place in range(COMMAND_KEYS_MAX)]
 """The last bytes of record heads and change keys."""
 
@@ -83,7 +82,7 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     rows = [*map(add, heads, values)]
     lengths = [*map(len, keys)]
     hashed = map(add, map(add, map(KEY_LENGTH.pack, lengths), keys), rows)
-    state.kv_digest = (state.kv_digest + sum(map(xxhash.xxh3_64_intdigest, hashed))) & _MASK
+    state.kv_digest = (state.kv_digest + sum(map(xxhash.xxh3_64_intdigest, hashed))) & DIGEST_MASK
     fixed = CHANGE_OVERHEAD + CHANGE_HEAD.size
     totals = [*accumulate([fixed + len(each) for each in changed], initial=state.history_total)]
     change_heads = map(CHANGE_HEAD.pack, repeat(FORMAT), flags, repeat(CHANGE_PUT), lengths, mods, subs, totals)

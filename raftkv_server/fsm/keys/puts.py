@@ -35,13 +35,12 @@ from raftkv_server.fsm.idempotency import IdempotencyTable
 from raftkv_server.fsm.leases import Leases
 from raftkv_server.fsm.storage.buffer import ROW_COST_BYTES, Layer, WriteBuffer
 from raftkv_server.fsm.storage.compaction import HistoryBound
-from raftkv_server.fsm.storage.meta import State
+from raftkv_server.fsm.storage.meta import DIGEST_MASK, State
 from raftkv_server.fsm.users import Principal
 
 __all__ = ["POINTER_BYTES", "apply_put_run", "remove_tombstone"]
 
 _OK: Final = Status.OK
-_MASK: Final = (1 << 64) - 1
 _FIXED_BYTES: Final = 2 * ROW_COST_BYTES + CHANGE_KEY.size
 """Size of a put's record and its change, without the variable parts."""
 POINTER_BYTES: Final = ROW_COST_BYTES + CHANGE_KEY.size + POINTER.size
@@ -129,7 +128,7 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
             state.live_bytes += len(row) - len(old)
             if lease:
                 leases.detach(lease, key)
-        state.kv_digest = (state.kv_digest + _hash(hashed + row)) & _MASK
+        state.kv_digest = (state.kv_digest + _hash(hashed + row)) & DIGEST_MASK
         kv[tkey] = row
         change = CHANGE_HEAD.pack(FORMAT, flags, CHANGE_PUT, len(key), mod, sub, state.history_total) + changed
         changes[CHANGE_KEY.pack(revision, 0)] = change

@@ -10,26 +10,27 @@ All compares, including nested ones, are decided before the first operation runs
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
+from operator import eq, gt, lt, ne
 from typing import Any, Final, Protocol, TypeVar
 
-from raftkv_core.commands.operations import Op, Target
+from raftkv_core.commands.operations import Op, Operator, Target
 from raftkv_core.commands.records import (
     KEYS_END,
     RECORD_HEAD,
     change_key,
     decode_change,
     decode_pointer,
+    decode_record,
     table_key,
     user_key,
     without_value,
 )
 from raftkv_core.limits import WIDE_EXAMINED_BYTES_MAX, WIDE_EXAMINED_ROWS_MAX
 from raftkv_core.values import Status
-from raftkv_server.fsm.keys.compare import holds
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import State
 
-__all__ = ["ROW_BYTES", "Steps", "WideExecutor"]
+__all__ = ["ROW_BYTES", "Steps", "WideExecutor", "holds"]
 
 STEP_ROWS: Final = 500
 """Rows handled between two pauses, which takes a few milliseconds."""
@@ -43,6 +44,25 @@ Steps = Generator[None, None, ResultT]
 _Row = tuple[bytes, bytes]
 _Plan = tuple[bool, list[Any]]
 """Whether the compares hold, and the operations of the chosen branch. A nested one is `(TXN_WIDE, plan)`."""
+_OPERATORS: Final[dict[int, Any]] = {
+    Operator.EQUAL: eq,
+    Operator.NOT_EQUAL: ne,
+    Operator.LESS: lt,
+    Operator.GREATER: gt,
+}
+_FIELDS: Final[dict[int, int]] = {Target.CREATE: 2, Target.MOD: 3, Target.VERSION: 4, Target.LEASE: 5}
+"""Places in a record's head."""
+
+
+def holds(row: bytes | None, target: int, operator: int, operand: Any) -> bool:
+    """Compare an encoded record. For a missing key all numbers are 0, and its value differs from every operand."""
+    if target != Target.VALUE:
+        return bool(
+            _OPERATORS[operator](0 if row is None else RECORD_HEAD.unpack_from(row)[_FIELDS[target]], operand)
+        )
+    if row is None:
+        return operator == Operator.NOT_EQUAL
+    return bool(_OPERATORS[operator](decode_record(row).value, operand))
 
 
 class Keys(Protocol):

@@ -12,11 +12,10 @@ from typing import Final
 from raftkv_core.commands.records import ROW_OVERHEAD, row_hash
 from raftkv_core.limits import FORMAT
 from raftkv_server.fsm.storage.buffer import WriteBuffer
-from raftkv_server.fsm.storage.meta import State
+from raftkv_server.fsm.storage.meta import DIGEST_MASK, State
 
 __all__ = ["AuxRows", "Expiries", "expiry_ms"]
 
-_MASK: Final = (1 << 64) - 1
 _NOTHING: Final = bytes((FORMAT, 0))
 _STAMP_BYTES: Final = 8
 
@@ -40,7 +39,7 @@ class AuxRows:
             state.aux_rows += 1
             state.aux_bytes += ROW_OVERHEAD + len(key) + len(row)
             state.local_digest += row_hash(key, row)
-        state.local_digest &= _MASK
+        state.local_digest &= DIGEST_MASK
         if old is not None or row is not None:
             self._buffer.put(table, key, row)
 

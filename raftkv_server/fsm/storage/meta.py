@@ -23,7 +23,7 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Position
 
-__all__ = ["EpochIdentity", "Meta", "State", "read_meta", "read_state", "stored_digest"]
+__all__ = ["DIGEST_MASK", "EpochIdentity", "Meta", "State", "read_meta", "read_state", "stored_digest"]
 
 STATE_KEY: Final = b"state"
 IDENTITY_KEY: Final = b"identity"
@@ -35,7 +35,7 @@ USERS_KEY: Final = b"names"
 LABEL_KEY: Final = b"backup"
 """Exists only in backups: see `labels`."""
 
-_MASK: Final = (1 << 64) - 1
+DIGEST_MASK: Final = (1 << 64) - 1
 
 
 @dataclass(slots=True)
@@ -180,14 +180,16 @@ class Meta:
 
     @property
     def digest_local(self) -> int:
-        return (self.state.local_digest + xxhash.xxh3_64_intdigest(self.state.clock_ms.to_bytes(8, "big"))) & _MASK
+        return (
+            self.state.local_digest + xxhash.xxh3_64_intdigest(self.state.clock_ms.to_bytes(8, "big"))
+        ) & DIGEST_MASK
 
 
 def stored_digest(state: State, settings: Mapping[str, int]) -> int:
     """Return the digest that is equal under every engine: the sum over `kv`, combined with settings, revision and
     compacted revision, modulo 2^64."""
     tail = encode_settings(settings) + state.revision.to_bytes(8, "big") + state.compacted.to_bytes(8, "big")
-    return (state.kv_digest + xxhash.xxh3_64_intdigest(tail)) & _MASK
+    return (state.kv_digest + xxhash.xxh3_64_intdigest(tail)) & DIGEST_MASK
 
 
 def read_state(txn: ReadTransaction) -> State:

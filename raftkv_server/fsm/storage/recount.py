@@ -7,16 +7,13 @@ are verified before a new epoch begins on the data.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final
 
 from raftkv_core.commands.records import ROW_OVERHEAD, row_hash, table_key
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_server.fsm.leases import decode_lease
-from raftkv_server.fsm.storage.meta import USERS_KEY, State, read_state
+from raftkv_server.fsm.storage.meta import DIGEST_MASK, USERS_KEY, State, read_state
 
 __all__ = ["Recount", "find_miscounts"]
-
-_MASK: Final = (1 << 64) - 1
 
 
 class Recount:
@@ -65,7 +62,7 @@ class Recount:
             "dedupe_bytes",
             "leases",
         ):
-            stated, found = getattr(state, name), getattr(self._counted, name) & _MASK
+            stated, found = getattr(state, name), getattr(self._counted, name) & DIGEST_MASK
             if stated != found:
                 yield f"the state says {name} is {stated}, the rows say {found}"
 

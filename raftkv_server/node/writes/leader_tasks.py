@@ -152,7 +152,7 @@ class Ticker:
             return
         tick_ms = machine.settings["tick_ms"]
         # A tick removes a limited number of expired idempotency keys: tick faster while some are left.
-        interval_ms = INTERVAL_MIN_MS if machine.has_expired else tick_ms * INTERVAL_PART
+        interval_ms = INTERVAL_MIN_MS if machine.idempotency.has_expired else tick_ms * INTERVAL_PART
         if self._latency_ms < tick_ms:  # otherwise, ticking sooner would only add more late ticks
             interval_ms = min(interval_ms, tick_ms - self._latency_ms)
         if machine.state.leases:

@@ -20,9 +20,9 @@ from tests.integration.recovering import make_config, running
 
 
 @pytest.fixture(autouse=True)
-def patient_names(monkeypatch):
+def long_timeouts(monkeypatch):
     """Extend the short waits after which the product goes on without a report or a confirmation."""
-    for wait in ("access.START_S", "administration.ADD_S", "administration.REPORTS_S"):
+    for wait in ("access.START_TIMEOUT_S", "administration.ADD_TIMEOUT_S", "administration.REPORTS_TIMEOUT_S"):
         monkeypatch.setattr(f"raftkv_server.auth.{wait}", 60.0)
 
 

@@ -437,7 +437,7 @@ def test_a_bounded_stale_read_asks_once_in_its_time(
     async def work() -> None:
         bench = bench_of()
         now = 100.0
-        monkeypatch.setattr(scheduler, "_boottime", lambda: now)
+        monkeypatch.setattr(scheduler, "boottime", lambda: now)
         first = bench.get("stale", max_lag_s=0.5)
         await ticks()
         now = 100.4  # the answer takes its time, which counts

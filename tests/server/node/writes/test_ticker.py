@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgpack
@@ -30,7 +31,7 @@ class Machine:
 
     state: State = field(default_factory=lambda: State(dedupe_keys=1))
     accepts_commands: bool = True
-    has_expired: bool = False
+    idempotency: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(has_expired=False))
     tick_allowed_ms: int | None = None
     settings: dict[str, int] = field(default_factory=lambda: {"tick_ms": 1_000})
 
@@ -212,7 +213,7 @@ def test_what_one_tick_did_not_forget_is_soon_forgotten(virtual: Virtual) -> Non
     async def work() -> None:
         bench = Bench()
         bench.ticker.on_leadership(1)
-        bench.machine.has_expired = True
+        bench.machine.idempotency.has_expired = True
         assert bench.after(0.125) == 1
         await bench.applied()
         assert bench.after(0.125) == 2
