@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from raftkv_core._moved import MOVED
 from raftkv_core.errors import PluginError, RaftkvError, StorageError
 from raftkv_core.hookspecs import ConsensusPlugin, StoragePlugin, TransportPlugin
 from raftkv_core.registry import Registry
@@ -26,6 +27,9 @@ from raftkv_core.registry import Registry
 __all__ = ["Blame", "Fatal"]
 
 _OUR_PACKAGES: Final = ("raftkv_core", "raftkv_server", "raftkv_testing")
+"""A plugin that is defined in one of these owns only its module, not the package."""
+_OUR_CODE: Final = (*_OUR_PACKAGES, "raftkv_storage_memory", "raftkv_consensus_solo")
+"""Code of ours that plugins call or subclass. An error in there need not be their fault."""
 
 
 class Fatal(Protocol):
@@ -49,6 +53,7 @@ class Blame:
         row = registry.find(plugin.kind, plugin.name)
         owner = f" ({row.distribution})" if row else ""
         module = str(plugin.load).partition(":")[0]
+        module = MOVED.get(module, module)  # tracebacks show the new path
         package = module.partition(".")[0]
         return cls(f"{plugin.kind} {plugin.name!r}{owner}", module if package in _OUR_PACKAGES else package, logger)
 
@@ -112,4 +117,4 @@ class Blame:
 
 
 def _is_ours(module: dict[str, Any]) -> bool:
-    return str(module.get("__name__", "")).partition(".")[0] in _OUR_PACKAGES
+    return str(module.get("__name__", "")).partition(".")[0] in _OUR_CODE

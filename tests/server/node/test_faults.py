@@ -19,6 +19,7 @@ from raftkv_core.errors import PluginError, RaftkvError, StorageError
 from raftkv_core.hookspecs import ConsensusPlugin, StoragePlugin
 from raftkv_core.interfaces.consensus import Entry, EntryKind
 from raftkv_core.registry import Registry
+from raftkv_server.node.faults import Blame
 from raftkv_server.node.runtime import NodeFailed, NodeRuntime
 from raftkv_server.process.datadir import DataDirectory, Layout
 from raftkv_testing.registry import registry_of
@@ -268,3 +269,29 @@ def test_a_node_that_refuses_a_plugin_says_so_in_one_line(tmp_path: Path, config
     assert ("Traceback (most recent call last):" in before) == (debug == "1")
     assert len(before) == 0 or debug == "1"
     assert node.returncode == 2
+
+
+@pytest.mark.parametrize(
+    ("load", "frames", "is_at_fault"),
+    [
+        ("raftkv_storage_memory.memory_storage", ["raftkv_storage_memory.tables"], True),
+        ("raftkv_consensus_solo.solo_consensus", ["raftkv_consensus_solo.solo_consensus"], True),
+        ("raftkv_core.builtin.memory", ["raftkv_storage_memory.memory_storage"], True),  # a released path
+        ("journal.engine", ["journal.rows", "lmdb"], True),
+        ("journal.engine", ["journal.rows", "raftkv_core.generations"], False),
+        ("journal.engine", ["journal.rows", "raftkv_server.wal.log"], False),
+        ("journal.engine", ["journal.rows", "raftkv_storage_memory.tables"], False),
+        ("journal.engine", ["journal.rows", "raftkv_consensus_solo.solo_consensus"], False),
+    ],
+)
+def test_a_plugin_is_not_blamed_for_our_code_that_it_calls(load: str, frames: list[str], is_at_fault: bool) -> None:
+    """It answers for its whole package and its libraries. `frames` names the modules in the traceback."""
+    plugin = StoragePlugin(name="journal", load=f"{load}:Engine", capabilities=lambda _settings: frozenset())
+    call = {}.popitem
+    for module in reversed(frames):
+        call = eval("lambda: inner()", {"__name__": module, "inner": call})
+    with pytest.raises(KeyError) as raised:
+        call()
+    line = Blame.of(plugin, registry_of(plugin), None).line(raised.value, "commit")
+    assert line.startswith("storage 'journal' (raftkv-fake): KeyError")
+    assert line.endswith(": a fault of the plugin") == is_at_fault
