@@ -320,6 +320,8 @@ class Finder:
         elif len(homes) == 1 and not hasattr(module, "__path__") and not renamed:
             sys.modules[old] = homes[0]
             return
+        elif len(homes) > 1:  # pluggy finds no hooks through `__getattr__`
+            vars(module).update(item for home in homes for item in vars(home).items() if item[0][0] != "_")
         else:
             vars(module)["__dir__"] = lambda: sorted({*renamed, *(name for home in homes for name in dir(home))})
 

@@ -7,6 +7,7 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
+import pluggy
 import pytest
 
 import raftkv_core
@@ -57,6 +58,9 @@ def test_packages_that_were_split_serve_all_their_parts() -> None:
 
     assert (commands.__name__, state.__name__) == ("raftkv_core.commands", "raftkv_server.fsm.state")
     assert {"COMMANDS", "raftkv_register_storage", "raftkv_register_consensus"} <= {*dir(plugin)}
+    manager = pluggy.PluginManager("raftkv")
+    manager.register(plugin)  # the entry point `builtin` of a checkout that was installed before an update
+    assert len(manager.get_hookcallers(plugin)) == 3
     with pytest.raises(ImportError):
         from raftkv_core.machine import nothing  # noqa: F401
 

@@ -28,9 +28,10 @@ ARGUMENTS = {
 }
 SLOW = {"asyncio", "concurrent", "email", "http", "logging", "ssl", "xml"}
 """Of the standard library: each takes longer than the client."""
-OURS = {"raftkv_client", "raftkv_core", "raftkv_transport_http_falcon"}
-THE_CORES = {
-    f"raftkv_core{name}" for name in ("", ".cli", ".cli.errors", ".cli.lazy", ".cli.root", ".errors", ".suggest")
+OURS = {"raftkv_client", "raftkv_core", "raftkv_server", "raftkv_transport_http_falcon"}
+NEEDED = {
+    *(f"raftkv_core{name}" for name in ("", "._moved", "._util", "._util.suggest", ".errors")),
+    *(f"raftkv_server{name}" for name in ("", ".cli", ".cli.errors", ".cli.lazy", ".cli.root")),
 }
 TYPER = {"typer", "click", "typing_extensions", "annotated_doc", "shellingham", "colorama"}
 
@@ -49,7 +50,7 @@ def test_asking_a_node_imports_the_client_and_typer() -> None:
     roots = {name.partition(".")[0] for name in imported}
     assert roots & SLOW == set()
     assert roots - sys.stdlib_module_names <= OURS | TYPER
-    assert {name for name in imported if name.startswith("raftkv_core")} <= THE_CORES
+    assert {name for name in imported if name.startswith(("raftkv_core", "raftkv_server"))} <= NEEDED
 
 
 def test_a_disabled_plugin_has_no_commands() -> None:
