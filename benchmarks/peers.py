@@ -21,6 +21,7 @@ from typing import Any
 
 from raftkv_testing.ports import free_http_port, free_ports
 from tools.go.programs import GoProgram, run_program
+from tools.packaging.distributions import product
 
 __all__ = ["GRPC", "VALUE", "Measured", "etcd", "etcd_grpc", "median", "need", "raftkv", "wrk"]
 
@@ -95,18 +96,32 @@ def raftkv(
     storage, _, change = peer.partition(" ")
     port = free_http_port(nodes)
     name = f"{peer} {engine}".strip()
-    argv = [sys.executable, "-m", "raftkv_server.cli", "up", "--nodes", str(nodes), "--storage", storage]
+    package = "raftkv_server" if source is None or (source / "raftkv_server").is_dir() else "raftkv_core"
+    argv = [sys.executable, "-m", f"{package}.cli", "up", "--nodes", str(nodes), "--storage", storage]
     argv += ["--data-dir", str(folder / name), "--http-port", str(port)]
     argv += ["--consensus", engine] if engine else []
     argv += ["--restore", str(backup)] if backup else []
     argv += ["--etcd-port", str(etcd_port)] if etcd_port else []
     environ = {"RAFTKV_LOG__SYNC": "false"} if change == "unsynced" else {}
     if source is not None:
-        paths = (*os.environ.get("PYTHONPATH", "").split(os.pathsep), source, *sorted((source / "plugins").iterdir()))
+        own = (_metadata(source, folder), source, *sorted((source / "plugins").iterdir()))
+        paths = (*os.environ.get("PYTHONPATH", "").split(os.pathsep), *own)
         environ["PYTHONPATH"] = os.pathsep.join(map(str, filter(None, paths)))
     urls = [f"http://127.0.0.1:{port + number}" for number in range(nodes)]
     with running(argv, [f"{url}/readyz" for url in urls], folder / f"{name}.log", environ, source) as process:
         yield sorted(urls, key=lambda url: answer(f"{url}/v1/status")["role"] != "leader"), process
+
+
+def _metadata(source: Path, folder: Path) -> Path:
+    """Write the entry points of a copy of this repository, and return a folder for PYTHONPATH. Without it, the copy
+    would load the plugins that the installed `raftkv` names."""
+    project = product(source).project
+    info = folder / "metadata" / "raftkv.dist-info"
+    info.mkdir(parents=True, exist_ok=True)
+    (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: raftkv\nVersion: {project['version']}\n")
+    points = "".join(f"{name} = {module}\n" for name, module in project["entry-points"]["raftkv.v1"].items())
+    (info / "entry_points.txt").write_text(f"[raftkv.v1]\n{points}")
+    return info.parent
 
 
 @contextmanager

@@ -6,6 +6,8 @@ import os
 from pathlib import Path
 from typing import Final
 
+from raftkv_server.process.launch import NODE_LABEL
+
 __all__ = ["command_line", "cpu_seconds", "members", "own_memory_mib", "processes"]
 
 _TICKS_A_SECOND: Final = os.sysconf("SC_CLK_TCK")
@@ -30,11 +32,11 @@ def members(root: int) -> dict[str, int]:
         if "RAFTKV_RESOLVED" not in environ:
             continue
         node = Path(environ["RAFTKV_RESOLVED"]).parents[2].name
-        if "raftkv_server.node" in command_line(pid):
+        if NODE_LABEL in command_line(pid):
             named[node] = pid
         elif _parent(pid) == root:
             named[f"{node} gunicorn"] = pid
-        elif "raftkv_server.node" in command_line(_parent(pid)):
+        elif NODE_LABEL in command_line(_parent(pid)):
             named[f"{node} engine"] = pid
         else:
             workers.setdefault(node, []).append(pid)
