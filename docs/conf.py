@@ -10,6 +10,8 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from markdown_it import MarkdownIt
+
 from raftkv_core import __version__
 from tools.docs.generated import built
 
@@ -17,7 +19,7 @@ project = "RaftKV"
 author = "the RaftKV authors"
 version = release = __version__
 
-extensions = ["myst_parser"]
+extensions = ["myst_parser", "sphinx.ext.autodoc"]
 root_doc = "docs/index"
 include_patterns = [
     "docs/*.md",
@@ -35,7 +37,16 @@ include_patterns = [
 exclude_patterns = [".*", "build", "dist", "site", "data", "tests", "tools"]
 templates_path = ["_templates"]
 
+autodoc_default_options = {"members": True, "undoc-members": True, "ignore-module-all": True}
+autodoc_member_order = "bysource"
+autoclass_content = "both"
+autodoc_inherit_docstrings = False
+python_maximum_signature_line_length = 100
+add_module_names = False
+toc_object_entries_show_parents = "hide"
+
 nitpicky = True
+nitpick_ignore_regex = [("py:.*", ".*")]  # types of other libraries have no page here
 myst_heading_anchors = 4
 myst_links_external_new_tab = False
 
@@ -52,6 +63,7 @@ pygments_style = "friendly"
 pygments_dark_style = "github-dark"
 
 _SECTION = re.compile(r"^## (?P<caption>.+)\n(?P<body>(?:(?!## ).*\n?)*)", re.MULTILINE)
+_OF_NAMED_TUPLES = re.compile(r"^(Alias for field number|Create new instance of) .*")
 _PAGE = re.compile(r"^- \[[^\]]+\]\((?P<page>[^)#:]+)\.md\)", re.MULTILINE)
 
 
@@ -74,6 +86,21 @@ def _complete(_app: Any, name: str, source: list[str]) -> None:
         source[0] = "---\norphan: true\n---\n" + source[0]
 
 
+def _render_docstring(_app: Any, _what: str, _name: str, _object: Any, _options: Any, lines: list[str]) -> None:
+    """Docstrings are Markdown, and autodoc expects reStructuredText."""
+    html = MarkdownIt("js-default").render(_OF_NAMED_TUPLES.sub("", "\n".join(lines)))
+    lines[:] = [".. raw:: html", "", *(f"   {line}" for line in html.splitlines()), ""] if html else []
+
+
+def _tidy_signature(*arguments: Any) -> tuple[str, str] | None:
+    """Show a default that is a class by its name, and one that is a function as `...`."""
+    *_, signature, returned = arguments
+    signature = re.sub(r"<class '[\w.]*?(\w+)'>", r"\1", signature or "")
+    return (re.sub(r"<function \S+>|<factory>", "...", signature), returned) if signature else None
+
+
 def setup(app: Any) -> dict[str, bool]:
     app.connect("source-read", _complete)
+    app.connect("autodoc-process-docstring", _render_docstring)
+    app.connect("autodoc-process-signature", _tidy_signature)
     return {"parallel_read_safe": True, "parallel_write_safe": True}

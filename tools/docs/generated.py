@@ -24,18 +24,32 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from raftkv_core.registry import Registry
-from tools.docs import command_line_reference, configuration_reference, http_reference, interface_reference
+from tools.docs import command_line_reference, configuration_reference, http_reference
 
-__all__ = ["built", "outdated"]
+__all__ = ["MODULES", "built", "outdated"]
 
 ROOT = Path(__file__).resolve().parents[2]
+
+MODULES = (
+    "raftkv_core.hookspecs",
+    "raftkv_transport_http_falcon.hookspecs",
+    "raftkv_core.interfaces.storage",
+    "raftkv_core.interfaces.consensus",
+    "raftkv_core.interfaces.log",
+    "raftkv_core.interfaces.transport",
+    "raftkv_server.frontend.streams",
+    "raftkv_core.values",
+    "raftkv_core.errors",
+)
+"""What plugin authors import, in the order of the page. Autodoc writes their reference (docs/conf.py)."""
+_AUTODOC = "### `{0}`\n\n```{{eval-rst}}\n.. automodule:: {0}\n```\n"
 
 _PLACE = re.compile(r"(<!-- (?P<kind>table|http): (?P<name>\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 _BUILT = re.compile(r"<!-- built: (?P<name>\w+) -->\n.*?<!-- end -->", re.DOTALL)
 _REFERENCES = {
     "commands": command_line_reference.reference,
-    "interfaces": interface_reference.reference,
+    "interfaces": lambda: "\n".join(map(_AUTODOC.format, MODULES)),
     "options": configuration_reference.reference,
     "routes": http_reference.reference,
 }
