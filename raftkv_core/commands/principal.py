@@ -1,8 +1,9 @@
-"""Marks a command with the name that sent it: `[BY, principal, command]`.
+"""Marks a command with the user who sent it: `[BY, principal, command]`.
 
-The principal is the name's epoch (8 bytes), then the name. The epoch changes whenever the name loses a right or a
-credential. A worker checks a command against the rules that it knows, and apply refuses the command if their epoch is
-over. So no write is applied after the entry that withdrew its right, and apply need not check keys again.
+The principal is the version of the user's rights (8 bytes), then the user's name. The rights version changes whenever
+the user loses a right or a credential. A worker checks a command against the rules that it knows, and apply refuses the
+command if their version is outdated. So no write is applied after the entry that withdrew its right, and apply need
+not check keys again.
 """
 
 from __future__ import annotations
@@ -17,16 +18,16 @@ PRINCIPAL_HEAD: Final = bytes((0x93, Op.BY, 0xC4))
 """The length of the principal follows, in one byte."""
 PRINCIPAL_OFFSET: Final = len(PRINCIPAL_HEAD) + 1
 """Offset at which the principal begins."""
-_EPOCH_BYTES: Final = 8
+_VERSION_BYTES: Final = 8
 
 
-def encode_principal(name: str, epoch: int) -> bytes:
-    return epoch.to_bytes(_EPOCH_BYTES, "big") + name.encode()
+def encode_principal(name: str, rights_version: int) -> bytes:
+    return rights_version.to_bytes(_VERSION_BYTES, "big") + name.encode()
 
 
 def user_of(principal: bytes) -> str:
-    """Return a principal's name; "" for b""."""
-    return principal[_EPOCH_BYTES:].decode(errors="replace")
+    """Return the name of a principal's user; "" for b""."""
+    return principal[_VERSION_BYTES:].decode(errors="replace")
 
 
 def principal_head(principal: bytes) -> bytes:
