@@ -7,7 +7,7 @@ RaftkvError
 ├── DataDirectoryError          the data directory is unusable, or belongs to another node (exit code 3)
 │   ├── DirectoryLocked         another node is running on it
 │   ├── DirectoryFull           not enough free space to start
-│   ├── IdentityMismatch        it belongs to another cluster, node, history or engine
+│   ├── IdentityMismatch        it belongs to another cluster, node, epoch or engine
 │   └── LogDamaged              a synced log frame cannot be read back
 ├── MachineFault                the state machine cannot continue; the node stops (exit code 6)
 │   └── StreamNeeded            the log alone cannot rebuild this store: it needs a stream with the initial data
@@ -99,7 +99,7 @@ class DirectoryFull(DataDirectoryError):
 
 
 class IdentityMismatch(DataDirectoryError):
-    """The directory belongs to another cluster, node, history or engine."""
+    """The directory belongs to another cluster, node, epoch or engine."""
 
 
 class LogDamaged(DataDirectoryError):
@@ -107,15 +107,15 @@ class LogDamaged(DataDirectoryError):
 
 
 class MachineFault(RaftkvError):
-    """An entry cannot be applied (damaged, from another history, out of order, or in an unknown format), or the
+    """An entry cannot be applied (damaged, from another epoch, out of order, or in an unknown format), or the
     state contradicts itself. Nothing of the entry was applied; the node stops."""
 
     exit_code = 6
 
 
 class StreamNeeded(MachineFault):
-    """An empty store received the first entry of a history that began on restored data. The consensus engine must
-    send such a member a stream first (see `interfaces.consensus.Machine.apply`)."""
+    """An empty store received the first entry of an epoch that began on restored data. The consensus engine must
+    send such a member a snapshot first (see `interfaces.consensus.Machine.apply`)."""
 
 
 class StorageError(RaftkvError):
@@ -134,7 +134,7 @@ class StorageDamaged(StorageError):
 
 
 class StreamInvalid(StorageError):
-    """A stream is damaged, truncated, or in a format that this release does not know."""
+    """A snapshot is damaged, truncated, or in a format that this release does not know."""
 
 
 class RequestError(RaftkvError):

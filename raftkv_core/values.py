@@ -82,7 +82,7 @@ class Status(IntEnum):
     SEALED = 8
     """The store was sealed and accepts no more commands."""
     NO_GENESIS = 9
-    """The store has no history yet, or it has one and this is a second genesis."""
+    """The store has no epoch yet, or it has one and this is a second genesis."""
     LEASE_NOT_FOUND = 10
     LEASE_EXISTS = 11
     NOT_A_NUMBER = 12
@@ -93,11 +93,11 @@ class Status(IntEnum):
     """A put asked to keep the value or the lease of a key that does not exist."""
     NO_SUCH_NAME = 15
     NOT_GRANTED = 16
-    """The name does not have the rule, right or credential that the command would remove."""
+    """The user does not have the rule, right or credential that the command would remove."""
     FORBIDDEN = 17
-    """The lease belongs to another name, or has keys that its name may no longer write."""
+    """The lease belongs to another user, or has keys that its user may no longer write."""
     RIGHTS_CHANGED = 18
-    """The name has lost some of its rights since the command was checked."""
+    """The user has lost some of its rights since the command was checked."""
 
 
 class Outcome(NamedTuple):
@@ -138,7 +138,7 @@ class Standing(NamedTuple):
     """Facts about the node that some protocols report with each answer."""
 
     term: int = 0
-    """The newest term that this node knows. Terms start again in a new history."""
+    """The newest term that this node knows. Terms start again in a new epoch."""
     history_id: bytes = b""
     """16 bytes; b"" until it is known."""
     compacted: int = 0
@@ -157,14 +157,14 @@ class LeaderState(IntEnum):
 
 
 class NamesNews(NamedTuple):
-    """The callers' names as a node reports them to `raftkv_server.auth`."""
+    """The users as a node reports them to `raftkv_server.auth`."""
 
     number: int
-    """The number of changes to the names so far."""
+    """The number of changes to the users so far."""
     row: bytes
-    """The encoded names; b"" if the caller already has them."""
+    """The encoded users; b"" if the caller already has them."""
     trusted_until: float
-    """The time on the boot clock until which the names may be used; -inf if the node cannot tell yet."""
+    """The time on the boot clock until which the users may be used; -inf if the node cannot tell yet."""
 
 
 class Record(NamedTuple):
@@ -180,7 +180,7 @@ class Record(NamedTuple):
 
     @property
     def writer(self) -> str:
-        """The name that wrote this state; "" if its caller had none."""
+        """The name of the user who wrote this state; "" if the caller was no user."""
         return self.attributes.get(WRITER, "") if self.attributes else ""
 
 

@@ -82,7 +82,7 @@ def add(
     given: dict[str, Any] = {"read": read or [], "write": write or [], "admin": admin, "metrics": metrics}
     given |= {"subject": subject, "token": not no_token}
     if config:
-        done = _local(context)(config, lambda names: names.add(name, **given))
+        done = _local(context)(config, lambda users: users.add(name, **given))
     else:
         done = _ask(connect, "POST", f"/v1/names/{quoted(name)}", json.dumps(given).encode())
     if not (no_token or as_json):
@@ -96,7 +96,7 @@ def add(
 @managing
 def list_names(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
     """Show all names with their rights, and the ids of their tokens."""
-    found = _local(context)(config, lambda names: names.list()) if config else _ask(connect, "GET", "/v1/names")
+    found = _local(context)(config, lambda users: users.list()) if config else _ask(connect, "GET", "/v1/names")
     if as_json:
         typer.echo(json.dumps(found["names"], indent=2))
     elif found["names"]:
@@ -141,7 +141,7 @@ def remove(
     given: dict[str, Any] = {"read": read or [], "write": write or []}
     given |= {"admin": admin, "metrics": metrics, "subject": subject}
     if config:
-        done = _local(context)(config, lambda names: names.remove(name, token_id=token_id or "", **given))
+        done = _local(context)(config, lambda users: users.remove(name, token_id=token_id or "", **given))
     else:
         parts = {key: "true" if part is True else part for key, part in {"id": token_id, **given}.items() if part}
         options = urlencode(parts, doseq=True, errors="surrogateescape")
@@ -168,7 +168,7 @@ def can(
 ) -> None:
     """Say whether a name has a right, and by which rule. Exit code 1 if it does not."""
     if config:
-        found = _local(context)(config, lambda names: names.can(name, right, os.fsencode(key)))
+        found = _local(context)(config, lambda users: users.can(name, right, os.fsencode(key)))
     else:
         asked = {"name": name, "right": right, **({"key": key} if key else {})}
         found = _ask(connect, "GET", f"/v1/can?{urlencode(asked, errors='surrogateescape')}")

@@ -25,7 +25,7 @@ before it is proposed and again when it is applied, where an invalid command get
 | ADVERTISE | node id, transport, array of URLs |
 | NAME_ADD | name, read rules, write rules, admin, metrics, subject, a token's SHA-256 or b"", its date (s) |
 | NAME_REMOVE | name, read rules, write rules, admin, metrics, subject (a flag), a token's id or b"" |
-| NAMES_SEEN | node id, number of a change of names |
+| NAMES_SEEN | node id, number of a change of users |
 | TICK | term, interval (ms) |
 | SEAL | history id |
 | FORMAT_5 | none |
@@ -36,8 +36,8 @@ A compare is `[key, target, operator, operand]`. An operation is `[PUT, key, val
 arguments. TXN_WIDE allows all these, the end of a range after a compare's operand, and `[TXN_WIDE, compares, then,
 else]`, `[RANGE, key, end, revision, limit or nil, keys only, count]`, `[DELETE_RANGE, key, end, want]` and
 `[PUT_KEEPING, key, value or nil, lease or nil, want]`. Operations have no idempotency keys of their own.
-`sequence_numbers.py` describes the prefix of a command whose idempotency key is a client's turn, and `principal.py`
-that of a name's.
+`sequence_numbers.py` describes the prefix of a command whose idempotency key is a sequence number, and `principal.py`
+that of a user's.
 """
 
 from __future__ import annotations
@@ -373,7 +373,7 @@ def name_add(
     digest: bytes = b"",
     now_s: int = 0,
 ) -> bytes:
-    """Create a name or add to it. `digest` is the SHA-256 of a new token. See `raftkv_server.auth.Administration`."""
+    """Create a user or add to it. `digest` is the SHA-256 of a new token. See `raftkv_server.auth.Administration`."""
     return _command(Op.NAME_ADD, None, name, read, write, admin, metrics, subject, digest, now_s)
 
 
@@ -387,12 +387,12 @@ def name_remove(
     subject: bool = False,
     token_id: bytes = b"",
 ) -> bytes:
-    """Take rules, rights or credentials from a name; without any, remove the name."""
+    """Take rules, rights or credentials from a user; without any, remove the user."""
     return _command(Op.NAME_REMOVE, None, name, read, write, admin, metrics, subject, token_id)
 
 
 def names_seen(node_id: str, number: int) -> bytes:
-    """Report that all workers of a member enforce the changes of names up to `number`."""
+    """Report that all workers of a member enforce the changes of users up to `number`."""
     return _command(Op.NAMES_SEEN, None, node_id, number)
 
 
@@ -409,7 +409,7 @@ def genesis(
     base_revision: int = 0,
     base: Base = NO_BASE,
 ) -> bytes:
-    """Build the first command of a history. Ids have 16 bytes, and `values` contains every setting.
+    """Build the first command of an epoch. Ids have 16 bytes, and `values` contains every setting.
 
     Revisions begin at `base_revision`, which must not be below the revision of the existing data. `base` describes
     that data.
@@ -436,7 +436,7 @@ def check(node_id: str, index: int, digests: tuple[int, int]) -> bytes:
 
 
 def seal(history_id: bytes) -> bytes:
-    """End the store's history: later commands are refused. `history_id` is a new id of 16 bytes for the history that
+    """End the store's epoch: later commands are refused. `history_id` is a new id of 16 bytes for the epoch that
     `raftkv migrate` begins afterwards."""
     return _command(Op.SEAL, None, history_id)
 

@@ -50,7 +50,7 @@ def decode_command(data: bytes, amend: Callable[[list[Any]], None] | None = None
 def decode_sequenced(
     data: bytes, amend: Callable[[list[Any]], None] | None = None
 ) -> tuple[list[Any], bytes, int, int]:
-    """Return the command, its own bytes, the number of its turn (0 if it has none), and the format that introduced
+    """Return the command, its own bytes, its sequence number (0 if it has none), and the format that introduced
     it."""
     if data[:INNER_OFFSET] != SEQUENCED_HEAD:
         command = decode_command(data, amend)

@@ -4,7 +4,7 @@
 |---|---|---|
 | format, kind | 1, 1 | see `FORMAT`; 1 is the first release's (`fsm/format_1.py`); kind 0: commands |
 | flags | 2 | none defined |
-| history id | 16 | an entry of another history is refused |
+| history id | 16 | an entry of another epoch is refused |
 | incarnation, sequence | 8, 8 | with the node id: the proposal id |
 | node id length, commands | 1, 2 | |
 | checksum | 4 | CRC-32 of everything else: damage before replication would otherwise look right on all members |
@@ -88,7 +88,8 @@ def entry_header_bytes(node_id: str) -> int:
 
 
 def operation_of(command: bytes) -> int:
-    """Return the operation of an encoded command, behind its principal and its turn; 0 if it is too short."""
+    """Return the operation of an encoded command, behind its principal and its sequence number; 0 if it is too
+    short."""
     try:
         at = PRINCIPAL_OFFSET + command[3] + 1 if command[1] == _BY else 1
         return command[at + INNER_OFFSET] if command[at] == _IN_TURN else command[at]

@@ -1,4 +1,4 @@
-"""Draws ids for new leases. The client draws them, not the state machine, so that it can send the same command
+"""Generates ids for new leases. The client chooses them, not the state machine, so that it can send the same command
 again."""
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ __all__ = ["LeaseIdGenerator"]
 
 
 class LeaseIdGenerator:
-    """Draws the ids for the new leases of one request. With an idempotency key they are derived from it, because a
-    retry must be the same command."""
+    """Generates the ids for the new leases of one request. With an idempotency key they are derived from it, because
+    a retry must be the same command."""
 
     def __init__(self, idempotency_key: bytes | None = None, name: str = "") -> None:
-        """`name` is the caller's, so that two names with the same idempotency key draw different ids."""
+        """`name` is the caller's, so that two users with the same idempotency key get different ids."""
         self._key = idempotency_key
         self._name = name.encode()
         self._count = 0

@@ -47,7 +47,7 @@ class Op(IntEnum):
     """A put that keeps the key's value, its lease, or both."""
     ADVERTISE = 24
     BY = 25
-    """Wraps another command with the name that sent it: see `principal.py`."""
+    """Wraps another command with the user who sent it: see `principal.py`."""
     NAME_ADD = 26
     NAME_REMOVE = 27
     NAMES_SEEN = 28
@@ -88,9 +88,9 @@ def count_parts(command: Sequence[Any]) -> int:
 
 
 class Base(NamedTuple):
-    """Describes the data that a history begins with, so that `genesis` can compare it. All zeros for an empty store.
+    """Describes the data that an epoch begins with, so that `genesis` can compare it. All zeros for an empty store.
 
-    Together the fields cover everything that is kept from the previous history. The rest needs no comparison: members
+    Together the fields cover everything that is kept from the previous epoch. The rest needs no comparison: members
     and the engine's state are dropped, changes are compacted, and `genesis` contains every setting.
     """
 

@@ -1,9 +1,9 @@
 """Marks a command with the user who sent it: `[BY, principal, command]`.
 
 The principal is the version of the user's rights (8 bytes), then the user's name. The rights version changes whenever
-the user loses a right or a credential. A worker checks a command against the rules that it knows, and apply refuses the
-command if their version is outdated. So no write is applied after the entry that withdrew its right, and apply need
-not check keys again.
+the user loses a right or a credential. A worker checks a command against the rules that it knows, and apply refuses
+the command if their version is outdated. So no write is applied after the entry that withdrew its right, and apply
+need not check keys again.
 """
 
 from __future__ import annotations

@@ -69,7 +69,8 @@ CHANGE_PUT: Final = 1
 CHANGE_DELETE: Final = 2
 
 ROW_OVERHEAD: Final = 7
-"""Bytes that a row takes in a stream besides its key and value: table (u8), key length (u16), value length (u32)."""
+"""Bytes that a row takes in a snapshot besides its key and value: table (u8), key length (u16), value length
+(u32)."""
 
 CHANGE_OVERHEAD: Final = ROW_OVERHEAD + CHANGE_KEY.size
 
@@ -82,7 +83,7 @@ class ChangeRow(NamedTuple):
     key: bytes
     prev: tuple[int, int]
     total_before: int
-    """History bytes of all earlier changes in the same history."""
+    """History bytes of all earlier changes in the same epoch."""
     preimage: bytes | None
 
 
@@ -152,7 +153,7 @@ def changed_key(row: bytes) -> bytes:
 
 
 def change_bytes(row: bytes) -> int:
-    """Return the history bytes of a change: its length in a stream, which is the same under every engine."""
+    """Return the history bytes of a change: its length in a snapshot, which is the same under every engine."""
     return CHANGE_OVERHEAD + len(row)
 
 

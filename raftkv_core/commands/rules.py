@@ -1,4 +1,4 @@
-"""Rules say which keys a name may read or write. A rule is an exact key, or a prefix that ends in `*`.
+"""Rules say which keys a user may read or write. A rule is an exact key, or a prefix that ends in `*`.
 
 rules = Rules(["app/*", "motd"])
 b"app/a" in rules                   # True

@@ -20,12 +20,12 @@ SEQUENCED_HEAD: Final = bytes((0x92, Op.IN_TURN))
 INNER_OFFSET: Final = len(SEQUENCED_HEAD)
 """Offset at which the inner command begins."""
 SEQUENCE_MARK: Final = b";turn="
-"""Separates the client's name from the number of the turn."""
+"""Separates the client's name from the sequence number."""
 _END: Final = 1 << 63
 
 
 def split_sequence_number(idempotency_key: bytes) -> tuple[bytes, int]:
-    """Return the client's name and the number of the turn, from 1; b"" and 0 for an ordinary key."""
+    """Return the client's name and the sequence number, from 1; b"" and 0 for an ordinary key."""
     name, _, said = idempotency_key.rpartition(SEQUENCE_MARK)
     if name and said.isdigit() and (number := int(said)) < _END:
         return name, number

@@ -101,7 +101,8 @@ class ConsensusStatus:
 
 
 class Snapshot(Protocol):
-    """The machine's state as a stream: its position (`label`), exact length and chunks. Close it when done."""
+    """The machine's state as a stream of bytes: its position (`label`), exact length and chunks. Close it when
+    done."""
 
     label: Position
     length_bytes: int
@@ -126,11 +127,11 @@ class Machine(Protocol):
 
     @property
     def cluster_id(self) -> bytes:
-        """16 bytes; b"" until the first command is applied or a stream is installed."""
+        """16 bytes; b"" until the first command is applied or a snapshot is installed."""
 
     @property
     def history_id(self) -> bytes:
-        """The history's id, in the same form.
+        """The epoch's id, in the same form.
 
         `Consensus.set_history` passes it to an engine's own log; the core updates its own log itself.
         """
@@ -147,7 +148,7 @@ class Machine(Protocol):
         """Apply entries in order. Never blocks, and never raises for an invalid command.
 
         Entries at or below `applied` are skipped. A gap (`prev_index` above `applied`) stops the node. So does the
-        first entry of a history that began on restored data, if this store lacks that data ("needs a stream"): only
+        first entry of an epoch that began on restored data, if this store lacks that data ("needs a stream"): only
         the members that the cluster began with can use the log from entry 1.
 
         After `fatal`, whether called by the engine or the core, nothing is applied and `applied` no longer moves.
@@ -162,15 +163,16 @@ class Machine(Protocol):
     async def snapshot(self) -> Snapshot: ...
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> Position:
-        """Install a stream: verify it, activate it and move the position. Proposals that wait for an entry at or
+        """Install a snapshot: verify it, activate it and move the position. Proposals that wait for an entry at or
         below the new position end with OutcomeUnknown.
 
-        Returns the durable position of storage: the stream's, or a later one. The engine may apply entries meanwhile.
+        Returns the durable position of storage: the snapshot's, or a later one. The engine may apply entries
+        meanwhile.
         """
 
     @property
     def engine_state(self) -> bytes:
-        """Opaque bytes that belong to the engine; b"" at first, and again after a new history begins."""
+        """Opaque bytes that belong to the engine; b"" at first, and again after a new epoch begins."""
 
     def set_engine_state(self, state: bytes, at: Position) -> None:
         """Change it in the same storage transaction as the entry at `at`. Call this before applying that entry."""
@@ -269,7 +271,7 @@ class SurvivingLog:
     history_id: bytes = b""
     """The last value of `Consensus.set_history`; b"" if there was none, or if the engine does not store it."""
     may_lag: bool = False
-    """The store may be ahead of the log, because the node ended while it installed a stream. Otherwise a log that
+    """The store may be ahead of the log, because the node ended while it installed a snapshot. Otherwise a log that
     ends before the store has lost entries."""
 
 
@@ -283,7 +285,7 @@ class Consensus(ABC):
     def __init__(self, context: ConsensusContext, settings: Any) -> None: ...
 
     async def ask_before_bootstrap(self, members: Sequence[Member]) -> bool:  # noqa: ARG002
-        """Return whether `bootstrap` is needed. Called before it, on a node that has no history.
+        """Return whether `bootstrap` is needed. Called before it, on a node that has no epoch.
 
         Returns once every other member has answered that it belongs to no cluster. If several members bootstrap at
         the same time, they agree on one of them. False: the cluster already exists, started by this node or another
@@ -302,7 +304,7 @@ class Consensus(ABC):
         return None
 
     def set_history(self, history_id: bytes) -> None:  # noqa: B027
-        """Store the machine's history id (16 bytes) when a history begins or is joined. Called within `Machine.apply`
+        """Store the epoch's id (16 bytes) when an epoch begins or is joined. Called within `Machine.apply`
         or `restore`, before storage holds any of its data. An engine that keeps its own log makes the id durable
         there before it returns; the core updates its own log itself.
         """
@@ -401,8 +403,8 @@ class Consensus(ABC):
         """Add a voter, and return when it has caught up. Engines with the capability `membership` override this
         method and the next two.
 
-        A new member first receives a stream (`Machine.snapshot` here, `Machine.restore` there), then the entries
-        after its label. That holds even if the log still contains entry 1: the history may have begun on restored
+        A new member first receives a snapshot (`Machine.snapshot` here, `Machine.restore` there), then the entries
+        after its label. That holds even if the log still contains entry 1: the epoch may have begun on restored
         data, which is in no log.
         """
         self._no_membership()

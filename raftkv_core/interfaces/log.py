@@ -30,7 +30,7 @@ class Log(Protocol):
 
     @property
     def history_id(self) -> bytes:
-        """16 bytes; b"" until the first command is applied or a stream is installed. The core sets it."""
+        """16 bytes; b"" until the first command is applied or a snapshot is installed. The core sets it."""
 
     @property
     def base(self) -> Position:

@@ -130,7 +130,7 @@ class Store(Protocol):
     async def lease(
         self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None
     ) -> tuple[Lease | None, ReadInfo]:
-        """Return the lease with its keys; None if it has ended or never existed, or with `owner`, if another name
+        """Return the lease with its keys; None if it has ended or never existed, or with `owner`, if another user
         made it."""
 
     async def leases(
@@ -143,7 +143,7 @@ class Store(Protocol):
         owner: str | None = None,
     ) -> tuple[list[Lease], ReadInfo]:
         """Return leases in order of their ids, starting at `first`, without their keys. With `owner`, return
-        only those that this name made."""
+        only those that this user made."""
 
     async def changes(
         self,
@@ -204,7 +204,7 @@ class Store(Protocol):
         """Return the node's status, as in `/v1/status`."""
 
     def standing(self) -> Standing:
-        """Return term, history id and compacted revision, as of the node's last answer or later. It costs no more
+        """Return term, epoch id and compacted revision, as of the node's last answer or later. It costs no more
         than reading an attribute, and never raises. The exact revision for a `Compacted` is in that error."""
 
     def leader_monitor(self) -> LeaderMonitor:
@@ -220,10 +220,10 @@ class Store(Protocol):
         """Return the advertised URLs by node id, as far as this node knows them, for current members only."""
 
     async def backup(self) -> Snapshot:
-        """Begin a stream of all data that this node has applied, as `raftkv restore` reads it. Always close it."""
+        """Begin a snapshot of all data that this node has applied, as `raftkv restore` reads it. Always close it."""
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
-        """Return the names of callers that this node has applied. This and the next method serve
+        """Return the users that this node has applied. This and the next method serve
         `raftkv_server.auth`, which transports use instead.
 
         If the number of their last change is `known`, wait up to a second for another. A `follower` is a random id;
@@ -231,13 +231,13 @@ class Store(Protocol):
         """
 
     async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
-        """Wait until all members enforce a change of names. Returns those that do not after `timeout_s`."""
+        """Wait until all members enforce a change of users. Returns those that do not after `timeout_s`."""
 
     async def audit(self, event: Mapping[str, Any]) -> None:
         """Append an event to this node's audit log, if it has one. Values are text, integers or None."""
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
-        """Publish a transport's figures, summed over its processes, by name. `/v1/status` and `/metrics` show them
+        """Publish a transport's metrics, summed over its processes, by name. `/v1/status` and `/metrics` show them
         until the next call. Names that end in `_total` are counters."""
 
     async def members(self) -> Sequence[MemberStatus]:

@@ -21,9 +21,10 @@ from raftkv_server.locks import Claims
 __all__ = ["Access", "Authenticator", "subject_of"]
 
 START_TIMEOUT_S: Final = 1.0
-"""How long `start` waits for the node's names."""
+"""How long `start` waits for the node's users."""
 CACHED_CALLERS_MAX: Final = 20_000
-"""Limit on the callers that a door caches. Only valid credentials are cached, so strangers cannot fill it."""
+"""Limit on the callers that an authenticator caches. Only valid credentials are cached, so strangers cannot fill
+it."""
 
 
 def subject_of(certificate: Mapping[str, Any] | None) -> str:
@@ -34,7 +35,7 @@ def subject_of(certificate: Mapping[str, Any] | None) -> str:
 
 
 class Access:
-    """The names and rights of one process. Use it only on the event loop's thread."""
+    """The users and rights of one process. Use it only on the event loop's thread."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -43,7 +44,7 @@ class Access:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Start following the node's names. Until they are known, callers with a name get Unavailable."""
+        """Start following the node's users. Until they are known, users get Unavailable."""
         self._tasks = [asyncio.ensure_future(work) for work in (self._users.follow(), self._users.review())]
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._users.has_asked.wait(), START_TIMEOUT_S)
@@ -59,8 +60,8 @@ class Access:
         await self._users.reported()
 
     def door(self, *, token_file: str = "", names: bool = False) -> Authenticator:
-        """Make the door of one listener. It is open to everybody unless it has a `token_file`, or `names` is set.
-        Raises ConfigError for an unusable file."""
+        """Make the authenticator of one listener. It is open to everybody unless it has a `token_file`, or `names` is
+        set. Raises ConfigError for an unusable file."""
         limit = partial(LimitedStore, self._store, self._users, self._claims)
         return Authenticator(self._users, limit, TokenFile(Path(token_file)) if token_file else None, names=names)
 
@@ -88,7 +89,7 @@ class Authenticator:
         """Return the caller's store. A token takes precedence over the certificate's `subject`. The audit log records
         the client's `address`.
 
-        Raises Unauthorized, or Unavailable while this node cannot confirm its names.
+        Raises Unauthorized, or Unavailable while this node cannot confirm its users.
         """
         if self._everybody is not None:
             return self._everybody

@@ -1,4 +1,4 @@
-"""Adds, lists and removes names, for `raftkv token` and the transports' management requests."""
+"""Adds, lists and removes users, for `raftkv token` and the transports' management requests."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ TOKEN_BYTES: Final = 32
 
 
 class Administration:
-    """Manages names. Results are ready for JSON; `unconfirmed` lists the members that may not enforce a change yet.
+    """Manages users. Results are ready for JSON; `unconfirmed` lists the members that may not enforce a change yet.
 
     All methods raise RequestError. On a `LimitedStore` they need the right `admin`.
     """
@@ -48,7 +48,7 @@ class Administration:
         subject: str = "",
         token: bool = True,
     ) -> dict[str, Any]:
-        """Create a name, or add to it. With `token`, it gets a new token, which only this result shows."""
+        """Create a user, or add to it. With `token`, it gets a new token, which only this result shows."""
         secret = TOKEN_PREFIX + secrets.token_hex(TOKEN_BYTES) if token else ""
         digest = digest_of(secret.encode()) if token else b""
         command = commands.name_add(
@@ -68,7 +68,7 @@ class Administration:
         metrics: bool = False,
         subject: bool = False,
     ) -> dict[str, Any]:
-        """Remove a name, or only the given token, rules, rights or subject. Returns when every member enforces that,
+        """Remove a user, or only the given token, rules, rights or subject. Returns when every member enforces that,
         or after 30 s."""
         command = commands.name_remove(
             name, read, write, admin=admin, metrics=metrics, subject=subject, token_id=_token_id(token_id)
@@ -94,12 +94,12 @@ class Administration:
         return await self._store.propose(command)
 
     async def can(self, name: str, right: str, key: bytes = b"") -> dict[str, Any]:
-        """Say whether a name has a right, and by which rule. `read` and `write` need a key."""
+        """Say whether a user has a right, and by which rule. `read` and `write` need a key."""
         if right not in get_args(Right):
             raise InvalidRequest(
                 f"the right must be read, write, admin or metrics, not {safe_repr(right)}", code="bad_right"
             )
-        known = (await self._names()).get(name)
+        known = (await self._users()).get(name)
         if known is None:
             raise Refused(
                 f"there is no name {safe_repr(name)}; `raftkv token list` shows the names", code="no_such_name"
@@ -111,13 +111,13 @@ class Administration:
         rule = caller.rule_that_allows(cast(Right, right), key)
         return {"allowed": bool(rule), "rule": rule}
 
-    async def _names(self) -> dict[str, User]:
-        """Return the names, including every change acknowledged before this call."""
+    async def _users(self) -> dict[str, User]:
+        """Return the users, including every change acknowledged before this call."""
         await self._store.get_many([])  # a read barrier
         return decode_users((await self._store.names()).row)[1]
 
     async def list(self) -> dict[str, Any]:
-        """Return all names in order, with their rights and the ids of their tokens."""
+        """Return all users in order, with their rights and the ids of their tokens."""
         rows = [
             {
                 "name": name,
@@ -128,7 +128,7 @@ class Administration:
                 "subject": known.subject,
                 "tokens": [{"id": digest[:TOKEN_ID_BYTES].hex(), "created": at} for digest, at in known.tokens],
             }
-            for name, known in (await self._names()).items()
+            for name, known in (await self._users()).items()
         ]
         return {"names": rows}
 

@@ -16,7 +16,7 @@ __all__ = ["TOKEN_PREFIX", "Caller", "Forbidden", "Right", "Unauthorized", "Vali
 Right = Literal["read", "write", "admin", "metrics"]
 
 TOKEN_PREFIX: Final = "rkv_"  # noqa: S105 - the public part
-"""The prefix of every token of a name, so that secret scanners can recognise a leaked one."""
+"""The prefix of every token of a user, so that secret scanners can recognise a leaked one."""
 
 _RULES_SHOWN: Final = 5
 
@@ -33,7 +33,7 @@ class Forbidden(InvalidRequest):
     code = "forbidden"
     name = ""
     right = ""
-    """A `Right`, or "lease" for the lease of another name."""
+    """A `Right`, or "lease" for the lease of another user."""
     rule = ""
     """The narrowest rule that would allow the request; "" if there is none."""
 
@@ -51,7 +51,7 @@ def digest_of(token: bytes) -> bytes:
 
 
 class Caller:
-    """A name's rights at one moment. Token files and open listeners give an admin without a name."""
+    """A user's rights at one moment. Token files and open listeners give an admin without a name."""
 
     __slots__ = ("_rules", "head", "is_admin", "name", "readable", "sees_metrics", "trust", "writable")
 

@@ -50,7 +50,7 @@ class LimitedStore:
     """A `Store` that raises Forbidden for anything beyond the caller's rights.
 
     It is safe to keep: every method raises Unauthorized once the credential is withdrawn, and Unavailable while the
-    node cannot confirm its names. Reads are checked again before they return.
+    node cannot confirm its users. Reads are checked again before they return.
     """
 
     def __init__(
@@ -219,7 +219,8 @@ class LimitedStore:
 
     async def _propose_as_reader(self, caller: Caller, command: bytes, timeout_s: float | None) -> Outcome:
         """Answer the command as a query, but refuse to give up a write: success would say that it was never applied,
-        which only apply knows. A turn succeeds, because older clients settle their reading transactions too."""
+        which only apply knows. A sequence number succeeds, because older clients settle their reading transactions
+        too."""
         outcome = await self.query(command, timeout_s=timeout_s)
         if only_reads(command) or command.startswith(SEQUENCED_HEAD):
             return outcome

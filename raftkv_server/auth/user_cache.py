@@ -1,4 +1,4 @@
-"""Keeps one process's copy of the names up to date, and looks callers up in it."""
+"""Keeps one process's copy of the users up to date, and looks callers up in it."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ UNKNOWN_TOKEN: Final = "unknown token"  # noqa: S105 - an error message
 RETRY_INTERVAL_S: Final = 0.1
 """Delay before retrying a node that did not answer."""
 CHECK_INTERVAL_S: Final = 1.0
-"""Interval between checks of running watches and waits against changed token files and unconfirmed names."""
+"""Interval between checks of running watches and waits against changed token files and unconfirmed users."""
 REFUSALS_PER_S_MAX: Final = 10
-"""Limit on the refusals that one process writes to the audit log for each name, so that a flood from strangers hides
+"""Limit on the refusals that one process writes to the audit log for each user, so that a flood from strangers hides
 nothing else. The next line that is written counts the omitted ones.
 """
 
@@ -34,15 +34,15 @@ _logger = logging.getLogger("raftkv.transport")
 
 
 def _only_monitors(known: User) -> bool:
-    """Whether a name has only the right `metrics`.
+    """Whether a user has only the right `metrics`.
 
-    Such a name needs no confirmation: it gets no data, and metrics matter most when there is no leader.
+    Such a user needs no confirmation: it gets no data, and metrics matter most when there is no leader.
     """
     return known.metrics and not (known.admin or known.read or known.write)
 
 
 class UserCache:
-    """Follows the node's names. Run `follow` and `review` as tasks.
+    """Follows the node's users. Run `follow` and `review` as tasks.
 
     Each request to the node also confirms that this process enforces the previous answer.
     """
@@ -52,9 +52,9 @@ class UserCache:
         self._id = secrets.randbits(63)
         self._number = 0
         self._trust = Validity(-inf)
-        self._names: dict[str, User] = {}
+        self._users: dict[str, User] = {}
         self._credentials: dict[bytes | str, str] = {}
-        """Maps each token's digest, and each subject, to its name."""
+        """Maps each token's digest, and each subject, to its user."""
         self.has_asked = asyncio.Event()
         """Set once the first request to the node has succeeded or failed."""
         self.guards: set[Guard] = set()
@@ -62,18 +62,18 @@ class UserCache:
         self._reports: set[asyncio.Task[None]] = set()
         self._second = 0
         self._refusals: Counter[str] = Counter()
-        """Number of refusals in the current second, by name."""
+        """Number of refusals in the current second, by user."""
         self._left_out: Counter[str] = Counter()
 
     def caller(self, token: bytes, subject: str) -> Caller:
         """Look up the token, or the subject if there is no token.
 
-        Raises Unauthorized, or Unavailable if this node cannot confirm its names.
+        Raises Unauthorized, or Unavailable if this node cannot confirm its users.
         """
         if token and not token.startswith(_PREFIX):
             raise Unauthorized(UNKNOWN_TOKEN)
         name = self._credentials.get(digest_of(token) if token else subject)
-        if boottime() > self._trust.until and not (name and _only_monitors(self._names[name])):
+        if boottime() > self._trust.until and not (name and _only_monitors(self._users[name])):
             raise Unavailable(
                 "this node cannot confirm that names and rights are up to date, because it has no contact with a "
                 "leader; retry later, or ask another node",
@@ -81,12 +81,12 @@ class UserCache:
             )
         if name is None:
             raise Unauthorized(UNKNOWN_TOKEN if token else f"no name has the certificate's subject {subject!r}")
-        return Caller(self._trust, name, self._names[name])
+        return Caller(self._trust, name, self._users[name])
 
     async def follow(self) -> None:
         try:
             await self._follow()
-        finally:  # without updates, no name can be trusted
+        finally:  # without updates, no user can be trusted
             self._trust.until = -inf
 
     async def _follow(self) -> None:
@@ -107,8 +107,8 @@ class UserCache:
         """Apply the node's answer. A node that has just started may be behind this process, and confirms nothing."""
         until = self._trust.until if news.trusted_until == -inf else news.trusted_until
         if news.number > self._number:
-            self._number, self._names = decode_users(news.row)
-            names = self._names.items()
+            self._number, self._users = decode_users(news.row)
+            names = self._users.items()
             self._credentials = {digest: name for name, known in names for digest, _date in known.tokens}
             self._credentials.update((known.subject, name) for name, known in names if known.subject)
             self._trust.until = -inf  # all callers are looked up again

@@ -40,14 +40,14 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
     wait_for_node()
     sockets = listen(f"transport.{name}.bind", settings.bind, count)
     logging.getLogger("raftkv.transport").info("listening at %s", settings.bind)
-    figures = SharedMetrics(settings.figures(), count)
+    metrics = SharedMetrics(settings.figures(), count)
 
     async def serve(number: int) -> None:
         stop = asyncio.Event()
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
         store = await connect()
         transport = make(store, settings)
-        transport.listener, transport.figures = sockets[number], figures
+        transport.listener, transport.figures = sockets[number], metrics
         await transport.start()
         tune_gc()
         await stop.wait()
@@ -55,7 +55,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
         await store.close()
 
     def work(number: int) -> None:
-        figures.enter(number)
+        metrics.enter(number)
         for other in sockets[:number] + sockets[number + 1 :]:
             other.close()
         try:

@@ -36,7 +36,7 @@ class ServingSettings(ListenerSettings, kw_only=True):
     def tokens(self) -> TokenFile | None:
         """Return the accepted tokens, or None if clients need none. Raises ConfigError for an unusable file.
 
-        This is for transports that check tokens themselves. They do not support names, so `access = "names"` requires
+        This is for transports that check tokens themselves. They do not support users, so `access = "names"` requires
         a token file.
         """
         from raftkv_server.auth.token_files import TokenFile  # noqa: PLC0415 - slow to import

@@ -30,7 +30,7 @@ class SharedRows:
 
 
 class SharedMetrics:
-    """Counters by name: `figures["requests_total"] += 1`. `totals` leaves out names that begin with `_`."""
+    """Counters by name: `metrics["requests_total"] += 1`. `totals` leaves out names that begin with `_`."""
 
     def __init__(self, names: Sequence[str], workers: int = 1) -> None:
         self._columns = {name: column for column, name in enumerate(names)}

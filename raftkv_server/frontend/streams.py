@@ -30,7 +30,7 @@ __all__ = ["Client", "StreamTransport"]
 CHECK_INTERVAL_S: Final = 1.0
 """Maximum time between checks of the deadlines."""
 REPORT_INTERVAL_S: Final = 1.0
-"""Time between reports of the figures to the node."""
+"""Time between reports of the metrics to the node."""
 LINGER_S: Final = 1.0
 """Time for which the socket of a refused client may stay open."""
 

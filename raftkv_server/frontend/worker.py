@@ -76,7 +76,7 @@ __all__ = [
 
 CONNECT_WAIT_S: Final = 1.0
 USERS_TIMEOUT_S: Final = 5.0
-"""Timeout for the node's answer about names, which it gives within a second."""
+"""Timeout for the node's answer about users, which it gives within a second."""
 
 ResultT = TypeVar("ResultT")
 
@@ -96,7 +96,7 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
 
 @asynccontextmanager
 async def administration(config: Config) -> AsyncIterator[Administration]:
-    """Manage names through the socket of a running node. Only the node's own user can open it, so this needs no
+    """Manage users through the socket of a running node. Only the node's own account can open it, so this needs no
     token. Requests raise Unavailable if the node is not running."""
     store = SocketStore(config, Layout(config.node.data_dir))
     await store.start()

@@ -29,7 +29,7 @@ from raftkv_server._util.pause_detector import CHECK_INTERVAL_S, PauseDetector
 from raftkv_server.ipc.acknowledged import IndexReader
 from raftkv_server.ipc.calls import CHANGES
 from raftkv_server.ipc.frames import FrameProtocol
-from raftkv_server.ipc.incoming import IncomingStream
+from raftkv_server.ipc.incoming import IncomingSnapshot
 from raftkv_server.ipc.messages import (
     CALLS_PROTOCOL,
     FRAME_BYTES_TARGET,
@@ -117,7 +117,7 @@ class NodeClient:
         self._commands: dict[int, asyncio.Future[Outcome]] = {}
         self._requests: dict[int, tuple[asyncio.Future[Any], bool]] = {}
         """The future, and whether the request may change something."""
-        self._streams: dict[int, IncomingStream] = {}
+        self._streams: dict[int, IncomingSnapshot] = {}
         self.seen = IndexReader()
         """The node's acknowledged index: a read that sees it is linearizable. With 0, ask for a `barrier`."""
         self.news = RevisionNotifier(on_watched=self._watched, check=self._check_connected)
@@ -263,11 +263,11 @@ class NodeClient:
                 self.send(Cancel(request_id))
             raise
 
-    async def backup(self, timeout_s: float = 30.0) -> IncomingStream:
-        """Begin a stream of the node's data. Its label and length are known when this returns."""
+    async def backup(self, timeout_s: float = 30.0) -> IncomingSnapshot:
+        """Begin a snapshot of the node's data. Its label and length are known when this returns."""
         future: asyncio.Future[msgspec.Raw]
         request_id, future = self._request(timeout_s, changes=False)
-        stream = self._streams[request_id] = IncomingStream(request_id, self.send, self._forget_stream)
+        stream = self._streams[request_id] = IncomingSnapshot(request_id, self.send, self._forget_stream)
         self.send(Call(request_id, max(1, int(timeout_s * 1_000)), "backup", pack(())))
         try:
             index, term, stream.length_bytes = _BEGUN.decode(await future)

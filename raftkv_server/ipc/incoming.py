@@ -9,11 +9,11 @@ from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.consensus import Position
 from raftkv_server.ipc.messages import Cancel, Chunk, Credit
 
-__all__ = ["IncomingStream"]
+__all__ = ["IncomingSnapshot"]
 
 
-class IncomingStream:
-    """A stream that is being received. Iterate `chunks` once, and always call `close`."""
+class IncomingSnapshot:
+    """A snapshot that is being received. Iterate `chunks` once, and always call `close`."""
 
     def __init__(
         self, stream_id: int, send: Callable[[Credit | Cancel], None], forget: Callable[[int], object]
@@ -28,7 +28,7 @@ class IncomingStream:
         self.length_bytes = 0
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """Yield `length_bytes` bytes in all. Raises Unavailable if the node ends the stream early."""
+        """Yield `length_bytes` bytes in all. Raises Unavailable if the node ends the snapshot early."""
         while not self._ended:
             item = await self._queue.get()
             if isinstance(item, RequestError):
