@@ -31,7 +31,7 @@ from raftkv_core.commands.records import change_key, decode_record, table_key
 from raftkv_core.config import LogSettings
 from raftkv_core.errors import NotApplied
 from raftkv_core.interfaces.consensus import EntryKind, Position
-from raftkv_server._util import pause_detector as standstill
+from raftkv_server._util import pause_detector
 from raftkv_server.fsm import leases
 from raftkv_server.fsm.idempotency import IdempotencyTable
 from raftkv_server.fsm.snapshots.snapshot import read_header
@@ -534,7 +534,7 @@ def _() -> Patches:
 
 @bug("trusting", "a node that stood still carries out what it reads then", seeds=10, **WRITERS)
 def _() -> Patches:
-    return [(standstill, "PAUSE_MIN_S", math.inf)]
+    return [(pause_detector, "PAUSE_MIN_S", math.inf)]
 
 
 # -------------------------------------------------------------------- watches

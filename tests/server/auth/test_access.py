@@ -7,7 +7,7 @@ import pytest
 from raftkv_core import commands
 from raftkv_core.errors import Refused, Unavailable
 from raftkv_server.auth import Forbidden, Unauthorized, subject_of
-from raftkv_server.auth import user_cache as following
+from raftkv_server.auth import user_cache
 from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.locks import HolderInfo
 
@@ -15,7 +15,7 @@ from raftkv_server.locks import HolderInfo
 @pytest.fixture
 def token_file(tmp_path, monkeypatch):
     monkeypatch.setattr(TokenFile, "CHECK_INTERVAL_S", 0.0)
-    monkeypatch.setattr(following, "REVIEW_S", 0.01)
+    monkeypatch.setattr(user_cache, "CHECK_INTERVAL_S", 0.01)
     path = tmp_path / "tokens"
     path.write_text("old\n")
     return path
@@ -167,7 +167,7 @@ async def test_a_node_that_is_cut_off_refuses_names(token_file, teams):
 async def test_refusals_cannot_flood_the_audit_log(teams, monkeypatch):
     """The next line counts the omitted refusals, no line has the token, and refusals of names are still logged."""
     for second, count in ((1.0, 25), (2.0, 1)):
-        monkeypatch.setattr(following, "boottime", lambda second=second: second)
+        monkeypatch.setattr(user_cache, "boottime", lambda second=second: second)
         for _ in range(count):
             with pytest.raises(Unauthorized):
                 teams.door.enter(b"almost-a-secret", address="192.0.2.1")

@@ -630,15 +630,15 @@ def test_writes_that_may_be_old_are_refused(run: Run, connected: Any) -> None:
 
     async def work() -> None:
         async with connected() as (_node, store):
-            standstill = store._client._standstill
-            standstill._checked_at -= 60
+            detector = store._client._pause_detector
+            detector._checked_at -= 60
             with pytest.raises(Unavailable, match="stood still"):
                 await store.propose(commands.put(b"a", b"old"))
-            standstill.distrusted_until = 0.0
-            standstill.check = lambda: boottime() - 60
+            detector.distrusted_until = 0.0
+            detector.check = lambda: boottime() - 60
             with pytest.raises(Unavailable, match="deadline"):
                 await store.propose(commands.put(b"a", b"old"))
-            del standstill.check
+            del detector.check
             assert (await store.propose(commands.put(b"a", b"new"))).revision == 1
 
     run(work())
