@@ -296,9 +296,14 @@ class StorageSection(Struct, forbid_unknown_fields=True, kw_only=True):
 class ConsensusSection(Struct, forbid_unknown_fields=True, kw_only=True):
     """How writes are ordered and replicated; the same on every node."""
 
-    use: Annotated[str, Meta(description="The consensus engine. solo: one node, no replication.", min_length=1)] = (
-        "solo"
-    )
+    use: Annotated[
+        str,
+        Meta(
+            description="The consensus engine. solo: one node, no replication. pysyncobj: RaftKV's own Raft, with "
+            "PySyncObj's leader election. sidecar: HashiCorp Raft, an established library.",
+            min_length=1,
+        ),
+    ] = "solo"
 
 
 class TransportSection(Struct, forbid_unknown_fields=True, kw_only=True):
