@@ -6,8 +6,7 @@ import pytest
 
 from raftkv_core import commands
 from raftkv_core.errors import Refused, Unavailable
-from raftkv_server.auth import Forbidden, Unauthorized, subject_of
-from raftkv_server.auth import user_cache
+from raftkv_server.auth import Forbidden, Unauthorized, subject_of, user_cache
 from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.locks import HolderInfo
 
