@@ -73,3 +73,12 @@ def test_a_lease_counts_from_the_sending() -> None:
     assert not rounds.has_lease()
     raft.term += 1
     assert rounds.has_lease()
+
+
+def test_more_clock_drift_shortens_the_lease() -> None:
+    """Of the 300 ms before an election, `clock_drift_percent` is given up."""
+    clock: Any = SimpleNamespace(boottime=lambda: 100.2)
+    raft = leader_of(2)
+    raft.voters[0].answered = raft.round
+    assert Rounds(raft, clock, PySyncObjSettings(clock_drift_percent=33)).has_lease()
+    assert not Rounds(raft, clock, PySyncObjSettings(clock_drift_percent=34)).has_lease()

@@ -105,24 +105,33 @@ def test_a_token_file_without_tokens_is_named(tmp_path: Path) -> None:
 
 def test_every_setting_reaches_the_sidecar(context: ConsensusContext, files: dict[str, str]) -> None:
     """The line has exactly the names that docs-boundary.md lists; a sidecar refuses unknown ones."""
-    told = line(replace(context, secret=SECRET, insecure=True), SidecarSettings(**files))  # type: ignore[arg-type]
+    sent = line(replace(context, secret=SECRET, insecure=True), SidecarSettings(**files))  # type: ignore[arg-type]
     table = PAGE.read_text("utf-8").partition("### The configuration line")[2].partition("\n### ")[0]
     rows = re.findall(r"^\| (`.*?`) \|", table, re.MULTILINE)
     listed = {name for row in rows for name in re.findall("`(.*?)`", row)}
-    assert set(told) == listed
-    assert (base64.b64decode(told["secret"]), told["insecure"]) == (SECRET, True)
-    assert told["tls"] == {name: files[f"tls_{name}_file"] for name in ("certificate", "key", "authority")}
-    assert (told["node_id"], told["bind"], told["session"]) == ("node1", context.bind, "5" * 32)
+    assert set(sent) == listed
+    assert (base64.b64decode(sent["secret"]), sent["insecure"]) == (SECRET, True)
+    assert sent["tls"] == {name: files[f"tls_{name}_file"] for name in ("certificate", "key", "authority")}
+    assert (sent["node_id"], sent["bind"], sent["session"]) == ("node1", context.bind, "5" * 32)
+
+
+def test_chosen_values_reach_the_sidecar(context: ConsensusContext) -> None:
+    """Values other than the defaults arrive unchanged, and each file of TLS in its own place."""
+    chosen = {"log_level": "debug", "log_segment_bytes": 9 << 20, "max_append_entries": 7}
+    tls = {"tls_certificate_file": "node.pem", "tls_key_file": "node.key", "tls_authority_file": "ca.pem"}
+    sent = line(context, msgspec.convert(chosen | tls, SidecarSettings))
+    assert {name: sent[name] for name in chosen} == chosen
+    assert sent["tls"] == {"certificate": "node.pem", "key": "node.key", "authority": "ca.pem"}
 
 
 def test_defaults_are_the_sidecars(context: ConsensusContext) -> None:
     """The table in docs-boundary.md has the same defaults."""
-    told = line(context, SidecarSettings())
+    sent = line(context, SidecarSettings())
     table = PAGE.read_text("utf-8").partition("### The configuration line")[2].partition("\n### ")[0]
     found = 0
     for names, values in re.findall(r"^\| (`\w+_(?:ms|entries|bytes)`.*?) \| ([\d, ]+) \|", table, re.MULTILINE):
         for name, value in zip(re.findall("`(.*?)`", names), values.split(", "), strict=True):
-            assert told[name] == int(value), name
+            assert sent[name] == int(value), name
             found += 1
     assert found == 13
 
