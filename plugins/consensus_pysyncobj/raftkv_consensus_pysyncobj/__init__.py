@@ -1,7 +1,6 @@
-"""Consensus `pysyncobj`: runs Raft in the node process, on the PySyncObj library. README.md lists our fixes to it.
+"""Consensus `pysyncobj`: RaftKV's own Raft in the node process, with PySyncObj's leader election; README.md says why.
 
-PySyncObj elects the leader; entries bypass it. A write, at the leader and at a peer
-(`engine` is `pysyncobj_consensus`):
+A write, at the leader and at a peer (`engine` is `pysyncobj_consensus`):
 
     engine.place ─► replicator.append ─► log                     once on disk, this member counts it
                     replicator.begin_round ─► wire ─► replicator._on_append ─► log

@@ -79,7 +79,7 @@ PYSYNCOBJ: Final = ConsensusPlugin(
     load="raftkv_consensus_pysyncobj.pysyncobj_consensus:PySyncObjConsensus",
     capabilities=_capabilities,
     settings=PySyncObjSettings,
-    summary="Raft in the node process, by PySyncObj",
+    summary="RaftKV's own Raft in the node process, with PySyncObj's leader election",
 )
 
 

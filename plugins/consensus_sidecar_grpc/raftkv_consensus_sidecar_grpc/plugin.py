@@ -215,7 +215,7 @@ SIDECAR: Final = ConsensusPlugin(
     check=_check,
     prepare=_prepare,
     listeners=_listeners,
-    summary="HashiCorp Raft in a process of its own",
+    summary="HashiCorp Raft, an established library, in a process of its own",
 )
 
 

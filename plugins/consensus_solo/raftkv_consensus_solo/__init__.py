@@ -1,1 +1,1 @@
-"""Consensus for a single RaftKV node."""
+"""Consensus for a single RaftKV node. The core first imports `plugin`; `solo_consensus` is the engine itself."""

@@ -5,22 +5,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 import pytest
-from raftkv_consensus_solo import plugin as solo_plugin
+from raftkv_consensus_solo.plugin import SOLO
 
 from raftkv_core.errors import ConfigError, InvalidRequest
-from raftkv_core.hookspecs import ConsensusPlugin
 from raftkv_core.interfaces.consensus import Member, Position
 from raftkv_testing.consensus import ClusterMember, ClusterUnderTest, ConsensusKit, until
 
 
-def _registered() -> ConsensusPlugin:
-    found: list[ConsensusPlugin] = []
-    solo_plugin.raftkv_register_consensus(found.append)
-    return found[0]
-
-
 class Kit(ConsensusKit):
-    plugin = _registered()
+    plugin = SOLO
 
 
 def run(work: Callable[[ClusterUnderTest, ClusterMember], Awaitable[None]], *, started: bool = True) -> None:

@@ -12,6 +12,6 @@ def raftkv_register_storage(register: Register) -> None:
             name="memory",
             load="raftkv_storage_memory.memory_storage:MemoryStorage",
             capabilities=lambda _settings: frozenset(),
-            summary="a map in memory; made durable by the log and stream files",
+            summary="a map in memory; made durable by the log and snapshot files",
         )
     )
