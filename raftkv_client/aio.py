@@ -11,7 +11,7 @@ from raftkv_client import batches, bulk
 from raftkv_client.async_handles import AsyncFlag, AsyncLease, AsyncLock, AsyncStream
 from raftkv_client.async_pool import AsyncPool
 from raftkv_client.holding import Claim, Hold
-from raftkv_client.keeping import Keepers, Keeping
+from raftkv_client.keeping import Renewer, Renewers
 from raftkv_client.nodes import Nodes
 from raftkv_client.operations import Level, Operations
 from raftkv_client.transactions import Compare, Operation
@@ -20,10 +20,10 @@ from raftkv_client.values import Change, Data, Entry, Leased, Line, Transacted
 __all__ = ["AsyncClient", "AsyncFlag", "AsyncLease", "AsyncLock", "AsyncStream"]
 
 
-def _start(pool: AsyncPool, keeping: Keeping) -> Callable[[], object]:
+def _start(pool: AsyncPool, renewer: Renewer) -> Callable[[], object]:
     """Start a task that keeps leases alive, and return the function that stops it."""
-    task = asyncio.ensure_future(pool.run(keeping.rounds()))
-    task.add_done_callback(lambda _task: keeping.end())
+    task = asyncio.ensure_future(pool.run(renewer.rounds()))
+    task.add_done_callback(lambda _task: renewer.end())
     return task.cancel
 
 
@@ -48,20 +48,20 @@ class AsyncClient:
         if connections < 1:
             raise ValueError(f"connections must be at least 1, not {connections}")
         credentials = partial(type(self), token=token, token_file=token_file, ca_file=ca_file)
-        self._same = partial(credentials, urls, timeout=timeout, connections=connections)
+        self._recreate = partial(credentials, urls, timeout=timeout, connections=connections)
         self._operations = Operations(Nodes(urls, token, token_file, ca_file), timeout)
         self._pool = AsyncPool(connections)
         self._renewing = AsyncPool(connections)
         """Renewals have their own connections: behind a queue of other calls, they would come too late."""
         self._waiting = AsyncPool()
-        self._keepers = Keepers(self._operations, partial(_start, self._renewing))
+        self._renewers = Renewers(self._operations, partial(_start, self._renewing))
 
     def __repr__(self) -> str:
         return f"AsyncClient({str(self._operations.nodes)!r})"
 
     def __reduce__(self) -> tuple[Callable[[], AsyncClient], tuple[()]]:
         """Pickling and copying create a new client: two clients must never share idempotency keys."""
-        return self._same, ()
+        return self._recreate, ()
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -123,14 +123,14 @@ class AsyncClient:
         *,
         timeout: float | None = None,
     ) -> Transacted:
-        """Carry out `then` if all conditions in `when` hold, else `otherwise`; atomically, as one revision.
+        """Execute `then` if all conditions in `when` hold, else `otherwise`; atomically, as one revision.
 
         See `Client.txn`.
         """
         return await self._pool.run(self._operations.txn(when, then, otherwise, timeout=timeout))
 
     async def batch(self, changes: Iterable[Operation], *, timeout: float | None = None) -> list[Any]:
-        """Carry out any number of transaction operations, in order. See `Client.batch`."""
+        """Execute any number of transaction operations, in order. See `Client.batch`."""
         return await self._pool.run(bulk.batch(self._operations, changes, timeout=timeout))
 
     async def put_many(
@@ -215,19 +215,19 @@ class AsyncClient:
     ) -> AsyncLock:
         """A lock for an `async with` block: only one program at a time is inside. See `Client.lock`."""
         hold = Claim(self._operations, "locks", name, ttl=ttl, wait=wait, holder=holder, shared=shared)
-        return AsyncLock(self._waiting, self._keepers, hold)
+        return AsyncLock(self._waiting, self._renewers, hold)
 
     def elect(self, name: str, holder: str, *, ttl: float = 10.0, wait: float | None = None) -> AsyncLock:
         """Join an election: the program inside the `async with` block is the leader. See `Client.elect`."""
         hold = Claim(self._operations, "elections", name, holder=holder, ttl=ttl, wait=wait)
-        return AsyncLock(self._waiting, self._keepers, hold)
+        return AsyncLock(self._waiting, self._renewers, hold)
 
     def semaphore(
         self, name: str, holders: int, *, ttl: float = 10.0, wait: float | None = None, holder: str | None = None
     ) -> AsyncLease:
         """Make a semaphore: up to `holders` programs at a time are inside its block. See `Client.semaphore`."""
         hold = Claim(self._operations, "semaphores", name, ttl=ttl, wait=wait, holder=holder, holders=holders)
-        return AsyncLease(self._waiting, self._keepers, hold)
+        return AsyncLease(self._waiting, self._renewers, hold)
 
     def lease(self, ttl: float = 10.0) -> AsyncLease:
         """A lease for keys: those set with `put(key, value, lease=lease)` exist while the `async with` block runs.
@@ -235,7 +235,7 @@ class AsyncClient:
         See `Client.lease`.
         """
         hold = Hold(self._operations, ttl)
-        return AsyncLease(self._renewing, self._keepers, hold)
+        return AsyncLease(self._renewing, self._renewers, hold)
 
     async def keep_alive(self, lease: str | Leased, *, timeout: float | None = None) -> bool:
         """Renew a lease for its full time to live. See `Client.keep_alive`."""

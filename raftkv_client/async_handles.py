@@ -11,8 +11,8 @@ from typing import Any, Generic, TypeVar
 
 from raftkv_client.async_pool import AsyncPool
 from raftkv_client.batches import Batches
-from raftkv_client.holding import FencedHandle, Handle, Hold, Raised
-from raftkv_client.keeping import Keepers, Keeping
+from raftkv_client.holding import FencedHandle, Handle, Hold, LostFlag
+from raftkv_client.keeping import Renewer, Renewers
 
 __all__ = ["AsyncFlag", "AsyncLease", "AsyncLock", "AsyncStream"]
 
@@ -46,14 +46,14 @@ class AsyncStream(Generic[T]):
 
     async def __anext__(self) -> T:
         while not self._ready:
-            batch = await self._pool.run(self._source.following())
+            batch = await self._pool.run(self._source.next_batch())
             if batch is None:
                 raise StopAsyncIteration
             self._ready.extend(batch)
         return self._ready.popleft()
 
 
-class AsyncFlag(Raised[asyncio.Event]):
+class AsyncFlag(LostFlag[asyncio.Event]):
     """A flag that becomes true once the lease or lock is no longer held."""
 
     async def wait(self) -> None:
@@ -64,23 +64,23 @@ class AsyncFlag(Raised[asyncio.Event]):
 class AsyncLease(Handle):
     """A lease that a task keeps alive while the `async with` block runs."""
 
-    def __init__(self, pool: AsyncPool, keepers: Keepers, hold: Hold) -> None:
+    def __init__(self, pool: AsyncPool, renewers: Renewers, hold: Hold) -> None:
         self._pool = pool
-        self._keepers = keepers
+        self._renewers = renewers
         self._hold = hold
-        self._keeping: Keeping | None = None
+        self._renewer: Renewer | None = None
         self.lost = AsyncFlag(hold, asyncio.Event())
 
     async def __aenter__(self: L) -> L:
         """Take the lease or lock. Raises RequestError."""
         self._begin()
         try:
-            await self._pool.run(self._hold.take())
+            await self._pool.run(self._hold.acquire())
             self.lost = AsyncFlag(self._hold, asyncio.Event())
             home = (os.getpid(), asyncio.get_running_loop())
-            self._keeping = self._keepers.keep(home, self._hold, self.lost)
+            self._renewer = self._renewers.keep(home, self._hold, self.lost)
         except BaseException:
-            await self._give_back()
+            await self._release()
             raise
         return self
 
@@ -89,9 +89,9 @@ class AsyncLease(Handle):
     ) -> None:
         """Release it. Raises Lost if it was lost meanwhile, unless the block itself raised an exception."""
         was_lost = bool(self.lost)
-        was_there = await self._give_back()
+        was_there = await self._release()
         if kind is None and (was_lost or not was_there):
-            raise self._loss()
+            raise self._lost_error()
 
     async def acquire(self: L) -> L:
         """Do what `async with` does on entry. Raises RequestError."""
@@ -101,13 +101,13 @@ class AsyncLease(Handle):
         """Do what `async with` does on exit. Raises Lost if it was lost meanwhile."""
         await self.__aexit__(None, None, None)
 
-    async def _give_back(self) -> bool:
+    async def _release(self) -> bool:
         """Release it, even if the task is cancelled meanwhile."""
-        if self._keeping is not None:
-            self._keeping.leave(self._hold)
+        if self._renewer is not None:
+            self._renewer.leave(self._hold)
         self.lost.set()
         try:
-            return await asyncio.shield(self._pool.run(self._hold.give_back()))
+            return await asyncio.shield(self._pool.run(self._hold.release()))
         finally:
             self._hold.in_use.release()
 

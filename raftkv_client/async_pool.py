@@ -1,4 +1,4 @@
-"""Carries out steps on an event loop, with a pool of connections."""
+"""Executes steps on an event loop, with a pool of connections."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from typing import TypeVar, cast
 from raftkv_client.addresses import Race
 from raftkv_client.attempts import Pause, Steps
 from raftkv_client.nodes import Node
-from raftkv_client.places import Places
-from raftkv_client.sockets import IDLE_S, keep_watch
-from raftkv_client.wire import BrokenAnswer, Incoming, NotSent, SpeaksTls
+from raftkv_client.places import FifoSemaphore
+from raftkv_client.sockets import IDLE_S, set_socket_options
+from raftkv_client.wire import BrokenAnswer, NotSent, Response, SpeaksTls
 
 __all__ = ["AsyncPool"]
 
@@ -28,12 +28,12 @@ class AsyncConnection(asyncio.Protocol):
     def __init__(self) -> None:
         self.since = 0.0
         self.transport: asyncio.Transport | None = None
-        self.answer = Incoming()
-        self._over: asyncio.Future[Incoming] | None = None
+        self.answer = Response()
+        self._over: asyncio.Future[Response] | None = None
 
-    def ask(self, data: bytes) -> asyncio.Future[Incoming]:
+    def ask(self, data: bytes) -> asyncio.Future[Response]:
         """Send a request. The future returns the answer, or raises OSError."""
-        self.answer = Incoming()
+        self.answer = Response()
         self._over = over = asyncio.get_running_loop().create_future()
         if self.transport is None:
             self.fail(BrokenAnswer("the connection was closed"))
@@ -43,7 +43,7 @@ class AsyncConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)  # uvloop's transports do not inherit from asyncio's
-        keep_watch(transport.get_extra_info("socket"))
+        set_socket_options(transport.get_extra_info("socket"))
 
     def data_received(self, data: bytes) -> None:
         try:
@@ -73,26 +73,26 @@ class AsyncConnection(asyncio.Protocol):
 
 _Home = tuple[int, asyncio.AbstractEventLoop]
 """A process id and an event loop. Connections cannot be used in any other."""
-_Pool = tuple[Places, list[AsyncConnection]]
+_Pool = tuple[FifoSemaphore, list[AsyncConnection]]
 """The connections to one node: a limit on their number, and those that are idle."""
 
 
 class AsyncPool:
     """A connection pool that any number of tasks may use, on any event loop."""
 
-    def __init__(self, most: float = math.inf) -> None:
-        """`most`: connections per node. Further requests wait for one, and that counts towards their timeout."""
-        self._most = most
+    def __init__(self, maximum: float = math.inf) -> None:
+        """`maximum`: connections per node. Further requests wait for one, and that counts towards their timeout."""
+        self._maximum = maximum
         self._homes: dict[_Home, defaultdict[Node, _Pool]] = {}
 
-    def _settle(self, home: _Home) -> None:
+    def _add_loop(self, home: _Home) -> None:
         for process, loop in list(self._homes):
             if process != home[0] or loop.is_closed():
                 self._homes.pop((process, loop), None)
-        self._homes[home] = defaultdict(lambda: (Places(self._most), []))
+        self._homes[home] = defaultdict(lambda: (FifoSemaphore(self._maximum), []))
 
     async def run(self, steps: Steps[T]) -> T:
-        """Carry out steps and return their result. Passes on their exceptions."""
+        """Execute steps and return their result. Passes on their exceptions."""
         try:
             step = next(steps)
             while True:
@@ -113,15 +113,15 @@ class AsyncPool:
             steps.close()  # now, not when the traceback is freed
             raise
 
-    async def _exchange(self, node: Node, data: bytes, timeout: float) -> Incoming:
+    async def _exchange(self, node: Node, data: bytes, timeout: float) -> Response:
         """Send a request and return the answer. Raises OSError."""
         home = (os.getpid(), asyncio.get_running_loop())
         if home not in self._homes:
-            self._settle(home)
+            self._add_loop(home)
         until = time.monotonic() + timeout
-        places, idle = self._homes[home][node]
-        if not await places.take(timeout):
-            raise NotSent(f"all {self._most} connections to it were in use")
+        semaphore, idle = self._homes[home][node]
+        if not await semaphore.acquire(timeout):
+            raise NotSent(f"all {self._maximum} connections to it were in use")
         try:
             connection = _take(idle) or await _connect(node, until - time.monotonic())
             try:
@@ -133,16 +133,16 @@ class AsyncPool:
                     if await asyncio.to_thread(speaks_tls, node, timeout):
                         raise SpeaksTls from error
                 raise
-            if answer.may_stay:
+            if answer.is_reusable:
                 connection.since = time.monotonic()
                 idle.append(connection)
             else:
                 connection.abort()
         finally:
-            places.give_back()
+            semaphore.release()
         return answer
 
-    async def _ask(self, connection: AsyncConnection, data: bytes, timeout: float) -> Incoming:
+    async def _ask(self, connection: AsyncConnection, data: bytes, timeout: float) -> Response:
         over = connection.ask(data)
         timer = asyncio.get_running_loop().call_later(timeout, connection.fail, TimeoutError("timed out"))
         try:
@@ -155,7 +155,7 @@ class AsyncPool:
 
     def close(self) -> None:
         """Close the idle connections of this event loop."""
-        for _places, idle in self._homes.get((os.getpid(), asyncio.get_running_loop()), {}).values():
+        for _semaphore, idle in self._homes.get((os.getpid(), asyncio.get_running_loop()), {}).values():
             while idle:
                 idle.pop().abort()
 

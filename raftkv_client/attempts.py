@@ -1,11 +1,11 @@
 """The retry rules of a call: which node to ask, when to ask again, and what a failure means.
 
-A call is a generator of steps (`Exchange`, `Pause`). A driver carries them out, and sends the answer back or throws
+A call is a generator of steps (`Exchange`, `Pause`). A driver executes them, and sends the answer back or throws
 an OSError: `sockets.py` does that for threads, `async_pool.py` for asyncio. So both clients follow the same rules:
 
 - After a failure, the next node is asked. Once all have failed, there is a pause, longer each time and partly random.
 - A request that was certainly not applied is sent again if the server says that it may succeed.
-- So is one that may have been applied: it is idempotent, by nature or by its turn (`turns.py`).
+- So is one that may have been applied: it is idempotent, by nature or by its sequence number (`turns.py`).
 - The call's timeout ends all of that, and the last failure is raised.
 
 An abandoned write may still arrive, from the buffers of a hung node, and would undo the next write. So the next write
@@ -22,29 +22,29 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable, error_of
 from raftkv_client.nodes import Node, Nodes
-from raftkv_client.turns import Turn
-from raftkv_client.wire import Incoming, NotSent, Request, document
+from raftkv_client.turns import SequenceNumber
+from raftkv_client.wire import NotSent, Request, Response, document
 
-__all__ = ["ATTEMPT_MOST_S", "Call", "Exchange", "Pause", "Steps", "attempts", "clock", "settle", "silence"]
+__all__ = ["ATTEMPT_MAX_S", "Call", "Exchange", "Pause", "Steps", "attempts", "clock", "no_answer_error", "settle"]
 
 T = TypeVar("T")
 Exchange = tuple[Node, bytes, float]
-"""A node, the request to send to it, and the seconds to wait for the answer, an `Incoming`."""
+"""A node, the request to send to it, and the seconds to wait for the answer, a `Response`."""
 Steps = Generator["Exchange | Pause", Any, T]
 
 ATTEMPT_S: Final = 5.0
 """How long to wait for a node if there are others to ask."""
-ATTEMPT_MOST_S: Final = 1_000_000.0
+ATTEMPT_MAX_S: Final = 1_000_000.0
 """Sockets accept timeouts of at most some weeks, but callers may pass more."""
 PAUSE_S: Final = 0.05
-PAUSE_MOST_S: Final = 1.0
+PAUSE_MAX_S: Final = 1.0
 REFUSED_S: Final = 2.0
 """A call without its own `timeout` fails after this long if no node has ever accepted a connection. Most often the
 address is wrong, or no node runs.
 """
-FIRST_TURN_S: Final = 300.0
-"""How long the first write under a name may be retried. The store forgets names after ten minutes, unless configured
-otherwise, and would then apply the write twice."""
+FIRST_WRITE_RETRY_S: Final = 300.0
+"""How long the first write under a client id may be retried. The store forgets ids after ten minutes, unless
+configured otherwise, and would then apply the write twice."""
 
 clock: Final[Callable[[], float]] = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 """A clock in seconds. It keeps running while the machine is suspended, if the system supports that."""
@@ -59,7 +59,7 @@ class Call(Generic[T]):
 
     __slots__ = (
         "absent",
-        "in_turn",
+        "is_sequenced",
         "only_reads",
         "read",
         "request",
@@ -73,10 +73,10 @@ class Call(Generic[T]):
     def __init__(
         self,
         request: Request,
-        read: Callable[[Incoming], T],
+        read: Callable[[Response], T],
         *,
         timeout: float | None,
-        in_turn: bool = False,
+        is_sequenced: bool = False,
         absent: Mapping[str, T] | None = None,
         waits: float = 0.0,
         with_wait: Callable[[float], Request] | None = None,
@@ -84,7 +84,7 @@ class Call(Generic[T]):
     ) -> None:
         """`timeout`: seconds; None: the client's.
 
-        in_turn: give the request an idempotency key, because applying it twice would do harm.
+        is_sequenced: give the request an idempotency key, because applying it twice would do harm.
         absent: the error codes that are results here, with the value to return for each.
         waits: seconds that the request asks the node to wait for an event.
         with_wait: makes the request for a retry, which waits only for the rest of that time.
@@ -93,7 +93,7 @@ class Call(Generic[T]):
         self.request = request
         self.read = read
         self.timeout = timeout
-        self.in_turn = in_turn
+        self.is_sequenced = is_sequenced
         self.absent = absent or {}
         self.waits = waits
         self.with_wait = with_wait
@@ -106,34 +106,34 @@ class Call(Generic[T]):
 def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some microseconds per call
     nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], float] = clock
 ) -> Steps[T]:
-    """Carry out a call within `timeout` seconds, unless it has its own. Raises RequestError."""
+    """Execute a call within `timeout` seconds, unless it has its own. Raises RequestError."""
     began = clock()
     until = began + (timeout if call.timeout is None else call.timeout)
     # Releasing a lock lets others write, so it counts as a write here.
-    if nodes.turns.given_up and (call.in_turn or call.request.method == "DELETE"):
+    if nodes.sequence_numbers.abandoned and (call.is_sequenced or call.request.method == "DELETE"):
         yield from settle(nodes, until - began, clock)
     is_unknown = False
     """Whether an earlier attempt may have been applied, or may still be."""
     error: RequestError | None = None
-    turn = nodes.turns.take() if call.in_turn else None
+    sequence = nodes.sequence_numbers.acquire() if call.is_sequenced else None
     try:
         while True:
             node = nodes.current
             call.tried += 1
             call.sent = clock()
-            left = min(ATTEMPT_MOST_S, max(until - call.sent, 0.001))
+            left = min(ATTEMPT_MAX_S, max(until - call.sent, 0.001))
             is_last = len(nodes.all) == 1 or left <= 1
-            patience = left if is_last else min(left, call.waits + min(ATTEMPT_S, left / 2))
-            request = call.request.encode(node.head + turn.head if turn else node.head)
+            attempt_timeout = left if is_last else min(left, call.waits + min(ATTEMPT_S, left / 2))
+            request = call.request.encode(node.head + sequence.head if sequence else node.head)
             try:
-                answer: Incoming = yield node, request, patience
+                answer: Response = yield node, request, attempt_timeout
             except OSError as raised:
-                error = silence(node, raised, call)
+                error = no_answer_error(node, raised, call)
             else:
                 node.has_answered = True
                 if answer.status < 300:
-                    if turn:
-                        nodes.turns.give_back(turn)
+                    if sequence:
+                        nodes.sequence_numbers.release(sequence)
                     try:
                         return call.read(answer)
                     except (KeyError, TypeError, ValueError) as foreign:
@@ -147,9 +147,9 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
                     raise error
                 if error.code == "unauthorized" and nodes.has_new_token():
                     continue
-                # A store that has forgotten the name has applied no attempt since, and refuses any still under way.
-                if error.code == "turn_passed" and (not is_unknown or clock() - began < _remembered_s(answer)):
-                    turn, is_unknown = Turn(), False
+                # A store that has forgotten the id has applied no attempt since, and refuses any still under way.
+                if error.code == "turn_passed" and (not is_unknown or clock() - began < _dedupe_s(answer)):
+                    sequence, is_unknown = SequenceNumber(), False
                     continue
             if error.outcome == "unknown" and call.only_reads:  # a proxy's page; a read changes nothing
                 error = Unavailable(str(error), code=error.code, retryable=error.retryable)
@@ -158,14 +158,14 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
                 nodes.leave(node)
             pause = _pause(*divmod(call.tried, len(nodes.all)), error)
             last = until
-            if turn and turn.number == 1 and is_unknown:
-                last = min(until, began + FIRST_TURN_S)
+            if sequence and sequence.number == 1 and is_unknown:
+                last = min(until, began + FIRST_WRITE_RETRY_S)
             elif error.code == "unreachable" and call.timeout is None and not nodes.have_answered:
                 last = min(until, began + REFUSED_S)
             if not error.retryable or clock() + pause >= last:
                 error = _last(error, is_unknown=is_unknown)
-                if turn:
-                    nodes.turns.give_back(turn, error)
+                if sequence:
+                    nodes.sequence_numbers.release(sequence, error)
                 raise error from None  # its message includes that of the connection's error
             if pause:
                 yield Pause(pause)
@@ -173,8 +173,8 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
                 call.waits = max(0.001, call.waits - (clock() - call.sent))
                 call.request = call.with_wait(call.waits)
     except GeneratorExit:  # it was cancelled
-        if turn:
-            nodes.turns.given_up.add(turn)
+        if sequence:
+            nodes.sequence_numbers.abandoned.add(sequence)
         raise
     finally:
         error = None  # break the reference cycle with its traceback
@@ -183,12 +183,12 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
 def settle(nodes: Nodes, timeout: float, clock: Callable[[], float] = clock) -> Steps[None]:
     """Make sure that no abandoned write is applied later. If this raises RequestError, the new write was not sent.
 
-    An empty transaction takes over the turn of each. Afterwards the store either refuses the abandoned write, or
+    An empty transaction takes each one's sequence number. Then the store either refuses the abandoned write, or
     reports that it has already applied it. Threads may do this concurrently.
     """
     until = clock() + timeout
-    for turn in tuple(nodes.turns.given_up):
-        headers = {"content-type": "application/json", "idempotency-key": turn.key}
+    for sequence in tuple(nodes.sequence_numbers.abandoned):
+        headers = {"content-type": "application/json", "idempotency-key": sequence.key}
         call = Call(
             Request("POST", "/v1/txn", headers, b"{}"),
             lambda _answer: None,
@@ -203,19 +203,19 @@ def settle(nodes: Nodes, timeout: float, clock: Callable[[], float] = clock) -> 
                 code="unsettled",
                 retryable=True,
             ) from None
-        nodes.turns.given_up.discard(turn)
+        nodes.sequence_numbers.abandoned.discard(sequence)
 
 
-def _remembered_s(answer: Incoming) -> float:
-    """How long the store remembers names, less a tenth for clocks that run differently; 0 if it does not say."""
+def _dedupe_s(answer: Response) -> float:
+    """How long the store remembers client ids, less a tenth for clocks that run differently; 0 if it does not say."""
     return 0.9 * float(document(answer).get("remembered_s", 0))
 
 
-def silence(node: Node, raised: OSError, call: Call[Any]) -> RequestError:
+def no_answer_error(node: Node, raised: OSError, call: Call[Any]) -> RequestError:
     """Return the error for a request without an answer."""
-    from raftkv_client.diagnosis import stranger  # noqa: PLC0415 - only failures pay for the import
+    from raftkv_client.diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
 
-    if why := stranger(node, raised):
+    if why := diagnose(node, raised):
         return Unavailable(why, code="wrong_address")
     reason = str(raised) or type(raised).__name__
     if isinstance(raised, NotSent):
@@ -240,8 +240,8 @@ def _pause(rounds: int, others: int, error: RequestError) -> float:
     failed together do not retry together."""
     if others:
         return 0.0
-    longest = PAUSE_MOST_S if error.code in ("overloaded", "dedupe_full") else PAUSE_S * 2 ** min(rounds, 10)
-    return min(longest, PAUSE_MOST_S) * (0.5 + os.urandom(1)[0] / 512)
+    longest = PAUSE_MAX_S if error.code in ("overloaded", "dedupe_full") else PAUSE_S * 2 ** min(rounds, 10)
+    return min(longest, PAUSE_MAX_S) * (0.5 + os.urandom(1)[0] / 512)
 
 
 def _last(error: RequestError, *, is_unknown: bool) -> RequestError:

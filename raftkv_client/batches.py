@@ -32,9 +32,9 @@ class Batches(Protocol[T]):
     """Whether `revision` is known."""
 
     def begin(self) -> Steps[None]:
-        """Learn `revision` now. Otherwise, the first `following` does."""
+        """Learn `revision` now. Otherwise, the first `next_batch` does."""
 
-    def following(self, wait: float = math.inf) -> Steps[list[T] | None]:
+    def next_batch(self, wait: float = math.inf) -> Steps[list[T] | None]:
         """Return the next part, or None at the end. `wait`: seconds to wait for changes, or for a node; the part is
         empty if there are none. Raises RequestError."""
 
@@ -56,9 +56,9 @@ class Pages:
 
     def begin(self) -> Steps[None]:
         if not self.has_begun:
-            self._first = yield from self.following()
+            self._first = yield from self.next_batch()
 
-    def following(self, wait: float = math.inf) -> Steps[list[Entry] | None]:  # noqa: ARG002
+    def next_batch(self, wait: float = math.inf) -> Steps[list[Entry] | None]:  # noqa: ARG002
         if self._first is not None:
             first, self._first = self._first, None
             return first
@@ -75,7 +75,7 @@ class Pages:
         return entries
 
 
-class Watching:
+class WatchBatches:
     """The changes after a revision, each once. After a failure, it continues at another node, without a time
     limit."""
 
@@ -92,7 +92,7 @@ class Watching:
         self._next = self.revision
 
     def begin(self) -> Steps[None]:
-        """Learn the current revision, unless one was given, so that the watch starts now and not at `following`."""
+        """Learn the current revision, unless one was given, so that the watch starts now and not at `next_batch`."""
         while not self.has_begun:
             try:
                 yield from self._begin()
@@ -101,20 +101,20 @@ class Watching:
                     raise
                 yield Pause(RETRY_INTERVAL_S)
 
-    def following(self, wait: float = math.inf) -> Steps[list[Change] | None]:
+    def next_batch(self, wait: float = math.inf) -> Steps[list[Change] | None]:
         self.revision = self._next
         until = clock() + wait
         while (left := until - clock()) > 0:
-            patience = min(self._operations.timeout, left + ANSWER_S) if left < math.inf else None
+            attempt_timeout = min(self._operations.timeout, left + ANSWER_S) if left < math.inf else None
             try:
                 if not self.has_begun or (self._catch_up and self._keys is None):
-                    yield from self._begin(patience)
+                    yield from self._begin(attempt_timeout)
                 try:
                     return (yield from self._changes(left))
                 except Compacted:
                     if self._keys is None:  # without them, deletions cannot be found
                         raise
-                    return (yield from self._difference(patience))
+                    return (yield from self._difference(attempt_timeout))
             except RequestError as error:
                 if not self._may_retry(error):
                     raise
@@ -140,7 +140,7 @@ class Watching:
         options = {**self._bounds, "revision": revision, "keys_only": "true" if keys_only else None}
         pages = Pages(self._operations, options, limit=None if self._catch_up else 1, timeout=timeout)
         entries: list[Entry] = []
-        while (page := (yield from pages.following())) is not None:
+        while (page := (yield from pages.next_batch())) is not None:
             entries += page
         return entries, pages.revision
 
@@ -206,7 +206,7 @@ def watch(
         if prefix or start is not None or end is not None:
             raise ValueError("pass either a key or a range, not both")
         start, end = octets(key), octets(key) + b"\0"
-    return Watching(operations, bounds(prefix, start, end), after=after, catch_up=catch_up)
+    return WatchBatches(operations, bounds(prefix, start, end), after=after, catch_up=catch_up)
 
 
 def bounds(prefix: Data, start: Data | None, end: Data | None) -> dict[str, bytes]:

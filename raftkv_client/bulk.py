@@ -1,4 +1,4 @@
-"""Changes too large for one transaction, and the removal of ranges, carried out in parts.
+"""Changes too large for one transaction, and the removal of ranges, executed in parts.
 
 Each part is a transaction with an idempotency key: it is applied entirely or not at all, and only once.
 """
@@ -56,7 +56,7 @@ def delete_range(
     options = {**bounds(prefix, start, end), "keys_only": "true"}
     removed, after = 0, None
     while True:
-        page = yield from Pages(operations, {**options, "after": after}, limit=PAGE, timeout=timeout).following()
+        page = yield from Pages(operations, {**options, "after": after}, limit=PAGE, timeout=timeout).next_batch()
         if not page:
             return removed
         deletions = (transactions.delete(entry.key) for entry in page)
@@ -67,7 +67,7 @@ def delete_range(
 def in_parts(
     operations: Operations, changes: Iterable[Operation], results: list[Any] | deque[Any], timeout: float | None
 ) -> Steps[int]:
-    """Carry out changes, and append their results to `results`. Returns the last revision, 0 without changes."""
+    """Execute changes, and append their results to `results`. Returns the last revision, 0 without changes."""
     revision, waiting, size = 0, list[Operation](), 0
     for change in changes:
         if not isinstance(change, Mapping) or "op" not in change:
@@ -77,27 +77,27 @@ def in_parts(
         waiting.append(change)
         size += len(change.get("value", change.get("value_base64", "")))
         if len(waiting) == PART or size >= PART_BYTES:
-            revision = yield from _carry_out(operations, waiting, results, timeout)
+            revision = yield from _execute(operations, waiting, results, timeout)
             waiting, size = [], 0
     if waiting:
-        revision = yield from _carry_out(operations, waiting, results, timeout)
+        revision = yield from _execute(operations, waiting, results, timeout)
     return revision
 
 
-def _carry_out(
+def _execute(
     operations: Operations, waiting: Sequence[Operation], results: list[Any] | deque[Any], timeout: float | None
 ) -> Steps[int]:
     """Send one part, in smaller transactions if the server refuses it as too large."""
-    revision, most = 0, PART
+    revision, maximum = 0, PART
     while waiting:
         try:
-            done = yield from operations.txn(then=waiting[:most], timeout=timeout)
+            done = yield from operations.txn(then=waiting[:maximum], timeout=timeout)
         except InvalidRequest as error:
-            if error.code != "too_large" or most == 1:
+            if error.code != "too_large" or maximum == 1:
                 raise
-            most //= 2
+            maximum //= 2
             continue
         revision = done.revision
         results.extend(done.results)
-        waiting = waiting[most:]
+        waiting = waiting[maximum:]
     return revision

@@ -13,21 +13,21 @@ from typing import Any, Literal
 from raftkv_client import batches, bulk
 from raftkv_client.handles import Flag, Lease, Lock, Stream, Watch
 from raftkv_client.holding import Claim, Hold
-from raftkv_client.keeping import Keepers, Keeping
+from raftkv_client.keeping import Renewer, Renewers
 from raftkv_client.nodes import Nodes
 from raftkv_client.operations import Level, Operations
-from raftkv_client.sockets import Sockets
+from raftkv_client.sockets import BlockingPool
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Change, Data, Entry, Leased, Line, Transacted
 
 __all__ = ["Client", "Flag", "Lease", "Lock", "Stream", "Watch"]
 
 
-class _Left(Exception):
+class _Stop(Exception):
     """Ends the keep-alive thread after the last `with` block."""
 
 
-def _start(sockets: Sockets, keeping: Keeping) -> Callable[[], object]:
+def _start(pool: BlockingPool, renewer: Renewer) -> Callable[[], object]:
     """Start a thread that keeps leases alive, and return the function that stops it.
 
     Not a method, because Client would then be part of a reference cycle and outlive its last use.
@@ -36,15 +36,15 @@ def _start(sockets: Sockets, keeping: Keeping) -> Callable[[], object]:
 
     def pause(seconds: float) -> None:
         if left.wait(seconds):
-            raise _Left
+            raise _Stop
 
     def keep() -> None:
         try:
-            sockets.run(keeping.rounds(), pause)
-        except _Left:
+            pool.run(renewer.rounds(), pause)
+        except _Stop:
             pass
         finally:
-            keeping.end()
+            renewer.end()
 
     threading.Thread(target=keep, daemon=True).start()
     return left.set
@@ -69,17 +69,19 @@ class Client:
         ca_file: CA certificates to trust instead of the system's. Default: the file named by RAFTKV_CA_FILE.
         timeout: seconds for each call, including its retries.
         """
-        self._same = partial(type(self), urls, token=token, token_file=token_file, ca_file=ca_file, timeout=timeout)
+        self._recreate = partial(
+            type(self), urls, token=token, token_file=token_file, ca_file=ca_file, timeout=timeout
+        )
         self._operations = Operations(Nodes(urls, token, token_file, ca_file), timeout)
-        self._sockets = Sockets()
-        self._keepers = Keepers(self._operations, partial(_start, self._sockets))
+        self._pool = BlockingPool()
+        self._renewers = Renewers(self._operations, partial(_start, self._pool))
 
     def __repr__(self) -> str:
         return f"Client({str(self._operations.nodes)!r})"
 
     def __reduce__(self) -> tuple[Callable[[], Client], tuple[()]]:
         """Pickling and copying create a new client: two clients must never share idempotency keys."""
-        return self._same, ()
+        return self._recreate, ()
 
     def __enter__(self) -> Client:
         return self
@@ -89,7 +91,7 @@ class Client:
 
     def close(self) -> None:
         """Close idle connections. The client remains usable."""
-        self._sockets.close()
+        self._pool.close()
 
     def get(
         self,
@@ -106,7 +108,7 @@ class Client:
             at once and even without a quorum; with `min_revision`, it first waits until the node has that revision.
         revision: read the key as of this revision. Raises Compacted if it is no longer kept.
         """
-        return self._sockets.run(
+        return self._pool.run(
             self._operations.get(key, level=level, revision=revision, min_revision=min_revision, timeout=timeout)
         )
 
@@ -128,7 +130,7 @@ class Client:
         if_revision: set the key only if this is the revision of its last change; 0: only if it does not exist. Raises
             PreconditionFailed otherwise.
         """
-        return self._sockets.run(
+        return self._pool.run(
             self._operations.put(
                 key, value, ttl=ttl, lease=lease, if_revision=if_revision, content_type=content_type, timeout=timeout
             )
@@ -136,12 +138,12 @@ class Client:
 
     def delete(self, key: Data, *, if_revision: int | None = None, timeout: float | None = None) -> bool:
         """Remove a key. Returns whether it existed. `if_revision` works as in `put`."""
-        return self._sockets.run(self._operations.delete(key, if_revision=if_revision, timeout=timeout))
+        return self._pool.run(self._operations.delete(key, if_revision=if_revision, timeout=timeout))
 
     def add(self, key: Data, delta: int = 1, *, timeout: float | None = None) -> int:
         """Add to the number in a key, 0 if the key does not exist. Returns the sum; raises Conflict for other
         values."""
-        return self._sockets.run(self._operations.add(key, delta, timeout=timeout))
+        return self._pool.run(self._operations.add(key, delta, timeout=timeout))
 
     def txn(
         self,
@@ -151,16 +153,16 @@ class Client:
         *,
         timeout: float | None = None,
     ) -> Transacted:
-        """Carry out `then` if all conditions in `when` hold, else `otherwise`; atomically, as one revision."""
-        return self._sockets.run(self._operations.txn(when, then, otherwise, timeout=timeout))
+        """Execute `then` if all conditions in `when` hold, else `otherwise`; atomically, as one revision."""
+        return self._pool.run(self._operations.txn(when, then, otherwise, timeout=timeout))
 
     def batch(self, changes: Iterable[Operation], *, timeout: float | None = None) -> list[Any]:
-        """Carry out any number of transaction operations, in order. Returns their results.
+        """Execute any number of transaction operations, in order. Returns their results.
 
         This is not atomic: it sends transactions of up to 256 operations. If it fails, the first ones may be applied
         and the rest not. `timeout` is for each transaction.
         """
-        return self._sockets.run(bulk.batch(self._operations, changes, timeout=timeout))
+        return self._pool.run(bulk.batch(self._operations, changes, timeout=timeout))
 
     def put_many(
         self,
@@ -174,7 +176,7 @@ class Client:
         This is not atomic, see `batch`. After a failure, it is safe to repeat, unless others have changed some of the
         keys.
         """
-        return self._sockets.run(bulk.put_many(self._operations, entries, lease=lease, timeout=timeout))
+        return self._pool.run(bulk.put_many(self._operations, entries, lease=lease, timeout=timeout))
 
     def delete_range(
         self, prefix: Data = "", *, start: Data | None = None, end: Data | None = None, timeout: float | None = None
@@ -185,7 +187,7 @@ class Client:
         failure, repeat the call to remove the rest. `timeout` is for each part. To empty the whole store, pass
         `start=""`.
         """
-        return self._sockets.run(bulk.delete_range(self._operations, prefix, start=start, end=end, timeout=timeout))
+        return self._pool.run(bulk.delete_range(self._operations, prefix, start=start, end=end, timeout=timeout))
 
     def range(
         self,
@@ -216,7 +218,7 @@ class Client:
             revision=revision,
             timeout=timeout,
         )
-        return Stream(self._sockets, source)
+        return Stream(self._pool, source)
 
     def watch(
         self,
@@ -239,7 +241,7 @@ class Client:
         source = batches.watch(
             self._operations, prefix, key=key, start=start, end=end, after=after, catch_up=catch_up
         )
-        watch = Watch(Sockets(), source)
+        watch = Watch(BlockingPool(), source)
         watch.begin()
         return watch
 
@@ -261,19 +263,19 @@ class Client:
         shared: hold it as a reader, together with other readers. Readers and writers get it in order of arrival.
         """
         hold = Claim(self._operations, "locks", name, ttl=ttl, wait=wait, holder=holder, shared=shared)
-        return Lock(self._sockets, self._keepers, hold)
+        return Lock(self._pool, self._renewers, hold)
 
     def elect(self, name: str, holder: str, *, ttl: float = 10.0, wait: float | None = None) -> Lock:
         """Join an election: the program inside the `with` block is the leader, and `leader` returns its `holder`."""
         hold = Claim(self._operations, "elections", name, holder=holder, ttl=ttl, wait=wait)
-        return Lock(self._sockets, self._keepers, hold)
+        return Lock(self._pool, self._renewers, hold)
 
     def semaphore(
         self, name: str, holders: int, *, ttl: float = 10.0, wait: float | None = None, holder: str | None = None
     ) -> Lease:
         """Make a semaphore: up to `holders` programs at a time are inside. All must give the same number."""
         hold = Claim(self._operations, "semaphores", name, ttl=ttl, wait=wait, holder=holder, holders=holders)
-        return Lease(self._sockets, self._keepers, hold)
+        return Lease(self._pool, self._renewers, hold)
 
     def lease(self, ttl: float = 10.0) -> Lease:
         """A lease for keys: those set with `put(key, value, lease=lease)` exist while the `with` block runs.
@@ -281,21 +283,21 @@ class Client:
         ttl: seconds until they are removed if the program dies.
         """
         hold = Hold(self._operations, ttl)
-        return Lease(self._sockets, self._keepers, hold)
+        return Lease(self._pool, self._renewers, hold)
 
     def keep_alive(self, lease: str | Leased, *, timeout: float | None = None) -> bool:
         """Renew a lease for its full time to live. Returns whether it still existed.
 
         Leases and locks held by a `with` block are renewed automatically.
         """
-        return self._sockets.run(self._operations.keep_alive(lease, timeout=timeout))
+        return self._pool.run(self._operations.keep_alive(lease, timeout=timeout))
 
     def line(
         self, name: str, *, kind: Literal["locks", "elections", "semaphores"] = "locks", timeout: float | None = None
     ) -> Line:
         """Return the holders of a lock, election or semaphore, and those waiting for it."""
-        return self._sockets.run(self._operations.line(name, kind=kind, timeout=timeout))
+        return self._pool.run(self._operations.line(name, kind=kind, timeout=timeout))
 
     def leader(self, election: str, *, timeout: float | None = None) -> str | None:
         """Return the name of an election's leader, or None if there is none."""
-        return self._sockets.run(self._operations.leader(election, timeout=timeout))
+        return self._pool.run(self._operations.leader(election, timeout=timeout))

@@ -8,7 +8,7 @@ from typing import Final
 from raftkv_client.nodes import CERTIFICATE_FILE, Node
 from raftkv_client.wire import NoHttp, NotSent, SpeaksTls
 
-__all__ = ["speaks_tls", "stranger"]
+__all__ = ["diagnose", "speaks_tls"]
 
 LISTENERS: Final = "Clients connect to the node's [transport.http] bind; node.raft_bind is for other nodes"
 _PROBE_S: Final = 2.0
@@ -30,7 +30,7 @@ def speaks_tls(node: Node, timeout: float) -> bool:
         return False
 
 
-def stranger(node: Node, raised: BaseException) -> str:
+def diagnose(node: Node, raised: BaseException) -> str:
     """Explain why the server cannot have read the request, and what to do. Empty if it may have, or if none
     answers."""
     error = raised.__cause__ if isinstance(raised, NotSent) else raised

@@ -1,12 +1,21 @@
 """Errors of the client. A RequestError also says whether the requested change was applied.
 
-ClientError base class ├── RequestError a call failed: `code`, `outcome`, `retryable` │ ├── InvalidRequest the request
-itself is wrong │ │ ├── Unauthorized the token is missing or unknown │ │ └── Forbidden the caller lacks a right:
-`name`, `right`, `key` │ ├── PreconditionFailed the key is not at the expected revision │ ├── Held the lock did not
-become free within the time to wait │ ├── Conflict the stored data does not allow it: not a number, no such lease, a
-sealed store, … │ ├── Compacted that revision is no longer kept │ ├── Unavailable no node answered, or none can serve
-the request now │ │ ├── Overloaded too many requests at once │ │ └── NoSpace a member is low on disk space │ └──
-OutcomeUnknown the change may have been applied, or may still be └── Lost a lock or a lease ended while it was in use
+The tree:
+
+    ClientError
+    ├── RequestError            a call failed: `code`, `outcome`, `retryable`
+    │   ├── InvalidRequest      the request itself is wrong
+    │   │   ├── Unauthorized    the token is missing or unknown
+    │   │   └── Forbidden       the caller lacks a right: `name`, `right`, `key`
+    │   ├── PreconditionFailed  the key is not at the expected revision
+    │   ├── Held                the lock did not become free within the time to wait
+    │   ├── Conflict            the stored data does not allow it: not a number, no such lease, a sealed store, …
+    │   ├── Compacted           that revision is no longer kept
+    │   ├── Unavailable         no node answered, or none can serve the request now
+    │   │   ├── Overloaded      too many requests at once
+    │   │   └── NoSpace         a member is low on disk space
+    │   └── OutcomeUnknown      the change may have been applied, or may still be
+    └── Lost                    a lock or a lease ended while it was in use
 """
 
 from __future__ import annotations
@@ -77,12 +86,12 @@ class Forbidden(InvalidRequest):
 
     @property
     def name(self) -> str:
-        """The name that the caller's token or certificate belongs to."""
+        """The user that the caller's token or certificate belongs to."""
         return str(self.details.get("name", ""))
 
     @property
     def right(self) -> str:
-        """The missing right: `read`, `write`, `admin` or `metrics`; `lease` if the lease is another name's."""
+        """The missing right: `read`, `write`, `admin` or `metrics`; `lease` if the lease is another user's."""
         return str(self.details.get("right", ""))
 
     @property

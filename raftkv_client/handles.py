@@ -11,9 +11,9 @@ from typing import Generic, TypeVar
 
 from raftkv_client.attempts import clock
 from raftkv_client.batches import Batches
-from raftkv_client.holding import FencedHandle, Handle, Hold, Raised
-from raftkv_client.keeping import Keepers, Keeping
-from raftkv_client.sockets import Sockets, Stopped
+from raftkv_client.holding import FencedHandle, Handle, Hold, LostFlag
+from raftkv_client.keeping import Renewer, Renewers
+from raftkv_client.sockets import BlockingPool, Stopped
 
 __all__ = ["Flag", "Lease", "Lock", "Stream", "Watch"]
 
@@ -24,14 +24,14 @@ L = TypeVar("L", bound="Lease")
 class Stream(Generic[T]):
     """An iterator that fetches more from a node when it needs to. Only one thread at a time may use it."""
 
-    def __init__(self, sockets: Sockets, source: Batches[T]) -> None:
-        self._sockets = sockets
+    def __init__(self, pool: BlockingPool, source: Batches[T]) -> None:
+        self._pool = pool
         self._source = source
         self._ready: deque[T] = deque()
 
     def begin(self) -> None:
         """Ask a node now rather than when the first entry is read."""
-        self._sockets.run(self._source.begin())
+        self._pool.run(self._source.begin())
 
     @property
     def revision(self) -> int:
@@ -45,7 +45,7 @@ class Stream(Generic[T]):
 
     def __next__(self) -> T:
         while not self._ready:
-            batch = self._sockets.run(self._source.following())
+            batch = self._pool.run(self._source.next_batch())
             if batch is None:
                 raise StopIteration
             self._ready.extend(batch)
@@ -60,7 +60,7 @@ class Watch(Stream[T]):
         try:
             super().begin()
         except BaseException:
-            self._sockets.close()
+            self._pool.close()
             raise
 
     def __next__(self) -> T:
@@ -69,7 +69,7 @@ class Watch(Stream[T]):
         except Stopped:
             raise StopIteration from None
         except BaseException:
-            self._sockets.close()
+            self._pool.close()
             raise
 
     def wait(self, timeout: float) -> T | None:
@@ -81,7 +81,7 @@ class Watch(Stream[T]):
             if left <= 0:
                 return None
             try:
-                batch = self._sockets.run(self._source.following(left))
+                batch = self._pool.run(self._source.next_batch(left))
             except Stopped:
                 return None
             self._ready.extend(batch or [])
@@ -89,10 +89,10 @@ class Watch(Stream[T]):
 
     def close(self) -> None:
         """End the iteration, even if it runs in another thread."""
-        self._sockets.stop()
+        self._pool.stop()
 
 
-class Flag(Raised[threading.Event]):
+class Flag(LostFlag[threading.Event]):
     """A flag that becomes true once the lease or lock is no longer held."""
 
     def wait(self, timeout: float | None = None) -> bool:
@@ -103,11 +103,11 @@ class Flag(Raised[threading.Event]):
 class Lease(Handle):
     """A lease that a thread keeps alive while the `with` block runs."""
 
-    def __init__(self, sockets: Sockets, keepers: Keepers, hold: Hold) -> None:
-        self._sockets = sockets
-        self._keepers = keepers
+    def __init__(self, pool: BlockingPool, renewers: Renewers, hold: Hold) -> None:
+        self._pool = pool
+        self._renewers = renewers
         self._hold = hold
-        self._keeping: Keeping | None = None
+        self._renewer: Renewer | None = None
         self._process = 0
         self.lost = Flag(hold, threading.Event())
 
@@ -116,11 +116,11 @@ class Lease(Handle):
         self._begin()
         self._process = os.getpid()
         try:
-            self._sockets.run(self._hold.take())
+            self._pool.run(self._hold.acquire())
             self.lost = Flag(self._hold, threading.Event())
-            self._keeping = self._keepers.keep(self._process, self._hold, self.lost)
+            self._renewer = self._renewers.keep(self._process, self._hold, self.lost)
         except BaseException:
-            self._give_back()
+            self._release()
             raise
         return self
 
@@ -131,9 +131,9 @@ class Lease(Handle):
         if self._process != os.getpid():  # the parent process holds it
             return
         was_lost = bool(self.lost)
-        was_there = self._give_back()
+        was_there = self._release()
         if kind is None and (was_lost or not was_there):
-            raise self._loss()
+            raise self._lost_error()
 
     def acquire(self: L) -> L:
         """Do what `with` does on entry, for programs that cannot use a block. Raises RequestError."""
@@ -143,12 +143,12 @@ class Lease(Handle):
         """Do what `with` does on exit. Raises Lost if it was lost meanwhile."""
         self.__exit__(None, None, None)
 
-    def _give_back(self) -> bool:
-        if self._keeping is not None:
-            self._keeping.leave(self._hold)
+    def _release(self) -> bool:
+        if self._renewer is not None:
+            self._renewer.leave(self._hold)
         self.lost.set()
         try:
-            return self._sockets.run(self._hold.give_back())
+            return self._pool.run(self._hold.release())
         finally:
             self._hold.in_use.release()
 

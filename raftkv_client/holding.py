@@ -20,11 +20,11 @@ from raftkv_client.attempts import Call, Pause, Steps, attempts, clock
 from raftkv_client.errors import Lost, RequestError, Unavailable
 from raftkv_client.operations import Operations, query, quoted
 from raftkv_client.transactions import Compare, compare
-from raftkv_client.wire import Incoming, Request, document
+from raftkv_client.wire import Request, Response, document
 
-__all__ = ["Claim", "FencedHandle", "Handle", "Hold", "Raised", "clock", "renew"]
+__all__ = ["Claim", "FencedHandle", "Handle", "Hold", "LostFlag", "clock", "renew"]
 
-WAIT_MOST_S: Final = 3_600.0
+WAIT_MAX_S: Final = 3_600.0
 GIVE_UP_S: Final = 1.0
 """Seconds to spend on releasing a claim when the caller gives up."""
 
@@ -45,21 +45,21 @@ class Hold:
     def has_ended(self) -> bool:
         return clock() >= self.until
 
-    def take(self) -> Steps[None]:
+    def acquire(self) -> Steps[None]:
         """Return once the lease is held. Raises RequestError."""
         request = Request("POST", f"/v1/leases{query(ttl_s=self.ttl)}")
-        yield from self._claim(Call(request, self._note, timeout=None))
+        yield from self._claim(Call(request, self._read_grant, timeout=None))
         self.is_taken = True
 
     def _claim(self, call: Call[None]) -> Steps[None]:
         yield from attempts(self._operations.nodes, call, self._operations.timeout, clock)
         self.until = call.sent + self.ttl
 
-    def _note(self, answer: Incoming) -> None:
+    def _read_grant(self, answer: Response) -> None:
         """Store the lease as soon as the answer arrives: a caller that gives up now must still release it."""
         self.lease = document(answer)["lease"]
 
-    def give_back(self) -> Steps[bool]:
+    def release(self) -> Steps[bool]:
         """Release the lease. Returns False if it had already ended.
 
         If no node can be reached, the lease expires by itself, and the result is True.
@@ -89,14 +89,14 @@ def renew(operations: Operations, holds: Iterable[Hold]) -> Steps[None]:
         return
     body = json.dumps({"leases": list(leases)}).encode()
     request = Request("POST", "/v1/leases/keepalive", {"content-type": "application/json"}, body)
-    call = Call(request, _kept, timeout=min(hold.until for hold in leases.values()) - clock())
-    kept = yield from attempts(operations.nodes, call, 0.0, clock)
+    call = Call(request, _renewed, timeout=min(hold.until for hold in leases.values()) - clock())
+    renewed = yield from attempts(operations.nodes, call, 0.0, clock)
     for lease, hold in leases.items():
         if hold.lease == lease and not hold.has_ended():  # once reported as lost, it stays lost
-            hold.until = call.sent + hold.ttl if lease in kept else -math.inf
+            hold.until = call.sent + hold.ttl if lease in renewed else -math.inf
 
 
-def _kept(answer: Incoming) -> set[str]:
+def _renewed(answer: Response) -> set[str]:
     return {row["lease"] for row in document(answer)["leases"] if row["ttl_s"]}
 
 
@@ -109,7 +109,7 @@ class Event(Protocol):
 E = TypeVar("E", bound=Event)
 
 
-class Raised(Generic[E]):
+class LostFlag(Generic[E]):
     """A flag that is true from the moment of expiry, even if no thread or task has run since, and then stays true."""
 
     def __init__(self, hold: Hold, event: E) -> None:
@@ -156,7 +156,7 @@ class Claim(Hold):
         self._holder = holder or f"{gethostname()}:{os.getpid()}"
         self._terms = {"holders": holders, "shared": "true" if shared else None}
         self._wait = math.inf if wait is None else float(wait)
-        self._asked = ""
+        self._pending_key = ""
         """The idempotency key of a request that is not answered yet."""
         self.token = 0
         """The fencing token. 0 for a semaphore: it has several holders, and fencing would exclude all but the
@@ -167,7 +167,7 @@ class Claim(Hold):
         """Return a transaction condition that is true only while this claim is held."""
         return compare(f"{self._prefix}{self.lease}", "create_revision", "=", self.token)
 
-    def take(self) -> Steps[None]:
+    def acquire(self) -> Steps[None]:
         """Return once the claim is held. Raises Held if it was not granted in time."""
         nodes = self._operations.nodes
         until = clock() + self._wait
@@ -175,7 +175,7 @@ class Claim(Hold):
             # As long as no node has answered, the URL may be wrong.
             left = max(0.0, until - clock()) if nodes.have_answered else 0.0
             try:
-                yield from self._stand_in_line(min(left, WAIT_MOST_S))
+                yield from self._enqueue(min(left, WAIT_MAX_S))
                 yield from renew(self._operations, [self])
                 if not self.has_ended():
                     self.is_taken = True
@@ -184,15 +184,15 @@ class Claim(Hold):
             except RequestError as error:
                 if not error.retryable or not nodes.have_answered or clock() >= until:
                     raise
-            yield from self.give_back()  # otherwise the next claim would wait for this one
+            yield from self.release()  # otherwise the next claim would wait for this one
             yield Pause(0.1)
 
-    def _stand_in_line(self, wait: float) -> Steps[None]:
-        self._asked = os.urandom(12).hex()
+    def _enqueue(self, wait: float) -> Steps[None]:
+        self._pending_key = os.urandom(12).hex()
         try:
             yield from self._claim(self._call(wait, wait + self._operations.timeout if wait else None))
         except RequestError:
-            self._asked = ""
+            self._pending_key = ""
             raise
         self.until = clock() + self.ttl  # only to allow the renewal that follows, which sets it exactly
 
@@ -201,24 +201,24 @@ class Claim(Hold):
 
         def request(wait: float) -> Request:
             options = query(ttl_s=self.ttl, wait_s=wait or None, holder=self._holder, **self._terms)
-            return Request("POST", self._path + options, {"idempotency-key": self._asked})
+            return Request("POST", self._path + options, {"idempotency-key": self._pending_key})
 
-        return Call(request(wait), self._note, timeout=timeout, waits=wait, with_wait=request if wait else None)
+        return Call(request(wait), self._read_grant, timeout=timeout, waits=wait, with_wait=request if wait else None)
 
-    def give_back(self) -> Steps[bool]:
+    def release(self) -> Steps[bool]:
         """Release the claim, even one that may have been granted just as the caller gave up.
 
         Sending the same claim again either returns its lease, or removes it from the queue.
         """
-        if self._asked:
+        if self._pending_key:
             with suppress(RequestError):
                 yield from self._claim(self._call(0.001, GIVE_UP_S))
-            self._asked = ""
-        return (yield from super().give_back())
+            self._pending_key = ""
+        return (yield from super().release())
 
-    def _note(self, answer: Incoming) -> None:
+    def _read_grant(self, answer: Response) -> None:
         won: dict[str, Any] = document(answer)
-        self.lease, self.token, self._asked = won["lease"], won.get("token", 0), ""
+        self.lease, self.token, self._pending_key = won["lease"], won.get("token", 0), ""
 
     def _removal(self, lease: str) -> Request:
         return Request("DELETE", f"{self._path}{query(lease=lease)}")
@@ -242,7 +242,7 @@ class Handle:
         if not self._hold.in_use.acquire(blocking=False):
             raise RuntimeError("already in use; create a new one from the client for each `with` block")
 
-    def _loss(self) -> Lost:
+    def _lost_error(self) -> Lost:
         """Return the error for a block that lost its lease or lock before the end."""
         return Lost(f"{self._hold.what} was lost while the block ran: others may have held it since")
 
@@ -266,4 +266,4 @@ class FencedHandle(Handle):
     def keep_taken(self) -> None:
         """Call this last in the `with` block to leave the lock taken until `ttl` is over, so that latecomers skip the
         job."""
-        self._hold.lease = ""  # `give_back` then releases nothing
+        self._hold.lease = ""  # `release` then releases nothing

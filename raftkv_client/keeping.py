@@ -1,9 +1,9 @@
 """Keeps a client's leases and locks alive. Those with the same time to live share a request, and a thread or task.
 
-keepers = Keepers(operations, start)          # `start` drives `Keeping.rounds` and returns a function that stops it
-keeping = keepers.keep(home, hold, lost)      # `home`: the process, or the event loop, that drives it
+renewers = Renewers(operations, start)      # `start` drives `Renewer.rounds` and returns a function that stops it
+renewer = renewers.keep(home, hold, lost)   # `home`: the process, or the event loop, that drives it
 ...
-keeping.leave(hold)
+renewer.leave(hold)
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from typing import Any, Final
 
 from raftkv_client.attempts import Pause, Steps
 from raftkv_client.errors import RequestError
-from raftkv_client.holding import Hold, Raised, clock, renew
+from raftkv_client.holding import Hold, LostFlag, clock, renew
 from raftkv_client.operations import Operations
 
-__all__ = ["Keepers", "Keeping"]
+__all__ = ["Renewer", "Renewers"]
 
 RENEWALS: Final = 3
 """Number of renewals within one time to live."""
 
 
-class Keeping:
+class Renewer:
     """Renews all holds that have the same time to live. Any thread may add a hold, until the last one has left."""
 
-    def __init__(self, operations: Operations, home: object, hold: Hold, lost: Raised[Any]) -> None:
+    def __init__(self, operations: Operations, home: object, hold: Hold, lost: LostFlag[Any]) -> None:
         self._operations = operations
         self._home = home
         self._holds = {hold: lost}
@@ -37,7 +37,7 @@ class Keeping:
         self._lock = threading.Lock()
         self.stop: Callable[[], object] = lambda: None
 
-    def accept(self, home: object, hold: Hold, lost: Raised[Any]) -> bool:
+    def accept(self, home: object, hold: Hold, lost: LostFlag[Any]) -> bool:
         """Take over a hold, and return True, unless the next round might come too late for it."""
         if self._home != home:  # after a fork, the thread is gone and the lock may be stuck
             return False
@@ -80,19 +80,19 @@ class Keeping:
             return list(self._holds)
 
 
-class Keepers:
-    """Hands each hold of a client to the `Keeping` for its time to live."""
+class Renewers:
+    """Hands each hold of a client to the `Renewer` for its time to live."""
 
-    def __init__(self, operations: Operations, start: Callable[[Keeping], Callable[[], object]]) -> None:
+    def __init__(self, operations: Operations, start: Callable[[Renewer], Callable[[], object]]) -> None:
         self._operations = operations
         self._start = start
-        self._latest: dict[float, Keeping] = {}
+        self._latest: dict[float, Renewer] = {}
 
-    def keep(self, home: object, hold: Hold, lost: Raised[Any]) -> Keeping:
-        """Renew a hold until `Keeping.leave`. Sets `lost` if it is lost."""
-        keeping = self._latest.get(hold.ttl)
-        if keeping is None or not keeping.accept(home, hold, lost):
-            keeping = Keeping(self._operations, home, hold, lost)
-            keeping.stop = self._start(keeping)
-            self._latest[hold.ttl] = keeping
-        return keeping
+    def keep(self, home: object, hold: Hold, lost: LostFlag[Any]) -> Renewer:
+        """Renew a hold until `Renewer.leave`. Sets `lost` if it is lost."""
+        renewer = self._latest.get(hold.ttl)
+        if renewer is None or not renewer.accept(home, hold, lost):
+            renewer = Renewer(self._operations, home, hold, lost)
+            renewer.stop = self._start(renewer)
+            self._latest[hold.ttl] = renewer
+        return renewer

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-from raftkv_client.turns import Turns
-from raftkv_client.wire import Incoming
+from raftkv_client.turns import SequenceNumbers
+from raftkv_client.wire import Response
 
 if TYPE_CHECKING:
     import ssl
@@ -34,7 +34,7 @@ class Node:
         """Header lines for every request to this node."""
         self.has_answered = False
 
-    def may_want_tls(self, answer: Incoming) -> bool:
+    def may_want_tls(self, answer: Response) -> bool:
         """Whether a broken connection may mean that the node expects TLS; `diagnosis.speaks_tls` finds out."""
         return not (answer.status or self.tls or self.has_answered)
 
@@ -58,7 +58,7 @@ class Nodes:
         if not self.all:
             raise ValueError(f"no node URL given; expected one like {DEFAULT_URL}")
         self.current = self.all[0]
-        self.turns = Turns()
+        self.sequence_numbers = SequenceNumbers()
         self._read_token()
 
     def __str__(self) -> str:

@@ -1,4 +1,4 @@
-"""The operations of both clients. Each method returns steps that a driver carries out.
+"""The operations of both clients. Each method returns steps that a driver executes.
 
 The methods of `Client` with the same names describe them. Every operation takes `timeout`, in seconds for the whole
 call including retries; None means the client's.
@@ -21,7 +21,7 @@ from raftkv_client.attempts import Call, Steps, attempts
 from raftkv_client.nodes import Nodes
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Data, Entry, Leased, Line, Transacted, lease_id, octets
-from raftkv_client.wire import Incoming, Request, document
+from raftkv_client.wire import Request, Response, document
 
 __all__ = ["Level", "Operations", "conditions", "query", "quoted"]
 
@@ -30,7 +30,7 @@ Level = Literal["linearizable", "lease", "stale"]
 
 
 class Operations:
-    """Requests to the store, as steps that each client carries out in its own way."""
+    """Requests to the store, as steps that each client executes in its own way."""
 
     def __init__(self, nodes: Nodes, timeout: float) -> None:
         self.nodes = nodes
@@ -50,7 +50,7 @@ class Operations:
         if level is not None or revision is not None or min_revision is not None:
             target += query(level=level, revision=revision, min_revision=min_revision)
 
-        def read(answer: Incoming) -> Entry:
+        def read(answer: Response) -> Entry:
             headers = answer.headers
             content_type = headers.get("content-type", "")
             if content_type == "application/octet-stream":
@@ -81,22 +81,22 @@ class Operations:
         target = f"/v1/kv/{quoted(key)}"
         if ttl is not None or lease is not None:
             target += query(ttl_s=ttl, lease=lease_id(lease))
-        call = Call(Request("PUT", target, headers, octets(value)), _revision, timeout=timeout, in_turn=True)
+        call = Call(Request("PUT", target, headers, octets(value)), _revision, timeout=timeout, is_sequenced=True)
         return attempts(self.nodes, call, self.timeout)
 
     def delete(self, key: Data, *, if_revision: int | None = None, timeout: float | None = None) -> Steps[bool]:
         headers = {} if if_revision is None else conditions(if_revision)
 
-        def was_there(answer: Incoming) -> bool:
+        def was_there(answer: Response) -> bool:
             return answer.headers.get("raftkv-deleted") != "0"
 
         request = Request("DELETE", f"/v1/kv/{quoted(key)}", headers)
-        call = Call(request, was_there, timeout=timeout, in_turn=True)
+        call = Call(request, was_there, timeout=timeout, is_sequenced=True)
         return attempts(self.nodes, call, self.timeout)
 
     def add(self, key: Data, delta: int = 1, *, timeout: float | None = None) -> Steps[int]:
         request = Request("POST", f"/v1/counters/{quoted(key)}?add={index(delta)}")
-        call = Call(request, lambda answer: int(answer.body), timeout=timeout, in_turn=True)
+        call = Call(request, lambda answer: int(answer.body), timeout=timeout, is_sequenced=True)
         return attempts(self.nodes, call, self.timeout)
 
     def txn(
@@ -111,7 +111,7 @@ class Operations:
         transaction = {"compare": list(when), "then": list(then), "else": list(otherwise)}
         request = Request("POST", "/v1/txn", headers, json.dumps(transaction).encode())
         only_reads = transactions.only_reads(transaction)
-        call = Call(request, transactions.decode, timeout=timeout, in_turn=not only_reads, only_reads=only_reads)
+        call = Call(request, transactions.decode, timeout=timeout, is_sequenced=not only_reads, only_reads=only_reads)
         return attempts(self.nodes, call, self.timeout)
 
     def keep_alive(self, lease: str | Leased, *, timeout: float | None = None) -> Steps[bool]:
@@ -123,7 +123,7 @@ class Operations:
         self, name: str, *, kind: Literal["locks", "elections", "semaphores"] = "locks", timeout: float | None = None
     ) -> Steps[Line]:
 
-        def read(answer: Incoming) -> Line:
+        def read(answer: Response) -> Line:
             found = document(answer)
             return Line(*([str(claim["holder"]) for claim in found[part]] for part in ("holders", "waiting")))
 
@@ -132,7 +132,7 @@ class Operations:
 
     def leader(self, election: str, *, timeout: float | None = None) -> Steps[str | None]:
 
-        def read(answer: Incoming) -> str | None:
+        def read(answer: Response) -> str | None:
             holders = document(answer)["holders"]
             return str(holders[0]["holder"]) if holders else None
 
@@ -155,5 +155,5 @@ def conditions(if_revision: int) -> dict[str, str]:
     return {"if-match": f'"{index(if_revision)}"'} if if_revision else {"if-none-match": "*"}
 
 
-def _revision(answer: Incoming) -> int:
+def _revision(answer: Response) -> int:
     return int(answer.headers["raftkv-revision"])

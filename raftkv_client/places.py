@@ -8,45 +8,45 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-__all__ = ["Places"]
+__all__ = ["FifoSemaphore"]
 
 
-class Places:
-    """`await places.take(timeout)`, and `places.give_back()` for each that was taken."""
+class FifoSemaphore:
+    """`await semaphore.acquire(timeout)`, and `semaphore.release()` for each that was taken."""
 
     def __init__(self, number: float) -> None:
-        """`number`: how many places there are; `math.inf` for no limit."""
+        """`number`: how many may hold it at a time; `math.inf` for no limit."""
         self._free = number
         self._waiting: deque[asyncio.Future[bool]] = deque()
 
-    async def take(self, timeout: float) -> bool:
-        """Wait for a place. Returns False if none became free in time."""
+    async def acquire(self, timeout: float) -> bool:
+        """Wait for the semaphore. Returns False after the timeout."""
         if self._free:
             self._free -= 1
             return True
         loop = asyncio.get_running_loop()
-        turn: asyncio.Future[bool] = loop.create_future()
-        self._waiting.append(turn)
-        timer = loop.call_later(timeout, _answer, turn, False)
+        waiter: asyncio.Future[bool] = loop.create_future()
+        self._waiting.append(waiter)
+        timer = loop.call_later(timeout, _wake, waiter, False)
         try:
-            return await turn
+            return await waiter
         except asyncio.CancelledError:
-            if not turn.cancelled() and turn.result():  # it got a place just when it was cancelled
-                self.give_back()
+            if not waiter.cancelled() and waiter.result():  # it got the semaphore just when it was cancelled
+                self.release()
             raise
         finally:
             timer.cancel()
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         while self._waiting:
-            if _answer(self._waiting.popleft(), True):
+            if _wake(self._waiting.popleft(), True):
                 return
         self._free += 1
 
 
-def _answer(turn: asyncio.Future[bool], is_given: bool) -> bool:
+def _wake(waiter: asyncio.Future[bool], is_given: bool) -> bool:
     """Wake a waiter. Returns False if it no longer waits."""
-    if turn.done():
+    if waiter.done():
         return False
-    turn.set_result(is_given)
+    waiter.set_result(is_given)
     return True

@@ -1,4 +1,4 @@
-"""Carries out steps on the calling thread, with a pool of connections."""
+"""Executes steps on the calling thread, with a pool of connections."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from typing import Final, TypeVar
 from raftkv_client.addresses import first_to_accept
 from raftkv_client.attempts import Pause, Steps
 from raftkv_client.nodes import Node, Nodes
-from raftkv_client.wire import Incoming, NotSent, SpeaksTls
+from raftkv_client.wire import NotSent, Response, SpeaksTls
 
-__all__ = ["IDLE_S", "BlockingConnection", "Connection", "Sockets", "Stopped", "keep_watch"]
+__all__ = ["IDLE_S", "BlockingConnection", "BlockingPool", "Connection", "Stopped", "set_socket_options"]
 
 T = TypeVar("T")
 IDLE_S: Final = 10.0
@@ -25,7 +25,7 @@ PART_BYTES: Final = 64 << 10
 """Bytes to receive at a time: larger buffers cost a system call each, which takes longer than a small answer."""
 
 
-def keep_watch(sock: socket.socket) -> None:
+def set_socket_options(sock: socket.socket) -> None:
     """Make a dead peer break the connection within half a minute, even during a long wait for an answer."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -40,7 +40,7 @@ def connect(node: Node, timeout: float) -> BlockingConnection:
     try:
         sock = first_to_accept(socket.getaddrinfo(host, node.port, type=socket.SOCK_STREAM), timeout)
         sock.settimeout(timeout)
-        keep_watch(sock)
+        set_socket_options(sock)
         return BlockingConnection(node.tls.wrap_socket(sock, server_hostname=node.host) if node.tls else sock)
     except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
         raise NotSent(str(error) or type(error).__name__) from error
@@ -97,10 +97,10 @@ Connection = BlockingConnection
 
 
 class Stopped(Exception):
-    """Another thread called `Sockets.stop`."""
+    """Another thread called `BlockingPool.stop`."""
 
 
-class Sockets:
+class BlockingPool:
     """A connection pool for any number of threads. After a fork, the child opens its own connections."""
 
     def __init__(self) -> None:
@@ -110,7 +110,7 @@ class Sockets:
         self._is_stopped = False
 
     def run(self, steps: Steps[T], sleep: Callable[[float], object] = time.sleep) -> T:
-        """Carry out steps and return their result. Passes on their exceptions, and raises Stopped."""
+        """Execute steps and return their result. Passes on their exceptions, and raises Stopped."""
         try:
             step = next(steps)
             while True:
@@ -146,16 +146,16 @@ class Sockets:
             else:
                 return
 
-    def exchange(self, node: Node, data: bytes, timeout: float) -> Incoming:
+    def exchange(self, node: Node, data: bytes, timeout: float) -> Response:
         """Send a request and return the answer. Raises OSError."""
         until = time.monotonic() + timeout
         connection = self._take(node) or connect(node, timeout)
         self._used.add(connection)
-        answer = Incoming()
+        answer = Response()
         try:
             if self._is_stopped:  # checked after `_used.add`, so that `stop` cannot miss the connection
                 raise ConnectionAbortedError
-            self.converse(connection, data, answer, timeout, until)
+            self.round_trip(connection, data, answer, timeout, until)
         except BaseException as error:  # closing the connection withdraws a claim that still waits
             connection.close()
             if isinstance(error, ConnectionError) and node.may_want_tls(answer) and not self._is_stopped:
@@ -166,14 +166,14 @@ class Sockets:
             raise
         finally:
             self._used.discard(connection)
-        if answer.may_stay:
+        if answer.is_reusable:
             self._keep(node, connection)
         else:
             connection.close()
         return answer
 
-    def converse(
-        self, connection: BlockingConnection, data: bytes, answer: Incoming, timeout: float, until: float
+    def round_trip(
+        self, connection: BlockingConnection, data: bytes, answer: Response, timeout: float, until: float
     ) -> None:
         """Send a request and read until the answer is complete. Raises OSError."""
         if abs(connection.timeout - timeout) >= 0.001:  # saves a system call

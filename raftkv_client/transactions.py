@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 from raftkv_client.errors import OutcomeUnknown
 from raftkv_client.values import Data, Leased, Transacted, entry_of, lease_id, octets, put_octets
-from raftkv_client.wire import Incoming, document
+from raftkv_client.wire import Response, document
 
 __all__ = ["Compare", "Operation", "add", "compare", "delete", "get", "put"]
 
@@ -70,7 +70,7 @@ def only_reads(transaction: Any) -> bool:
         return False
 
 
-def decode(answer: Incoming) -> Transacted:
+def decode(answer: Response) -> Transacted:
     """Read the answer. Raises OutcomeUnknown if the store no longer has the results."""
     done = document(answer)
     if "succeeded" not in done:

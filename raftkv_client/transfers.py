@@ -12,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
-from raftkv_client.diagnosis import stranger
+from raftkv_client.diagnosis import diagnose
 from raftkv_client.errors import OutcomeUnknown, Unavailable, error_of
 from raftkv_client.nodes import Node
-from raftkv_client.sockets import PART_BYTES, BlockingConnection, Sockets
-from raftkv_client.wire import Incoming, Request
+from raftkv_client.sockets import PART_BYTES, BlockingConnection, BlockingPool
+from raftkv_client.wire import Request, Response
 
 __all__ = ["Transfer"]
 
@@ -32,7 +32,7 @@ class Streamed(Request):
         return head.encode("latin-1")
 
 
-class Transfer(Sockets):
+class Transfer(BlockingPool):
     """The connections of one call. `sink` receives the body of a successful answer, part by part."""
 
     def __init__(self, parts: Iterable[bytes] | None = None, sink: Callable[[bytes], object] | None = None) -> None:
@@ -45,12 +45,12 @@ class Transfer(Sockets):
         """Make a POST if there are parts to send, else a GET."""
         return Request("GET", target, headers) if self._parts is None else Streamed("POST", target, headers)
 
-    def exchange(self, node: Node, data: bytes, timeout: float) -> Incoming:
+    def exchange(self, node: Node, data: bytes, timeout: float) -> Response:
         """Send the request and return the answer. Raises OSError before the first part, and RequestError after it."""
         try:
             answer = super().exchange(node, data, timeout)
         except OSError as error:
-            if not self.has_begun or stranger(node, error):
+            if not self.has_begun or diagnose(node, error):
                 raise
             what = f"the connection to {node.url} broke ({error or type(error).__name__})"
             if self._parts is None:
@@ -65,11 +65,11 @@ class Transfer(Sockets):
             raise error_of(answer.status, bytes(answer.body))
         return answer
 
-    def converse(
+    def round_trip(
         self,
         connection: BlockingConnection,
         data: bytes,
-        answer: Incoming,
+        answer: Response,
         timeout: float,
         until: float,  # noqa: ARG002
     ) -> None:

@@ -1,8 +1,8 @@
 """Idempotency keys for any number of writes. The store remembers only one key per concurrent write.
 
-A write takes a turn: a name that no other write is using, and the next number under it. Once the store has answered,
-the next write reuses the name, and the store forgets the previous number. So a write can be retried without limit,
-and is applied once.
+A write takes a client id that no other write is using, and its next sequence number. Once the store has answered, the
+next write reuses the id, and the store forgets the previous number. So a write can be retried without limit, and is
+applied once.
 """
 
 from __future__ import annotations
@@ -11,54 +11,54 @@ import os
 
 from raftkv_client.errors import RequestError
 
-__all__ = ["Turn", "Turns"]
+__all__ = ["SequenceNumber", "SequenceNumbers"]
 
 
-class Turn:
-    """A name, and the number of the write that is using it."""
+class SequenceNumber:
+    """A client id, and the number of the write that is using it."""
 
-    __slots__ = ("name", "number")
+    __slots__ = ("client_id", "number")
 
     def __init__(self) -> None:
-        self.name = os.urandom(12).hex()
+        self.client_id = os.urandom(12).hex()
         self.number = 1
 
     @property
     def key(self) -> str:
         """The idempotency key."""
-        return f"{self.name};turn={self.number}"
+        return f"{self.client_id};turn={self.number}"
 
     @property
     def head(self) -> str:
         """The header line with the idempotency key."""
-        return f"idempotency-key: {self.name};turn={self.number}\r\n"
+        return f"idempotency-key: {self.client_id};turn={self.number}\r\n"
 
 
-class Turns:
-    """The turns of one client, shared by its threads. A child process uses its own names."""
+class SequenceNumbers:
+    """The sequence numbers of one client, shared by its threads. A child process uses its own ids."""
 
     def __init__(self) -> None:
         self._process = os.getpid()
-        self._free: list[Turn] = []
-        self.given_up: set[Turn] = set()
-        """Turns of abandoned writes that may still be applied. Their names are not reused. A child process inherits
+        self._free: list[SequenceNumber] = []
+        self.abandoned: set[SequenceNumber] = set()
+        """Those of abandoned writes that may still be applied. Their ids are not reused. A child process inherits
         them, because its writes too must wait until they are settled."""
 
-    def take(self) -> Turn:
+    def acquire(self) -> SequenceNumber:
         if self._process != os.getpid():
             self._process, self._free = os.getpid(), []
         try:
             return self._free.pop()
         except IndexError:
-            return Turn()
+            return SequenceNumber()
 
-    def give_back(self, turn: Turn, error: RequestError | None = None) -> None:
-        """End a write. The next one reuses the name, if the store knows it."""
+    def release(self, sequence: SequenceNumber, error: RequestError | None = None) -> None:
+        """End a write. The next one reuses the id, if the store knows it."""
         if error is not None:
             if error.outcome == "unknown":
-                self.given_up.add(turn)
+                self.abandoned.add(sequence)
                 return
-            if error.code == "turn_passed" or (turn.number == 1 and error.code != "precondition_failed"):
+            if error.code == "turn_passed" or (sequence.number == 1 and error.code != "precondition_failed"):
                 return
-        turn.number += 1
-        self._free.append(turn)
+        sequence.number += 1
+        self._free.append(sequence)

@@ -49,7 +49,7 @@ class Entry(NamedTuple):
     """The number of times it was written since then, counting its creation."""
     lease: str | None = None
     writer: str = ""
-    """The name that wrote it last; empty if the writer had none. `get` also sets this."""
+    """The user who wrote it last; empty if the writer was no user. `get` also sets this."""
 
     @property
     def text(self) -> str:

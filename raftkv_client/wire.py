@@ -1,6 +1,6 @@
 """HTTP/1.1 without sockets: encodes requests, parses answers, and defines how both can fail.
 
-    answer = Incoming()
+    answer = Response()
     while not answer.feed(receive()):
         pass
     answer.status, answer.headers, answer.body
@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
-__all__ = ["BrokenAnswer", "Incoming", "NoHttp", "NotSent", "Request", "SpeaksTls", "document"]
+__all__ = ["BrokenAnswer", "NoHttp", "NotSent", "Request", "Response", "SpeaksTls", "document"]
 
 HEAD_BYTES_MAX: Final = 64 << 10
 _UNTIL_CLOSE: Final = -1
@@ -59,7 +59,7 @@ class Request:
         return f"{head}\r\n".encode("latin-1") + self.body
 
 
-class Incoming:
+class Response:
     """An answer that arrives piece by piece. To read it as a stream, clear `body` after each `feed`."""
 
     def __init__(self) -> None:
@@ -68,7 +68,7 @@ class Incoming:
         self.headers: dict[str, str] = {}
         """Headers by their lower-case names."""
         self.body = bytearray()
-        self.may_stay = True
+        self.is_reusable = True
         """Whether the connection can be reused for another request."""
         self._rest = bytearray()
         self._left = 0
@@ -116,7 +116,7 @@ class Incoming:
             name, _, text = line.partition(":")
             headers[name.lower()] = text.strip(" \t")
         self.status = int(status[:3])
-        self.may_stay = version == "HTTP/1.1" and headers.get("connection", "").lower() != "close"
+        self.is_reusable = version == "HTTP/1.1" and headers.get("connection", "").lower() != "close"
         if self.status in (204, 304):
             self._left = 0
         elif "transfer-encoding" in headers:
@@ -124,7 +124,7 @@ class Incoming:
         elif "content-length" in headers:
             self._left = _number(headers["content-length"], 10)
         else:
-            self._left, self.may_stay = _UNTIL_CLOSE, False
+            self._left, self.is_reusable = _UNTIL_CLOSE, False
         return True
 
     def _read_chunks(self) -> bool:
@@ -148,7 +148,7 @@ class Incoming:
             self._left = size + 2
 
 
-def document(answer: Incoming) -> Any:
+def document(answer: Response) -> Any:
     """Parse the JSON body of an answer. Raises ValueError."""
     return json.loads(answer.body)
 

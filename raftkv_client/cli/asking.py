@@ -1,6 +1,6 @@
 """Shared by all commands that talk to a node: their options, the client, and remedies for its errors.
 
-@asking
+@client_command
 def get(connect: Connect, key: Key) -> None:
     with connect() as db:
         entry = db.get(key)
@@ -19,18 +19,28 @@ from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Final, ParamSpec,
 import typer
 
 from raftkv_client import errors as client
-from raftkv_client.attempts import ATTEMPT_MOST_S, Call, attempts, settle, silence
+from raftkv_client.attempts import ATTEMPT_MAX_S, Call, attempts, no_answer_error, settle
 from raftkv_client.bulk import in_parts
 from raftkv_client.cli.failures import reported
 from raftkv_client.client import Client
 from raftkv_client.nodes import DEFAULT_URL
 from raftkv_client.transactions import Operation
-from raftkv_client.wire import Incoming, NotSent, Request, document
+from raftkv_client.wire import NotSent, Request, Response, document
 
 if TYPE_CHECKING:
     from raftkv_client.transfers import Transfer
 
-__all__ = ["AlwaysJson", "Cluster", "Connect", "Json", "JsonLines", "Timeout", "asking", "document", "managing"]
+__all__ = [
+    "AlwaysJson",
+    "CliClient",
+    "Connect",
+    "Json",
+    "JsonLines",
+    "Timeout",
+    "client_command",
+    "document",
+    "management_command",
+]
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -85,7 +95,7 @@ def _with_options(
         where: dict[str, Any] = {option.name: given.pop(option.name, option.default) for option in options}
         with reported():
             try:
-                command(partial(Cluster, **where), *arguments, **given)
+                command(partial(CliClient, **where), *arguments, **given)
             except (client.Conflict, client.PreconditionFailed) as error:
                 if (key := given.get("key")) and repr(key) not in str(error):
                     error.args = (f"{key!r}: {error}",)
@@ -96,17 +106,17 @@ def _with_options(
     return run
 
 
-def asking(command: Callable[Concatenate[Connect, P], None]) -> Callable[P, None]:
+def client_command(command: Callable[Concatenate[Connect, P], None]) -> Callable[P, None]:
     """Decorator for commands that use the clients' listener."""
     return _with_options(command, (_URL, _TOKEN, _CA, _TIMEOUT))
 
 
-def managing(command: Callable[Concatenate[Connect, P], None]) -> Callable[P, None]:
+def management_command(command: Callable[Concatenate[Connect, P], None]) -> Callable[P, None]:
     """Decorator for commands that use the management listener, and have their own `--timeout`."""
     return _with_options(command, (_MANAGEMENT_URL, _MANAGEMENT_TOKEN, _CA))
 
 
-class Cluster(Client):
+class CliClient(Client):
     """The client for commands. It fails at once if no node is reachable, and its errors name options."""
 
     def __init__(
@@ -119,22 +129,22 @@ class Cluster(Client):
     ) -> None:
         """`example`: a command with --url, for the error if no node is reachable. Raises InvalidRequest."""
         tokens, authorities = (str(file) if file else None for file in (token_file, ca_file))
-        timeout = min(ATTEMPT_MOST_S, timeout)
+        timeout = min(ATTEMPT_MAX_S, timeout)
         try:
             super().__init__(url, token_file=tokens, ca_file=authorities, timeout=timeout)
         except (OSError, ValueError) as error:
             raise client.InvalidRequest(str(error)) from error
         self._example = example
 
-    def __enter__(self) -> Cluster:
+    def __enter__(self) -> CliClient:
         """Connect to a node. Raises InvalidRequest or Unavailable if none accepts."""
         nodes = self._operations.nodes
         try:
-            self._sockets.reach(nodes, self._operations.timeout)
+            self._pool.reach(nodes, self._operations.timeout)
         except NotSent as error:
-            from raftkv_client.diagnosis import stranger  # noqa: PLC0415 - only failures pay for the import
+            from raftkv_client.diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
 
-            if why := stranger(nodes.current, error):
+            if why := diagnose(nodes.current, error):
                 raise client.InvalidRequest(why) from error
             where = " or ".join(node.url for node in nodes.all)
             raise client.Unavailable(
@@ -146,9 +156,9 @@ class Cluster(Client):
     def __exit__(self, *raised: object) -> None:
         """Add a remedy to an error, after trying to settle abandoned writes so that none is applied later."""
         nodes = self._operations.nodes
-        if nodes.turns.given_up:
+        if nodes.sequence_numbers.abandoned:
             with suppress(client.RequestError):
-                self._sockets.run(settle(nodes, SETTLE_S))
+                self._pool.run(settle(nodes, SETTLE_S))
         self.close()
         error = raised[1]
         if isinstance(error, client.RequestError) and (better := _with_remedy(error, nodes.current.url)):
@@ -161,11 +171,11 @@ class Cluster(Client):
         body: bytes = b"",
         headers: Mapping[str, str] | None = None,
         *,
-        read: Callable[[Incoming], T],
+        read: Callable[[Response], T],
     ) -> T:
         """Send a request that the client has no method for. It may be retried, so it must be idempotent."""
         call = Call(Request(method, target, headers or {}, body), read, timeout=None)
-        return self._sockets.run(attempts(self._operations.nodes, call, self._operations.timeout))
+        return self._pool.run(attempts(self._operations.nodes, call, self._operations.timeout))
 
     def write(
         self,
@@ -174,46 +184,50 @@ class Cluster(Client):
         body: bytes = b"",
         headers: Mapping[str, str] | None = None,
         *,
-        read: Callable[[Incoming], T],
+        read: Callable[[Response], T],
         only_reads: bool = False,
     ) -> T:
         """Send a write that is applied once, by the idempotency key in `headers`, or else by one of the client's. A
         transaction that `only_reads` needs none."""
         headers = headers or {}
-        in_turn = not only_reads and "idempotency-key" not in headers
+        is_sequenced = not only_reads and "idempotency-key" not in headers
         call = Call(
-            Request(method, target, headers, body), read, timeout=None, in_turn=in_turn, only_reads=only_reads
+            Request(method, target, headers, body),
+            read,
+            timeout=None,
+            is_sequenced=is_sequenced,
+            only_reads=only_reads,
         )
-        return self._sockets.run(attempts(self._operations.nodes, call, self._operations.timeout))
+        return self._pool.run(attempts(self._operations.nodes, call, self._operations.timeout))
 
-    def carry_out(self, changes: Iterable[Operation], results: list[Any]) -> int:
+    def execute(self, changes: Iterable[Operation], results: list[Any]) -> int:
         """Like `Client.batch`, but add results to a list while it runs. Returns the last revision, 0 without
         changes."""
-        return self._sockets.run(in_parts(self._operations, changes, results, None))
+        return self._pool.run(in_parts(self._operations, changes, results, None))
 
     def transfer(
-        self, transfer: Transfer, target: str, headers: Mapping[str, str], read: Callable[[Incoming], T]
+        self, transfer: Transfer, target: str, headers: Mapping[str, str], read: Callable[[Response], T]
     ) -> T:
         """Send or receive a body of any length. The command's timeout applies to each silence of the node."""
         call = Call(transfer.request(target, headers), read, timeout=None, waits=self._operations.timeout)
         with closing(transfer):
             return transfer.run(attempts(self._operations.nodes, call, self._operations.timeout))
 
-    def ask_once(self, method: str, target: str, body: bytes = b"") -> Incoming:
+    def ask_once(self, method: str, target: str, body: bytes = b"") -> Response:
         """Send a request to the current node, without retries. `body`: JSON. Raises the error that it answers."""
         node = self._operations.nodes.current
         headers = {"content-type": "application/json"} if body else {}
         call = Call(Request(method, target, headers, body), read=lambda _answer: None, timeout=None)
         try:
-            answer = self._sockets.exchange(node, call.request.encode(node.head), self._operations.timeout)
+            answer = self._pool.exchange(node, call.request.encode(node.head), self._operations.timeout)
         except OSError as error:
-            raise silence(node, error, call) from error
+            raise no_answer_error(node, error, call) from error
         if answer.status >= 300:
             raise client.error_of(answer.status, bytes(answer.body))
         return answer
 
 
-Connect = Callable[..., Cluster]
+Connect = Callable[..., CliClient]
 """A function that makes the client. It takes `timeout` and `example`."""
 
 

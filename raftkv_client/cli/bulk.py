@@ -13,8 +13,8 @@ from typing import Annotated, Final, cast
 
 import typer
 
-from raftkv_client.cli.asking import AlwaysJson, Connect, Json, asking, document
-from raftkv_client.cli.printing import progress, tell, write
+from raftkv_client.cli.asking import AlwaysJson, Connect, Json, client_command, document
+from raftkv_client.cli.printing import print_result, progress, write
 from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, RequestError, Unavailable
 from raftkv_client.operations import query
 from raftkv_client.transfers import Transfer
@@ -40,7 +40,7 @@ class _LastLine:
         return self._end.rstrip().rpartition(b"\n")[2]
 
 
-@asking
+@client_command
 def export_lines(
     connect: Connect,
     prefix: Annotated[str, typer.Argument(help="Only keys that begin with this.")] = "",
@@ -59,12 +59,12 @@ def export_lines(
         write(part)
         last.add(part)
         lines += part.count(b"\n")
-        say(f"{lines:,} lines")
+        report(f"{lines:,} lines")
 
     transfer = Transfer(sink=take)
     try:
         with (
-            progress("exporting", is_shown=not sys.stdout.isatty()) as say,
+            progress("exporting", is_shown=not sys.stdout.isatty()) as report,
             connect() as db,
         ):
             db.transfer(transfer, f"/v1/export{query(prefix=os.fsencode(prefix))}", {}, lambda _answer: None)
@@ -82,7 +82,7 @@ def export_lines(
         )
 
 
-@asking
+@client_command
 def import_lines(
     connect: Connect,
     file: Annotated[str, typer.Argument(help="Output of `raftkv export`; - reads standard input.")] = "-",
@@ -106,10 +106,10 @@ def import_lines(
                 size = os.fstat(lines.fileno()).st_size
             except OSError as error:
                 raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
-        say = stack.enter_context(progress("importing"))
+        report = stack.enter_context(progress("importing"))
         db = stack.enter_context(connect())
         last = _LastLine()
-        transfer = Transfer(parts=_parts(lines, size, last, say))
+        transfer = Transfer(parts=_parts(lines, size, last, report))
         try:
             answer = db.transfer(transfer, "/v1/import", {"content-type": "application/x-ndjson"}, document)
         except RequestError as error:
@@ -119,7 +119,7 @@ def import_lines(
                 OutcomeUnknown if error.outcome == "unknown" else ClientError
             )  # other error classes would promise that nothing changed
             raise kind(f"{error}. The {written:,} keys before that line were written") from error
-    tell(answer, f"{answer['written']:,} keys written, revision {answer['revision']}", as_json=as_json)
+    print_result(answer, f"{answer['written']:,} keys written, revision {answer['revision']}", as_json=as_json)
     if skipped := answer.get("skipped"):
         typer.echo(
             f'{skipped:,} keys with a time to live or a lease were skipped; to import them anyway, remove "lease" '
@@ -133,7 +133,7 @@ def import_lines(
         )
 
 
-def _parts(file: BufferedReader, size: int, last: _LastLine, say: Callable[[str], None]) -> Iterator[bytes]:
+def _parts(file: BufferedReader, size: int, last: _LastLine, report: Callable[[str], None]) -> Iterator[bytes]:
     """Read the file in parts and report progress. `size`: of the whole file, or 0 if unknown."""
     lines = sent = 0
     while True:
@@ -147,4 +147,4 @@ def _parts(file: BufferedReader, size: int, last: _LastLine, say: Callable[[str]
         yield part
         lines += part.count(b"\n")
         sent += len(part)
-        say(f"{lines:,} lines sent{f', {100 * sent // size} %' if size else ''}")
+        report(f"{lines:,} lines sent{f', {100 * sent // size} %' if size else ''}")

@@ -9,20 +9,20 @@ from typing import Annotated, Final
 import typer
 
 from raftkv_client import transactions
-from raftkv_client.cli.asking import Cluster, Connect, Json, asking
+from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
 from raftkv_client.cli.keys import IdempotencyKey, IfRevision, write_headers
-from raftkv_client.cli.printing import progress, tell
+from raftkv_client.cli.printing import print_result, progress
 from raftkv_client.errors import InvalidRequest, RequestError
 from raftkv_client.operations import quoted
 from raftkv_client.transactions import Operation
-from raftkv_client.wire import Incoming
+from raftkv_client.wire import Response
 
 __all__ = ["delete"]
 
-_SAY_EVERY: Final = 1_000
+_REPORT_EVERY: Final = 1_000
 
 
-@asking
+@client_command
 def delete(
     connect: Connect,
     key: Annotated[str, typer.Argument(help="The key.", show_default=False)] = "",
@@ -49,32 +49,32 @@ def delete(
         if key:
             target = f"/v1/kv/{quoted(os.fsencode(key))}"
             deleted, revision = db.write(
-                "DELETE", target, headers=write_headers(if_revision, idempotency_key), read=_became
+                "DELETE", target, headers=write_headers(if_revision, idempotency_key), read=_deletion
             )
         else:
             deleted, revision = _delete_all(db, os.fsencode(prefix))
     what = f"{deleted:,} keys removed" if not key else "removed" if deleted else "nothing to remove"
-    tell({"deleted": deleted, "revision": revision}, f"{what}, revision {revision}", as_json=as_json)
+    print_result({"deleted": deleted, "revision": revision}, f"{what}, revision {revision}", as_json=as_json)
 
 
-def _became(answer: Incoming) -> tuple[int, int]:
+def _deletion(answer: Response) -> tuple[int, int]:
     return int(answer.headers.get("raftkv-deleted") != "0"), int(answer.headers["raftkv-revision"])
 
 
-def _delete_all(db: Cluster, prefix: bytes) -> tuple[int, int]:
+def _delete_all(db: CliClient, prefix: bytes) -> tuple[int, int]:
     """Remove a range part by part, and report progress."""
     keys = db.range(prefix, keys_only=True)
     removed: list[int] = []
 
     def deletions() -> Iterator[Operation]:
         for count, entry in enumerate(keys):
-            if count % _SAY_EVERY == 0:
-                say(f"{sum(removed):,} keys removed")
+            if count % _REPORT_EVERY == 0:
+                report(f"{sum(removed):,} keys removed")
             yield transactions.delete(entry.key)
 
     try:
-        with progress("removing") as say:
-            revision = db.carry_out(deletions(), removed)
+        with progress("removing") as report:
+            revision = db.execute(deletions(), removed)
     except RequestError:
         if removed:
             typer.echo(f"{sum(removed):,} keys were removed before this:", err=True)

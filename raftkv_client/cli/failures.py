@@ -36,13 +36,13 @@ def reported() -> Iterator[None]:
         text = str(error)
         if isinstance(error, OSError) and error.strerror:
             text = f"{error.filename}: {error.strerror}" if error.filename else error.strerror
-        if isinstance(error, Forbidden) and (line := _granting(error)):
+        if isinstance(error, Forbidden) and (line := _grant_command(error)):
             text += f"; an admin can allow it: {line}"
         typer.echo(f"raftkv: {printable(text)}", err=True)  # it may quote other clients' keys and names
         raise typer.Exit(next((code for kind, code in _EXIT_CODES if isinstance(error, kind)), 1)) from None
 
 
-def _granting(error: Forbidden) -> str:
+def _grant_command(error: Forbidden) -> str:
     """Return the command that gives the caller the missing right; empty if there is none."""
     if error.right in ("read", "write") and error.key:
         right = [f"--{error.right}", error.key]

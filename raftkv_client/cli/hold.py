@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from raftkv_client.cli.asking import Cluster, Connect, asking, document
+from raftkv_client.cli.asking import CliClient, Connect, client_command, document
 from raftkv_client.cli.failures import HELD
 from raftkv_client.cli.printing import printable
 from raftkv_client.cli.running import run
@@ -33,7 +33,7 @@ Ttl = Annotated[float, typer.Option("--ttl", help="Seconds after which others ca
 State = Annotated[bool, typer.Option("--json", help="Without a command: print holder and waiters as JSON.")]
 
 
-@asking
+@client_command
 def lock(
     connect: Connect,
     name: Annotated[str, typer.Argument(help="The lock's name.", show_default=False)],
@@ -61,12 +61,12 @@ def lock(
     """
     with connect() as db:
         if not command:
-            _tell(db, "locks", name, as_json=as_json)
+            _print_holders(db, "locks", name, as_json=as_json)
         else:
             _run_while(db.lock(name, ttl=ttl, wait=wait, shared=shared), name, ttl, command, keep=keep)
 
 
-@asking
+@client_command
 def elect(
     connect: Connect,
     name: Annotated[str, typer.Argument(help="The election's name.", show_default=False)],
@@ -86,12 +86,12 @@ def elect(
     """
     with connect() as db:
         if not command:
-            _tell(db, "elections", name, as_json=as_json)
+            _print_holders(db, "elections", name, as_json=as_json)
         else:
             _run_while(db.elect(name, holder or gethostname(), ttl=ttl, wait=wait), name, ttl, command)
 
 
-def _tell(db: Cluster, kind: str, name: str, *, as_json: bool) -> None:
+def _print_holders(db: CliClient, kind: str, name: str, *, as_json: bool) -> None:
     state = db.ask("GET", f"/v1/{kind}/{quoted(name)}", read=document)
     if as_json:
         typer.echo(json.dumps(state))

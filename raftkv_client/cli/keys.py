@@ -16,8 +16,8 @@ from typing import Annotated, cast
 import typer
 
 from raftkv_client import transactions
-from raftkv_client.cli.asking import AlwaysJson, Connect, Json, asking, document
-from raftkv_client.cli.printing import shown, tell, write
+from raftkv_client.cli.asking import AlwaysJson, Connect, Json, client_command, document
+from raftkv_client.cli.printing import print_result, shown, write
 from raftkv_client.errors import ClientError, InvalidRequest
 from raftkv_client.operations import Level, conditions, query, quoted
 from raftkv_client.values import put_octets
@@ -44,7 +44,7 @@ IdempotencyKey = Annotated[
 
 
 def write_headers(if_revision: int | None, idempotency_key: str) -> dict[str, str]:
-    """Headers for conditions and idempotency. Without a key here, the client makes its own (`Cluster.write`)."""
+    """Headers for conditions and idempotency. Without a key here, the client makes its own (`CliClient.write`)."""
     once = {"idempotency-key": _in_header("--idempotency-key", idempotency_key)} if idempotency_key else {}
     return once if if_revision is None else {**conditions(if_revision), **once}
 
@@ -56,7 +56,7 @@ def _in_header(option: str, text: str) -> str:
     return text
 
 
-@asking
+@client_command
 def get(
     connect: Connect,
     key: Key,
@@ -87,7 +87,7 @@ def get(
         write(entry.value)
 
 
-@asking
+@client_command
 def put(
     connect: Connect,
     key: Key,
@@ -117,10 +117,10 @@ def put(
     with connect() as db:
         target = f"/v1/kv/{quoted(os.fsencode(key))}{query(ttl_s=ttl)}"
         revision = db.write("PUT", target, body, headers, read=lambda answer: int(answer.headers["raftkv-revision"]))
-    tell({"revision": revision}, f"revision {revision}", as_json=as_json)
+    print_result({"revision": revision}, f"revision {revision}", as_json=as_json)
 
 
-@asking
+@client_command
 def incr(
     connect: Connect,
     key: Key,
@@ -134,10 +134,10 @@ def incr(
     """
     with connect() as db:
         total = db.add(os.fsencode(key), delta)
-    tell({"value": total}, str(total), as_json=as_json)
+    print_result({"value": total}, str(total), as_json=as_json)
 
 
-@asking
+@client_command
 def txn(
     connect: Connect,
     file: Annotated[str, typer.Argument(help="The transaction as JSON; - reads standard input.")] = "-",

@@ -8,16 +8,16 @@ from typing import Annotated, Final
 
 import typer
 
-from raftkv_client.cli.asking import Cluster, Connect, asking
+from raftkv_client.cli.asking import CliClient, Connect, client_command
 from raftkv_client.cli.running import run
 from raftkv_client.errors import ClientError
 
 __all__ = ["lease"]
 
-_LOOK_S: Final = 1.0
+_POLL_INTERVAL_S: Final = 1.0
 
 
-@asking
+@client_command
 def lease(
     connect: Connect,
     key: Annotated[str, typer.Argument(help="The key.", show_default=False)],
@@ -46,11 +46,11 @@ def lease(
 class _Registration:
     """A key that a thread sets, and sets again whenever its lease is lost."""
 
-    def __init__(self, db: Cluster, key: bytes, value: bytes, ttl: float) -> None:
+    def __init__(self, db: CliClient, key: bytes, value: bytes, ttl: float) -> None:
         self._db, self._key, self._value, self._ttl = db, key, value, ttl
         self._has_begun, self._is_over = threading.Event(), threading.Event()
         self._error: ClientError | None = None
-        self._thread = threading.Thread(target=self._stay, daemon=True)
+        self._thread = threading.Thread(target=self._keep_registered, daemon=True)
 
     def begin(self) -> None:
         """Return once the key is set. Raises RequestError."""
@@ -63,17 +63,17 @@ class _Registration:
         self._is_over.set()
         self._thread.join()
 
-    def _stay(self) -> None:
+    def _keep_registered(self) -> None:
         while not self._is_over.is_set():
             try:
                 with self._db.lease(self._ttl) as held:
                     self._db.put(self._key, self._value, lease=held)
                     self._has_begun.set()
-                    while not held.lost and not self._is_over.wait(_LOOK_S):
+                    while not held.lost and not self._is_over.wait(_POLL_INTERVAL_S):
                         pass
             except ClientError as error:
                 if not self._has_begun.is_set():
                     self._error = error
                     self._has_begun.set()
                     return
-                self._is_over.wait(_LOOK_S)
+                self._is_over.wait(_POLL_INTERVAL_S)

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from raftkv_client.cli.asking import Connect, JsonLines, asking, document
+from raftkv_client.cli.asking import Connect, JsonLines, client_command, document
 from raftkv_client.cli.printing import escaped, one_line, write
 from raftkv_client.errors import InvalidRequest
 from raftkv_client.operations import query
@@ -20,7 +20,7 @@ __all__ = ["ls"]
 _PAGE_ROWS: Final = 1_000
 
 
-@asking
+@client_command
 def ls(
     connect: Connect,
     prefix: Annotated[str, typer.Argument(help="Only keys that begin with this.")] = "",

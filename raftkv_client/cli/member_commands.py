@@ -14,8 +14,8 @@ from urllib.parse import urlencode
 
 import typer
 
-from raftkv_client.cli.asking import MANAGEMENT_URL, MOVED_URL, Connect, Json, document, managing
-from raftkv_client.cli.printing import print_table, printable, progress, tell
+from raftkv_client.cli.asking import MANAGEMENT_URL, MOVED_URL, Connect, Json, document, management_command
+from raftkv_client.cli.printing import print_result, print_table, printable, progress
 from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, Unavailable
 
 __all__ = ["app"]
@@ -25,8 +25,8 @@ Members = list[dict[str, Any]]
 ADD_S: Final = 600.0
 """Default timeout for adding a member, which first gets a copy of the whole store."""
 CHANGE_S: Final = 30.0
-_LOOK_EVERY_S: Final = 0.3
-_AGAIN_S: Final = 2.0
+_POLL_INTERVAL_S: Final = 0.3
+_RETRY_INTERVAL_S: Final = 2.0
 _GRACE_S: Final = 5.0
 """How much longer than the node itself the command waits for a change."""
 
@@ -36,7 +36,7 @@ NodeId = Annotated[str, typer.Argument(help="The member's node id.", show_defaul
 Timeout = Annotated[float, typer.Option("--timeout", help="Seconds to wait for the change.", min=0.001)]
 
 
-def _look(connect: Connect) -> Members:
+def _read_members(connect: Connect) -> Members:
     with connect() as db:
         return list(db.ask("GET", "/v1/members", read=document)["members"])
 
@@ -62,7 +62,7 @@ def _example(connect: Connect, command: str) -> Connect:
 
 
 @app.callback(invoke_without_command=True)
-@managing
+@management_command
 def members(connect: Connect, context: typer.Context, *, as_json: Json = False) -> None:
     """Show the members of a cluster, and change them. Works with any node."""
     if context.invoked_subcommand is None:
@@ -79,7 +79,7 @@ def members(connect: Connect, context: typer.Context, *, as_json: Json = False) 
 
 def list_members(connect: Connect, *, as_json: Json = False) -> None:
     """Show the members with their roles, whether they are reachable, and how far they are behind."""
-    found = _look(_example(connect, "list"))
+    found = _read_members(_example(connect, "list"))
     if as_json:
         typer.echo(json.dumps(found, indent=2))
         return
@@ -88,7 +88,7 @@ def list_members(connect: Connect, *, as_json: Json = False) -> None:
     print_table(rows, ("node", "address", "role", "reachable", "match index", "lag"))
 
 
-app.command("list")(managing(list_members))
+app.command("list")(management_command(list_members))
 
 
 def _shown(value: Any) -> str:
@@ -100,7 +100,7 @@ def _shown(value: Any) -> str:
 
 
 @app.command()
-@managing
+@management_command
 def add(
     connect: Connect,
     node_id: NodeId,
@@ -119,11 +119,11 @@ def add(
     """
     connect = _example(connect, f"add {node_id} {address}")
     _admit(connect, timeout, node_id=node_id, address=address)
-    tell({"added": node_id}, f"{node_id} is a member", as_json=as_json)
+    print_result({"added": node_id}, f"{node_id} is a member", as_json=as_json)
 
 
 @app.command("replace")
-@managing
+@management_command
 def replace_member(
     connect: Connect,
     old: Annotated[str, typer.Argument(help="The member to replace, running or not.", show_default=False)],
@@ -146,10 +146,10 @@ def replace_member(
     another address is refused.
     """
     connect = _example(connect, f"replace {old} {new} {address}".strip())
-    _check_newcomer(old, new, address, _look(connect))
+    _check_newcomer(old, new, address, _read_members(connect))
     _admit(connect, timeout, node_id=new, replaces=old, **({"address": address} if address else {}))
     text = f"{new} has replaced {old}; never start a node on the data directory of {old} again"
-    tell({"added": new, "removed": old}, text, as_json=as_json)
+    print_result({"added": new, "removed": old}, text, as_json=as_json)
 
 
 def _admit(connect: Connect, timeout_s: float, **parameters: str) -> None:
@@ -157,15 +157,15 @@ def _admit(connect: Connect, timeout_s: float, **parameters: str) -> None:
     with connect():  # fails at once if the address is wrong
         pass
     end = time.monotonic() + timeout_s
-    with _progress(parameters["node_id"], connect) as say:
+    with _progress(parameters["node_id"], connect) as report:
         while True:
             try:
                 return _change(connect, "POST", "/v1/members", timeout_s, **parameters)
             except (Unavailable, OutcomeUnknown) as error:
-                if not error.retryable or time.monotonic() + _AGAIN_S >= end:
+                if not error.retryable or time.monotonic() + _RETRY_INTERVAL_S >= end:
                     raise
-                say(f"{error}; retrying")
-            time.sleep(_AGAIN_S)
+                report(f"{error}; retrying")
+            time.sleep(_RETRY_INTERVAL_S)
             timeout_s = max(end - time.monotonic(), 0.001)
 
 
@@ -187,7 +187,7 @@ def _check_newcomer(old: str, new: str, address: str, found: Members) -> None:
 
 
 @app.command()
-@managing
+@management_command
 def remove(
     connect: Connect,
     node_id: NodeId,
@@ -203,11 +203,11 @@ def remove(
     with progress(f"removing {node_id}"):
         _change(connect, "DELETE", "/v1/members", timeout, node_id=node_id, **({"force": "true"} if force else {}))
     text = f"{node_id} is no longer a member; stop it, and never start a node on its data directory again"
-    tell({"removed": node_id}, text, as_json=as_json)
+    print_result({"removed": node_id}, text, as_json=as_json)
 
 
 @app.command()
-@managing
+@management_command
 def transfer(
     connect: Connect,
     node_id: Annotated[
@@ -223,28 +223,28 @@ def transfer(
     with progress("transferring leadership"):
         _change(connect, "POST", "/v1/leader", timeout, **({"node_id": node_id} if node_id else {}))
     text = f"leadership was transferred{f' to {node_id}' if node_id else ''}"
-    tell({"leader": node_id or None}, text, as_json=as_json)
+    print_result({"leader": node_id or None}, text, as_json=as_json)
 
 
 @contextmanager
 def _progress(node_id: str, connect: Connect) -> Iterator[Callable[[str], None]]:
     """While the block runs, report a new member's progress and other messages, without repeating the last one."""
     done = threading.Event()
-    said = ""
+    last_line = ""
 
     def watch() -> None:
-        while not done.wait(_LOOK_EVERY_S):
+        while not done.wait(_POLL_INTERVAL_S):
             try:
-                say(_how_far(node_id, _look(connect)))
+                report(_progress_text(node_id, _read_members(connect)))
             except ClientError:
                 continue  # the change reports its own errors
 
     with progress(f"adding {node_id}") as show:
 
-        def say(line: str) -> None:
-            nonlocal said
-            if line and line != said:
-                said = line
+        def report(line: str) -> None:
+            nonlocal last_line
+            if line and line != last_line:
+                last_line = line
                 if sys.stderr.isatty():
                     show(line)
                 else:
@@ -253,13 +253,13 @@ def _progress(node_id: str, connect: Connect) -> Iterator[Callable[[str], None]]
         watching = threading.Thread(target=watch)
         watching.start()
         try:
-            yield say
+            yield report
         finally:
             done.set()
             watching.join()
 
 
-def _how_far(node_id: str, found: Members) -> str:
+def _progress_text(node_id: str, found: Members) -> str:
     newcomer = next((each for each in found if each["node_id"] == node_id), None)
     if newcomer is None or newcomer["role"] != "learner":
         return ""

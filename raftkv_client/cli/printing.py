@@ -16,12 +16,12 @@ import typer
 
 from raftkv_client.errors import ClientError
 
-__all__ = ["escaped", "one_line", "print_table", "printable", "progress", "shown", "tell", "write"]
+__all__ = ["escaped", "one_line", "print_result", "print_table", "printable", "progress", "shown", "write"]
 
 _CONTROL: Final = re.compile(rb"[\x00-\x1f\x7f]|\xc2[\x80-\x9f]")
 
 
-def tell(found: Any, text: str, *, as_json: bool) -> None:
+def print_result(found: Any, text: str, *, as_json: bool) -> None:
     """Print a command's result, as JSON or as text."""
     typer.echo(json.dumps(found) if as_json else text)
 

@@ -38,9 +38,9 @@ _PR_SET_CHILD_SUBREAPER = 36
 _PARENT, _GROUP, _SESSION, _IGNORED = 1, 2, 3, 30
 """Indexes of fields in /proc/PID/stat, counted from the one after the name."""
 _READ_BYTES = 4_096
-_LOOK_S = 1.0
+_POLL_INTERVAL_S = 1.0
 """Polling interval: there is no event when a process leaves the session, or when one ends that is not our child."""
-_KILL_AGAIN_S = 0.05
+_KILL_INTERVAL_S = 0.05
 """Interval between SIGKILLs: a process may have forked while the others were listed."""
 
 
@@ -55,24 +55,24 @@ def main(channel: int, grace_s: float, has_terminal: bool, command: list[str]) -
     early = os.read(channel, _READ_BYTES) if select.select([channel], [], [], 0)[0] else b""
     pid = os.fork()
     if pid == 0:
-        _become(command, channel)
-    started = _Started(pid, grace_s, has_terminal)
+        _exec(command, channel)
+    tree = _ProcessTree(pid, grace_s, has_terminal)
     for number in early:  # signals from before the fork did not reach the command
-        started.tell(number, is_typed=False)
-    while not started.has_ended():
-        readable, _, _ = select.select(sources, [], [], started.end_what_is_due())
+        tree.handle(number, is_typed=False)
+    while not tree.has_ended():
+        readable, _, _ = select.select(sources, [], [], tree.end_what_is_due())
         if woken in readable:
             os.read(woken, _READ_BYTES)
         if channel in readable:
-            told = os.read(channel, _READ_BYTES)
-            if not told:
+            orders = os.read(channel, _READ_BYTES)
+            if not orders:
                 sources.remove(channel)
-            for number in told or [signal.SIGKILL]:
-                started.tell(number, is_typed=has_terminal and number in TYPED)
-    return 128 - started.status if started.status < 0 else started.status
+            for number in orders or [signal.SIGKILL]:
+                tree.handle(number, is_typed=has_terminal and number in TYPED)
+    return 128 - tree.status if tree.status < 0 else tree.status
 
 
-def _become(command: list[str], channel: int) -> None:
+def _exec(command: list[str], channel: int) -> None:
     """Replace the forked child by the command. If that fails, send the reason to `raftkv`."""
     for number in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):  # Python has changed their handlers
         if number != signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:
@@ -86,7 +86,7 @@ def _become(command: list[str], channel: int) -> None:
         os._exit(127)
 
 
-class _Started:
+class _ProcessTree:
     """The command and all processes that it started."""
 
     def __init__(self, pid: int, grace_s: float, has_terminal: bool) -> None:
@@ -98,7 +98,7 @@ class _Started:
         """Whether the command itself is running."""
         self._is_stopping = False
         """If set, all processes must end. Otherwise those that have left the session may stay, as daemons do."""
-        self._told: set[int] = set()
+        self._signalled: set[int] = set()
         """Processes that got a signal to end, and may still be cleaning up."""
         self._kill_at = math.inf
 
@@ -126,11 +126,11 @@ class _Started:
             self._kill_at = min(self._kill_at, time.monotonic() + self._grace_s)
         if time.monotonic() >= self._kill_at:
             _send(signal.SIGKILL, _descendants())
-            return _KILL_AGAIN_S
-        return None if self._runs and self._kill_at == math.inf else _LOOK_S
+            return _KILL_INTERVAL_S
+        return None if self._runs and self._kill_at == math.inf else _POLL_INTERVAL_S
 
-    def tell(self, number: int, *, is_typed: bool) -> None:
-        """Carry out an order of `raftkv`. `is_typed`: the terminal has already sent the signal to the command."""
+    def handle(self, number: int, *, is_typed: bool) -> None:
+        """Execute an order of `raftkv`. `is_typed`: the terminal has already sent the signal to the command."""
         if number == signal.SIGKILL:
             self._kill_at = -math.inf
         elif number == END_ALL:
@@ -152,7 +152,7 @@ class _Started:
             for pid, fields in _descendants().items():
                 is_ignored = fields[_IGNORED] >> (number - 1) & 1
                 if pid == self._pid or (is_for_all and fields[_GROUP] == os.getpgrp() and not is_ignored):
-                    self._told.add(pid)
+                    self._signalled.add(pid)
         if is_typed:
             return
         if self._has_terminal:
@@ -162,13 +162,13 @@ class _Started:
 
     def _end_all(self) -> None:
         running = _descendants()
-        spared = set(self._told)
+        spared = set(self._signalled)
         for pid, fields in running.items():  # parents come first
             if fields[_PARENT] in spared:  # a process that is ending may need its children to clean up
                 spared.add(pid)
-        untold = running.keys() - spared
-        self._told |= untold
-        _send(signal.SIGTERM, untold)
+        remaining = running.keys() - spared
+        self._signalled |= remaining
+        _send(signal.SIGTERM, remaining)
 
 
 def _descendants() -> dict[int, list[int]]:

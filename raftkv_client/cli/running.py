@@ -27,14 +27,14 @@ _LOST_GRACE_S: Final = 5.0
 """Time from SIGTERM to SIGKILL after the lock is lost."""
 _WARNING_PART: Final = 4
 """The command gets SIGTERM when 1/4 of the time to live is left, or `_LOST_GRACE_S` if that is less."""
-_LOOK_S: Final = 0.5
+_POLL_INTERVAL_S: Final = 0.5
 _READ_BYTES: Final = 4_096
 
 
 def run(
     command: Sequence[str],
-    about: Mapping[str, str],
-    given: bytes | None = None,
+    environ: Mapping[str, str],
+    stdin_data: bytes | None = None,
     *,
     lost: Flag | None = None,
     ttl: float = math.inf,
@@ -45,8 +45,8 @@ def run(
     in sessions of their own, as daemons do. Raises InvalidRequest if it cannot be run, and Lost if it was ended
     because of `lost`.
 
-    about: variables to add to its environment. given: its standard input; by default, ours. lost, ttl: describe the
-    lock that it needs. All its processes end before the time to live is over.
+    environ: variables to add to its environment. stdin_data: its standard input; by default, ours. lost, ttl:
+    describe the lock that it needs. All its processes end before the time to live is over.
     """
     has_terminal = _is_in_foreground()
     ours, theirs = socket.socketpair()
@@ -57,8 +57,8 @@ def run(
             try:
                 process = subprocess.Popen(  # noqa: S603 - runs the user's own command
                     [sys.executable, "-I", "-S", reaper.__file__, *options, *command],
-                    env={**os.environ, **about},
-                    stdin=None if given is None else subprocess.PIPE,
+                    env={**os.environ, **environ},
+                    stdin=None if stdin_data is None else subprocess.PIPE,
                     pass_fds=[theirs.fileno()],
                     start_new_session=not has_terminal,  # so that signals reach all of it; not possible at a terminal
                 )
@@ -68,7 +68,7 @@ def run(
                 signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         try:
             if process.stdin is not None:
-                threading.Thread(target=_give, args=(process.stdin, given), daemon=True).start()
+                threading.Thread(target=_write_stdin, args=(process.stdin, stdin_data), daemon=True).start()
             was_lost = lost is not None and _end_with(lost, ttl, ours)
             complaint = _read_all(ours)
         finally:
@@ -81,10 +81,10 @@ def run(
     return 128 - status if status < 0 else status
 
 
-def _give(stdin: IO[bytes], given: bytes | None) -> None:
+def _write_stdin(stdin: IO[bytes], stdin_data: bytes | None) -> None:
     """Write the command's standard input, which it may leave unread."""
     with suppress(BrokenPipeError), stdin:
-        stdin.write(given or b"")
+        stdin.write(stdin_data or b"")
 
 
 def _end_with(lost: Flag, ttl: float, reaping: socket.socket) -> bool:
@@ -92,7 +92,7 @@ def _end_with(lost: Flag, ttl: float, reaping: socket.socket) -> bool:
     lost."""
     warning_s = min(_LOST_GRACE_S, ttl / _WARNING_PART)
     while (left_s := lost.left) > warning_s and not lost:
-        if _can_read(reaping, min(_LOOK_S, left_s - warning_s)):
+        if _can_read(reaping, min(_POLL_INTERVAL_S, left_s - warning_s)):
             return False
     # If the claim was removed, the next holder may have started already, so the usual grace time does no more harm.
     grace_s = _LOST_GRACE_S if left_s == -math.inf else max(0.0, left_s)
@@ -110,11 +110,11 @@ def _can_read(reaping: socket.socket, wait_s: float | None) -> bool:
 
 def _read_all(reaping: socket.socket) -> bytes:
     """Read until the reaper ends. It only writes something if the command cannot be run: the reason."""
-    said = b""
+    reason = b""
     with suppress(ConnectionResetError):  # it ended before it read all signals
         while _can_read(reaping, None) and (part := reaping.recv(_READ_BYTES)):
-            said += part
-    return said
+            reason += part
+    return reason
 
 
 @contextmanager

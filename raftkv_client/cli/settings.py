@@ -15,7 +15,7 @@ from raftkv_client.cli.asking import (
     Json,
     Timeout,
     document,
-    managing,
+    management_command,
 )
 from raftkv_client.cli.printing import print_table
 from raftkv_client.errors import InvalidRequest
@@ -25,7 +25,7 @@ __all__ = ["settings"]
 _PATH = "/v1/settings"
 
 
-@managing
+@management_command
 def settings(
     connect: Connect,
     context: typer.Context,

@@ -7,13 +7,13 @@ from typing import Annotated, Any
 
 import typer
 
-from raftkv_client.cli.asking import Connect, asking, document
+from raftkv_client.cli.asking import Connect, client_command, document
 from raftkv_client.cli.printing import print_table
 
 __all__ = ["status"]
 
 
-@asking
+@client_command
 def status(
     connect: Connect,
     as_json: Annotated[bool, typer.Option("--json", help="Print everything, as JSON.")] = False,

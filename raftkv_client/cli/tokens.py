@@ -18,8 +18,8 @@ from urllib.parse import urlencode
 
 import typer
 
-from raftkv_client.cli.asking import MOVED_URL, Connect, Json, document, managing
-from raftkv_client.cli.printing import print_table, printable, tell
+from raftkv_client.cli.asking import MOVED_URL, Connect, Json, document, management_command
+from raftkv_client.cli.printing import print_result, print_table, printable
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown
 from raftkv_client.operations import quoted
 
@@ -56,7 +56,7 @@ Metrics = Annotated[bool, typer.Option("--metrics", help="The right to read /met
 
 
 @app.command()
-@managing
+@management_command
 def add(
     connect: Connect,
     context: typer.Context,
@@ -87,13 +87,13 @@ def add(
         done = _ask(connect, "POST", f"/v1/names/{quoted(name)}", json.dumps(given).encode())
     if not (no_token or as_json):
         typer.echo(f"{name} has a new token with the id {done['id']}; it is shown only once", err=True)
-    tell(done, done["token"] or f"{name} is updated", as_json=as_json)
+    print_result(done, done["token"] or f"{name} is updated", as_json=as_json)
     if late := done["unconfirmed"]:
         typer.echo(f"not confirmed yet by {printable(', '.join(late))}; it works there once they catch up", err=True)
 
 
 @app.command("list")
-@managing
+@management_command
 def list_names(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
     """Show all names with their rights, and the ids of their tokens."""
     found = _local(context)(config, lambda users: users.list()) if config else _ask(connect, "GET", "/v1/names")
@@ -115,7 +115,7 @@ def _row(known: dict[str, Any]) -> tuple[str, str, str]:
 
 
 @app.command()
-@managing
+@management_command
 def remove(
     connect: Connect,
     context: typer.Context,
@@ -146,7 +146,9 @@ def remove(
         parts = {key: "true" if part is True else part for key, part in {"id": token_id, **given}.items() if part}
         options = urlencode(parts, doseq=True, errors="surrogateescape")
         done = _ask(connect, "DELETE", f"/v1/names/{quoted(name)}?{options}".removesuffix("?"))
-    tell(done, f"removed from {name}" if token_id or any(given.values()) else f"{name} is removed", as_json=as_json)
+    print_result(
+        done, f"removed from {name}" if token_id or any(given.values()) else f"{name} is removed", as_json=as_json
+    )
     if late := done["unconfirmed"]:
         raise OutcomeUnknown(
             f"the change is stored, but not confirmed by {', '.join(late)}; they may allow the old access until they "
@@ -155,7 +157,7 @@ def remove(
 
 
 @app.command()
-@managing
+@management_command
 def can(
     connect: Connect,
     context: typer.Context,
@@ -173,7 +175,7 @@ def can(
         asked = {"name": name, "right": right, **({"key": key} if key else {})}
         found = _ask(connect, "GET", f"/v1/can?{urlencode(asked, errors='surrogateescape')}")
     rule = f", by the rule {printable(shlex.quote(found['rule']))}" if found["rule"] else ""
-    tell(found, f"yes{rule}" if found["allowed"] else "no", as_json=as_json)
+    print_result(found, f"yes{rule}" if found["allowed"] else "no", as_json=as_json)
     if not found["allowed"]:
         raise typer.Exit(1)
 

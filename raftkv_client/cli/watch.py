@@ -9,14 +9,14 @@ from typing import Annotated
 
 import typer
 
-from raftkv_client.cli.asking import Connect, JsonLines, asking
+from raftkv_client.cli.asking import Connect, JsonLines, client_command
 from raftkv_client.cli.printing import one_line, write
 from raftkv_client.values import Change, octets, put_octets
 
 __all__ = ["watch"]
 
 
-@asking
+@client_command
 def watch(
     connect: Connect,
     prefix: Annotated[str, typer.Argument(help="Watch keys that begin with this; '' for all.", show_default=False)],
@@ -71,12 +71,12 @@ def _run(command: list[str], change: Change) -> None:
     """Run the command for one change. If it fails, raises Exit with its status."""
     from raftkv_client.cli.running import run  # noqa: PLC0415 - not needed to print changes, and slow to import
 
-    about = {"RAFTKV_TYPE": change.type, "RAFTKV_REVISION": str(change.revision)}
+    environ = {"RAFTKV_TYPE": change.type, "RAFTKV_REVISION": str(change.revision)}
     if "\0" in change.key:  # not allowed in environment variables
-        about["RAFTKV_KEY_BASE64"] = b64encode(octets(change.key)).decode()
+        environ["RAFTKV_KEY_BASE64"] = b64encode(octets(change.key)).decode()
     else:
-        about["RAFTKV_KEY"] = change.key
-    if status := run(command, about, change.value):
+        environ["RAFTKV_KEY"] = change.key
+    if status := run(command, environ, change.value):
         typer.echo(
             f"raftkv watch: the command failed with {status} at revision {change.revision}; to repeat it and "
             f"continue, use --after {change.revision - 1}",

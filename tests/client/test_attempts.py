@@ -13,14 +13,14 @@ import pytest
 from raftkv_client.attempts import Call, Pause, attempts
 from raftkv_client.errors import Held, OutcomeUnknown, PreconditionFailed, RequestError, Unavailable
 from raftkv_client.nodes import Nodes
-from raftkv_client.wire import Incoming, NotSent, Request
+from raftkv_client.wire import NotSent, Request, Response
 
 AWAY = NotSent("connection refused")
 SILENT = ConnectionResetError("reset")
 
 
-def answer(status: int, code: str = "", outcome: str = "not_applied", *, retryable: bool = False) -> Incoming:
-    made = Incoming()
+def answer(status: int, code: str = "", outcome: str = "not_applied", *, retryable: bool = False) -> Response:
+    made = Response()
     made.status = status
     made.body += json.dumps({"code": code, "detail": code, "outcome": outcome, "retryable": retryable}).encode()
     return made
@@ -33,7 +33,7 @@ BAD_GATEWAY = answer(502)
 BAD_GATEWAY.body[:] = b"<html>"  # of a proxy, which cannot know whether the node got the request
 
 
-def carry_out(
+def execute(
     happens: Sequence[Any], *, nodes: Nodes | None = None, call: Call[int] | None = None
 ) -> tuple[int, list[str]]:
     """Return the final status and the nodes asked. The last outcome is repeated until the timeout."""
@@ -61,15 +61,15 @@ def carry_out(
 @pytest.mark.parametrize("failure", [AWAY, NO_LEADER])
 def test_what_was_not_applied_goes_to_the_next_node(failure: Any) -> None:
     """The client asks the nodes in turn until one can answer."""
-    assert carry_out([failure, failure, failure, DONE]) == (204, ["a", "b", "a", "b"])
+    assert execute([failure, failure, failure, DONE]) == (204, ["a", "b", "a", "b"])
 
 
 @pytest.mark.parametrize("failure", [SILENT, UNKNOWN, BAD_GATEWAY])
 def test_what_may_have_been_applied_is_sent_again(failure: Any) -> None:
     """The idempotency key makes retries safe. After the timeout, the caller learns that the outcome is unknown."""
-    assert carry_out([failure, DONE]) == (204, ["a", "b"])
+    assert execute([failure, DONE]) == (204, ["a", "b"])
     with pytest.raises(OutcomeUnknown) as raised:
-        carry_out([failure])
+        execute([failure])
     assert raised.value.outcome == "unknown"
 
 
@@ -77,16 +77,16 @@ def test_what_may_have_been_applied_is_sent_again(failure: Any) -> None:
 def test_a_read_has_no_unknown_outcome(failure: Any) -> None:
     """A read changes nothing, so even a proxy's 502 only means that no node is available."""
     with pytest.raises(Unavailable) as raised:
-        carry_out([failure], call=Call(Request("GET", "/"), lambda got: got.status, timeout=10))
+        execute([failure], call=Call(Request("GET", "/"), lambda got: got.status, timeout=10))
     assert (raised.value.outcome, raised.value.retryable) == ("not_applied", True)
 
 
 def test_an_open_outcome_stays_open() -> None:
     """If the last attempt was refused, the first may still have been applied."""
     with pytest.raises(OutcomeUnknown):
-        carry_out([UNKNOWN, NO_LEADER])
+        execute([UNKNOWN, NO_LEADER])
     with pytest.raises(PreconditionFailed):  # of all attempts, as they have one idempotency key
-        carry_out([UNKNOWN, answer(412, "precondition_failed")])
+        execute([UNKNOWN, answer(412, "precondition_failed")])
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_an_open_outcome_stays_open() -> None:
 def test_the_last_failure_is_raised(failure: Any, kind: type[RequestError], retryable: bool) -> None:
     """The client raises it after the timeout, or at once if a retry would not help."""
     with pytest.raises(kind) as raised:
-        carry_out([failure])
+        execute([failure])
     assert (raised.value.outcome, raised.value.retryable) == ("not_applied", retryable)
 
 
@@ -125,7 +125,7 @@ def test_pauses_grow_and_differ(monkeypatch: pytest.MonkeyPatch) -> None:
 def turns_of(happens: Sequence[Any], nodes: Nodes) -> list[str]:
     """Return the idempotency keys of a write's attempts, and of the requests before it."""
     sent: list[str] = []
-    call = Call(Request("PUT", "/"), lambda got: got.status, timeout=10, in_turn=True)
+    call = Call(Request("PUT", "/"), lambda got: got.status, timeout=10, is_sequenced=True)
     steps = attempts(nodes, call, 0.0, iter(range(100)).__next__)
     try:
         step = next(steps)
@@ -143,7 +143,7 @@ def turns_of(happens: Sequence[Any], nodes: Nodes) -> list[str]:
     return sent
 
 
-class Turns:
+class SequenceNumbers:
     """The turns that writes take at one client, with small numbers for the names."""
 
     def __init__(self) -> None:
@@ -165,40 +165,40 @@ WRONG = answer(400, "empty_key")
 
 def test_each_write_has_its_turn() -> None:
     """Successive writes share a name as long as the store knows it."""
-    turns = Turns()
-    assert turns(DONE) == [("0", 1)]
-    assert turns(SILENT, UNKNOWN, DONE) == [("0", 2)] * 3
-    assert turns(answer(412, "precondition_failed")) == [("0", 3)]
-    assert turns(PASSED, DONE) == [("0", 4), ("1", 1)]
-    assert turns(WRONG) == [("1", 2)]
-    assert turns(PASSED, WRONG) == [("1", 3), ("2", 1)]
-    assert turns(DONE) == [("3", 1)]
+    numbers = SequenceNumbers()
+    assert numbers(DONE) == [("0", 1)]
+    assert numbers(SILENT, UNKNOWN, DONE) == [("0", 2)] * 3
+    assert numbers(answer(412, "precondition_failed")) == [("0", 3)]
+    assert numbers(PASSED, DONE) == [("0", 4), ("1", 1)]
+    assert numbers(WRONG) == [("1", 2)]
+    assert numbers(PASSED, WRONG) == [("1", 3), ("2", 1)]
+    assert numbers(DONE) == [("3", 1)]
 
 
 @pytest.mark.parametrize("settled", [DONE, answer(422, "idempotency_mismatch"), PASSED])
 def test_a_write_that_was_given_up_is_settled_before_the_next(settled: Any) -> None:
     """Afterwards the store refuses the abandoned write, unless it has already applied it."""
-    turns = Turns()
-    assert turns(SILENT) == [("0", 1)]  # the caller is cancelled while the client would try again
-    assert turns(SILENT, SILENT) == [("settle0", 1)] * 2  # a write that cannot settle is not sent
-    assert turns(settled, DONE) == [("settle0", 1), ("1", 1)]
-    assert turns(DONE) == [("1", 2)]
+    numbers = SequenceNumbers()
+    assert numbers(SILENT) == [("0", 1)]  # the caller is cancelled while the client would try again
+    assert numbers(SILENT, SILENT) == [("settle0", 1)] * 2  # a write that cannot settle is not sent
+    assert numbers(settled, DONE) == [("settle0", 1), ("1", 1)]
+    assert numbers(DONE) == [("1", 2)]
 
 
 def test_a_child_process_settles_what_its_parent_gave_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """The child may write after its parent, and uses its own names."""
-    turns = Turns()
-    assert turns(DONE) == [("0", 1)]
-    assert turns(SILENT) == [("0", 2)]
+    numbers = SequenceNumbers()
+    assert numbers(DONE) == [("0", 1)]
+    assert numbers(SILENT) == [("0", 2)]
     monkeypatch.setattr(os, "getpid", lambda: -1)
-    assert turns(DONE, DONE) == [("settle0", 2), ("1", 1)]
+    assert numbers(DONE, DONE) == [("settle0", 2), ("1", 1)]
 
 
 def test_a_lock_is_released_after_what_was_given_up_is_settled() -> None:
     """The next holder of the lock may write the same keys."""
     nodes = Nodes("http://a:1", None, None, None)
     with pytest.raises(OutcomeUnknown):
-        carry_out([SILENT], nodes=nodes, call=Call(Request("PUT", "/"), bool, timeout=1, in_turn=True))
+        execute([SILENT], nodes=nodes, call=Call(Request("PUT", "/"), bool, timeout=1, is_sequenced=True))
     steps = attempts(nodes, Call(Request("DELETE", "/v1/leases/1"), bool, timeout=1), 0.0)
     assert next(steps)[1].startswith(b"POST /v1/txn ")
     assert steps.send(DONE)[1].startswith(b"DELETE /v1/leases/1 ")
@@ -208,11 +208,11 @@ def test_a_lock_is_released_after_what_was_given_up_is_settled() -> None:
 def test_a_write_that_was_not_sent_is_known_not_to_be_applied() -> None:
     """This holds even if the outcome of the previous write is unknown."""
     nodes = Nodes("http://a:1", None, None, None)
-    call = Call(Request("PUT", "/"), lambda got: got.status, timeout=1, in_turn=True)
+    call = Call(Request("PUT", "/"), lambda got: got.status, timeout=1, is_sequenced=True)
     with pytest.raises(OutcomeUnknown):
-        carry_out([SILENT], nodes=nodes, call=call)
+        execute([SILENT], nodes=nodes, call=call)
     with pytest.raises(Unavailable, match="earlier write") as raised:
-        carry_out([SILENT], nodes=nodes, call=call)
+        execute([SILENT], nodes=nodes, call=call)
     assert (raised.value.outcome, raised.value.retryable) == ("not_applied", True)
 
 
@@ -241,44 +241,44 @@ def test_nodes_that_never_took_a_connection_are_not_waited_for() -> None:
 
 def test_a_name_that_the_store_forgot_is_replaced() -> None:
     """After an attempt without an answer, this is only safe if the store would still remember that attempt."""
-    turns = Turns()
-    assert turns(DONE) == [("0", 1)]
+    numbers = SequenceNumbers()
+    assert numbers(DONE) == [("0", 1)]
     remembered = answer(409, "turn_passed")
     remembered.body[:] = remembered.body[:-1] + b', "remembered_s": 600}'
-    assert turns(SILENT, remembered, DONE) == [("0", 2), ("0", 2), ("1", 1)]
+    assert numbers(SILENT, remembered, DONE) == [("0", 2), ("0", 2), ("1", 1)]
     remembered.body[:] = remembered.body.replace(b"600", b"1")
-    assert turns(SILENT, remembered) == [("1", 2)] * 2
-    assert turns(DONE) == [("settle1", 2)]
+    assert numbers(SILENT, remembered) == [("1", 2)] * 2
+    assert numbers(DONE) == [("settle1", 2)]
 
 
 def test_the_first_write_under_a_name_is_not_repeated_for_ever() -> None:
     """Once the store may have forgotten the name, it would apply the write twice."""
     nodes = Nodes("http://a:1", None, None, None)
-    call = Call(Request("PUT", "/"), lambda got: got.status, timeout=1e9, in_turn=True)
+    call = Call(Request("PUT", "/"), lambda got: got.status, timeout=1e9, is_sequenced=True)
     with pytest.raises(OutcomeUnknown):
-        carry_out([SILENT, AWAY], nodes=nodes, call=call)
+        execute([SILENT, AWAY], nodes=nodes, call=call)
 
 
 def test_a_failure_is_told_once() -> None:
     """The message includes the connection's error, and the traceback does not repeat it."""
     with pytest.raises(Unavailable, match="connection refused") as raised:
-        carry_out([AWAY])
+        execute([AWAY])
     assert raised.value.__suppress_context__
 
 
 def test_who_does_not_get_a_lock_is_told_at_once() -> None:
     """The client does not retry, because the node has already waited as long as requested."""
     with pytest.raises(Held):
-        carry_out([answer(409, "held", retryable=True), DONE])
+        execute([answer(409, "held", retryable=True), DONE])
 
 
 def test_a_node_is_left_for_its_own_failures_only() -> None:
     """After an error that is the caller's, the client stays with the node."""
     nodes = Nodes("http://a:1,http://b:2", None, None, None)
     with pytest.raises(RequestError):
-        carry_out([answer(412, "precondition_failed")], nodes=nodes)
-    assert carry_out([UNKNOWN, DONE], nodes=nodes) == (204, ["a", "b"])
-    assert carry_out([DONE], nodes=nodes) == (204, ["b"])
+        execute([answer(412, "precondition_failed")], nodes=nodes)
+    assert execute([UNKNOWN, DONE], nodes=nodes) == (204, ["a", "b"])
+    assert execute([DONE], nodes=nodes) == (204, ["b"])
 
 
 def test_a_retry_waits_only_for_the_rest_of_the_time() -> None:
@@ -290,6 +290,6 @@ def test_a_retry_waits_only_for_the_rest_of_the_time() -> None:
         return Request("GET", f"/{wait:g}")
 
     call = Call(request(5), lambda got: got.status, timeout=10, waits=5, with_wait=request)
-    assert carry_out([NO_LEADER, DONE], call=call) == (204, ["a", "b"])
+    assert execute([NO_LEADER, DONE], call=call) == (204, ["a", "b"])
     assert waits == [5, pytest.approx(4.99)]
     assert call.request.target == "/4.99"

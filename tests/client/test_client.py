@@ -35,7 +35,7 @@ from raftkv_client import (
     sockets,
 )
 from raftkv_client import transactions as t
-from raftkv_client.wire import Incoming
+from raftkv_client.wire import Response
 from raftkv_core import errors as core
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
@@ -71,7 +71,7 @@ def test_a_client_that_nobody_has_any_more_is_gone_at_once(db: Client, served: A
     client = Client(f"http://127.0.0.1:{served.port}", timeout=DEADLINE_S)
     with client.lock("a", ttl=60):
         assert client.get("a") is None
-    (connection, *_others) = [each for idle in client._sockets._idle.values() for each in idle]
+    (connection, *_others) = [each for idle in client._pool._idle.values() for each in idle]
     sock = connection.sock
     del client, connection, _others
     wait_for(lambda: sock.fileno() < 0, "the end of its thread")  # it may still be finishing its last round
@@ -81,7 +81,7 @@ def test_a_connection_that_was_idle_for_long_is_not_used(db: Client, monkeypatch
     """The node would close it, perhaps just when a write is sent."""
     monkeypatch.setattr(sockets, "IDLE_S", 0)
     db.put("a", "x")
-    (first,) = [each for idle in db._sockets._idle.values() for each in idle]
+    (first,) = [each for idle in db._pool._idle.values() for each in idle]
     db.put("a", "y")
     assert first.sock.fileno() < 0
 
@@ -266,7 +266,7 @@ def test_an_answer_that_always_brings_more_ends_in_time() -> None:
         timeout=0.0, send=bytes, limit=float, sock=SimpleNamespace(recv=lambda _size: next(arrived))
     )
     with pytest.raises(TimeoutError):
-        sockets.Sockets().converse(cast(Any, connection), b"", Incoming(), 0.0, time.monotonic())
+        sockets.BlockingPool().round_trip(cast(Any, connection), b"", Response(), 0.0, time.monotonic())
 
 
 def test_tls_is_checked(serve: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from raftkv_client import Client, Conflict, Held, Line, Lost, Unavailable, holdi
 from raftkv_client import transactions as t
 from raftkv_client.nodes import Nodes
 from raftkv_client.operations import Operations
-from raftkv_client.wire import Incoming
+from raftkv_client.wire import Response
 from raftkv_core import commands
 from raftkv_core.errors import OutcomeUnknown
 from raftkv_testing.deployment import DEADLINE_S, wait_for
@@ -155,7 +155,7 @@ def test_a_lost_lock_is_left_at_once(db: Client, served: Any, monkeypatch: pytes
     lock = db.lock("a", ttl=TTL_S).acquire()
     lock._hold.until = 0.0
     assert lock.lost
-    monkeypatch.setattr(sockets.Sockets, "exchange", unanswered)
+    monkeypatch.setattr(sockets.BlockingPool, "exchange", unanswered)
     with pytest.raises(Lost):
         lock.release()
 
@@ -218,12 +218,12 @@ def test_a_claim_that_is_given_up_is_gone(db: Client, served: Any, monkeypatch: 
 def test_a_claim_that_was_won_unheard_is_given_back(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The caller was interrupted while the answer was on its way."""
 
-    def interrupted(self: sockets.Sockets, *step: Any) -> Any:
+    def interrupted(self: sockets.BlockingPool, *step: Any) -> Any:
         monkeypatch.undo()
         assert self.exchange(*step).status == 200
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(sockets.Sockets, "exchange", interrupted)
+    monkeypatch.setattr(sockets.BlockingPool, "exchange", interrupted)
     with pytest.raises(KeyboardInterrupt), db.lock("a", ttl=TTL_S):
         pass
     assert claims(served) == (0, 0)
@@ -258,11 +258,11 @@ def test_time_does_not_count_from_an_answer(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(holding, "clock", lambda: now)
     operations = Operations(Nodes("http://a", None, None, None), 30.0)
     hold = holding.Hold(operations, ttl=10.0)
-    for sent, steps in ((0.0, hold.take()), (5.0, holding.renew(operations, [hold]))):
+    for sent, steps in ((0.0, hold.acquire()), (5.0, holding.renew(operations, [hold]))):
         now = sent
         next(steps)
         now += 4.0
-        answer = Incoming()
+        answer = Response()
         answer.feed(b'HTTP/1.1 200 OK\r\n\r\n{"lease": "1f", "leases": [{"lease": "1f", "ttl_s": 10}]}')
         with pytest.raises(StopIteration):
             steps.send(answer)
@@ -344,12 +344,12 @@ def test_who_was_long_under_way_waits_for_no_others(monkeypatch: pytest.MonkeyPa
     """Leases share a thread, unless its next round might come too late for one."""
     monkeypatch.setattr(keeping, "clock", lambda: 0.0)
     operations = Operations(Nodes("http://a", None, None, None), 30.0)
-    keepers = keeping.Keepers(operations, lambda _keeping: lambda: None)
+    renewers = keeping.Renewers(operations, lambda _renewer: lambda: None)
 
-    def keep(until: float) -> keeping.Keeping:
+    def keep(until: float) -> keeping.Renewer:
         hold = holding.Hold(operations, ttl=9.0)
         hold.until = until
-        return keepers.keep("here", hold, holding.Raised(hold, threading.Event()))
+        return renewers.keep("here", hold, holding.LostFlag(hold, threading.Event()))
 
     first = keep(9.0)
     assert keep(9.0) is first

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv_client.places import Places
+from raftkv_client.places import FifoSemaphore
 
 LONG_S = 1e6
 
@@ -13,21 +13,21 @@ def test_places_are_given_in_turn() -> None:
     """Waiters that gave up or timed out are skipped."""
 
     async def main() -> None:
-        places = Places(2)
+        semaphore = FifoSemaphore(2)
         taken: list[int] = []
 
-        async def take(number: int, timeout: float = LONG_S) -> bool:
-            is_taken = await places.take(timeout)
+        async def acquire(number: int, timeout: float = LONG_S) -> bool:
+            is_taken = await semaphore.acquire(timeout)
             taken.extend([number] if is_taken else [])
             return is_taken
 
-        waiting = [asyncio.ensure_future(take(number)) for number in range(5)]
+        waiting = [asyncio.ensure_future(acquire(number)) for number in range(5)]
         await asyncio.sleep(0)
-        assert not await take(5, timeout=0)
+        assert not await acquire(5, timeout=0)
         assert taken == [0, 1]
         waiting[2].cancel()
         for _time in range(2):
-            places.give_back()
+            semaphore.release()
         await asyncio.wait(waiting)
         assert taken == [0, 1, 3, 4]
 
@@ -38,14 +38,14 @@ def test_a_place_outlives_who_was_to_have_it() -> None:
     """If a task is cancelled just when it gets a place, the next waiter gets it."""
 
     async def main() -> None:
-        places = Places(1)
-        assert await places.take(LONG_S)
-        waiting = asyncio.ensure_future(places.take(LONG_S))
+        semaphore = FifoSemaphore(1)
+        assert await semaphore.acquire(LONG_S)
+        waiting = asyncio.ensure_future(semaphore.acquire(LONG_S))
         await asyncio.sleep(0)
-        places.give_back()
+        semaphore.release()
         waiting.cancel()
         await asyncio.wait([waiting])
         assert waiting.cancelled()
-        assert await places.take(0)
+        assert await semaphore.acquire(0)
 
     asyncio.run(main())

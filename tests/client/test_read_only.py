@@ -9,7 +9,7 @@ import pytest
 from plugins.transport_http_falcon.tests.conftest import run_at
 from raftkv_client import Client, OutcomeUnknown, Unavailable
 from raftkv_client import transactions as t
-from raftkv_client.turns import Turn
+from raftkv_client.turns import SequenceNumber
 from raftkv_core import errors
 
 pytestmark = pytest.mark.http
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.http
 
 def test_it_settles_no_abandoned_write(db: Client, served: Any) -> None:
     """It cannot undo one. A write in the branch that is not taken still makes it a write."""
-    db._operations.nodes.turns.given_up.add(Turn())
+    db._operations.nodes.sequence_numbers.abandoned.add(SequenceNumber())
     assert db.txn(then=[t.get("a")]).results == [[]]
     assert served.store.commands == []
     db.txn(then=[t.get("a")], otherwise=[t.put("a", "x")])

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv_client.wire import BrokenAnswer, Incoming, Request
+from raftkv_client.wire import BrokenAnswer, Request, Response
 
 CHUNKED = b"5\r\nhello\r\n6;x=y\r\n world\r\n0\r\n\r\n"
 ANSWERS = {
@@ -25,15 +25,15 @@ ANSWERS = {
 @given(st.sampled_from(sorted(ANSWERS)), st.lists(st.integers(1, 200)))
 def test_the_parts_do_not_matter(data: bytes, cuts: list[int]) -> None:
     """An answer can be split anywhere."""
-    status, body, may_stay = ANSWERS[data]
+    status, body, is_reusable = ANSWERS[data]
     ends = sorted({cut for cut in cuts if cut < len(data)} | {len(data)})
     parts = [data[start:end] for start, end in zip([0, *ends], ends, strict=False)]
-    answer = Incoming()
+    answer = Response()
     over = [answer.feed(part) for part in parts]
     if data.startswith(b"HTTP/1.0"):
         over.append(answer.feed(b""))
     assert over == [False] * (len(over) - 1) + [True]
-    assert (answer.status, bytes(answer.body), answer.may_stay) == (status, body, may_stay)
+    assert (answer.status, bytes(answer.body), answer.is_reusable) == (status, body, is_reusable)
 
 
 @pytest.mark.parametrize(
@@ -50,13 +50,13 @@ def test_the_parts_do_not_matter(data: bytes, cuts: list[int]) -> None:
 def test_what_is_no_answer_is_told(data: bytes) -> None:
     """The error comes at once, not after the timeout."""
     with pytest.raises(BrokenAnswer):
-        Incoming().feed(data)
+        Response().feed(data)
 
 
 @pytest.mark.parametrize("data", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhell"])
 def test_half_an_answer_is_none(data: bytes) -> None:
     """A truncated value is never returned as the whole value."""
-    answer = Incoming()
+    answer = Response()
     assert not data or not answer.feed(data)
     with pytest.raises(BrokenAnswer):
         answer.feed(b"")

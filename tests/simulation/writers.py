@@ -17,7 +17,7 @@ from raftkv_transport_http_falcon.problems import Problem, from_error
 from raftkv_client.attempts import Call, Pause, Steps, attempts
 from raftkv_client.errors import ClientError
 from raftkv_client.nodes import Nodes
-from raftkv_client.wire import Incoming, NotSent, Request
+from raftkv_client.wire import NotSent, Request, Response
 from raftkv_core import commands
 from raftkv_core.errors import RequestError
 from raftkv_core.values import raise_for_status
@@ -75,7 +75,7 @@ class Writer:
                 answer = await self._send(self._nodes.current.host, request.encode(""), timeout)
                 is_done = answer.status < 300
             else:
-                call = Call(request, lambda _answer: True, timeout=timeout, in_turn=True)
+                call = Call(request, lambda _answer: True, timeout=timeout, is_sequenced=True)
                 is_done = await self._run(attempts(self._nodes, call, 0.0, self._world.loop.time))
         except (OSError, ClientError) as error:
             self._world.trace(self._key, "gave up", number, began, str(error))
@@ -122,13 +122,13 @@ class Writer:
         except StopIteration as end:
             return bool(end.value)
 
-    async def _send(self, node_id: str, data: bytes, patience: float) -> Incoming:
+    async def _send(self, node_id: str, data: bytes, patience: float) -> Response:
         """Send a request. Once it reaches a machine, the node reads it when it runs, even if the client is gone."""
         host = self._world.hosts[node_id]
         life = host.life
         if life is None or not life.serving:
             raise NotSent("connection refused")
-        answered: asyncio.Future[Incoming] = self._world.loop.create_future()
+        answered: asyncio.Future[Response] = self._world.loop.create_future()
 
         async def answer() -> None:
             said = await _answer(life.node.parts, data)
@@ -143,7 +143,7 @@ class Writer:
         return answered.result()
 
 
-async def _answer(parts: Assembly, data: bytes) -> Incoming:
+async def _answer(parts: Assembly, data: bytes) -> Response:
     """Answer a put or an empty transaction as the HTTP transport does."""
     head, _, body = data.partition(b"\r\n\r\n")
     first, *lines = head.decode().split("\r\n")
@@ -152,7 +152,7 @@ async def _answer(parts: Assembly, data: bytes) -> Incoming:
     method, target, _version = first.split(" ")
     name = target.removeprefix("/v1/kv/").encode()
     command = commands.put(name, body, **options) if method == "PUT" else commands.txn([], [], **options)
-    answer = Incoming()
+    answer = Response()
     try:
         raise_for_status(await parts.store.propose(command, timeout_s=REQUEST_S))
     except RequestError as error:

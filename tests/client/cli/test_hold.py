@@ -278,7 +278,7 @@ def test_a_key_stays_for_as_long_as_a_command_runs(
     run: Run, served: Any, started: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The key is set again if its lease was lost. The command's exit status is passed on."""
-    monkeypatch.setattr(cli_lease, "_LOOK_S", 0.01)
+    monkeypatch.setattr(cli_lease, "_POLL_INTERVAL_S", 0.01)
 
     def lose() -> None:
         wait_for(started.exists, "the command runs")

@@ -122,7 +122,7 @@ def test_adding_waits_for_a_node_that_is_starting(served: Any, run: Run, monkeyp
         if failures:
             raise failures.pop()
 
-    monkeypatch.setattr(member_commands, "_AGAIN_S", 0.01)
+    monkeypatch.setattr(member_commands, "_RETRY_INTERVAL_S", 0.01)
     served.store.add_member = add
     result = run("add", "node4", "d:8088")
     assert (result.stdout, result.stderr) == ("node4 is a member\n", "node4 does not answer; retrying\n")
