@@ -55,6 +55,7 @@ MOVED = {
     "raftkv_core.cli.version": "raftkv_server.cli.version",
     "raftkv_core.cluster_secret": "raftkv_core.config.cluster_secret",
     "raftkv_core.commit": "raftkv_server.process.build_info",
+    "raftkv_core.config.text": "raftkv_server.cli.config_text",
     "raftkv_core.deadlines": "raftkv_server._util.deadlines",
     "raftkv_core.directories": "raftkv_server.process",
     "raftkv_core.directories.datadir": "raftkv_server.process.datadir",

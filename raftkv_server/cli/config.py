@@ -12,9 +12,9 @@ import typer
 from raftkv_core.config import load_config
 from raftkv_core.config.checks import check_machine, load_selected
 from raftkv_core.config.cluster_secret import make_secret
-from raftkv_core.config.text import as_tables, fresh_cluster_id, render, show
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
+from raftkv_server.cli.config_text import as_tables, fresh_cluster_id, render, show
 from raftkv_server.cli.lazy import installed_plugins, names_of
 from raftkv_server.cli.up.layout import SECRET_FILE, consensus_engines
 from raftkv_server.process.datadir import Layout

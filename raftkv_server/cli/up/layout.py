@@ -28,9 +28,9 @@ from raftkv_core.addresses import Address
 from raftkv_core.config import Config, NodeSettings, load_config
 from raftkv_core.config.cluster_secret import fresh_secret
 from raftkv_core.config.sources import SHORT_VARIABLES, File, variable
-from raftkv_core.config.text import fresh_cluster_id, render
 from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.registry import Registry
+from raftkv_server.cli.config_text import fresh_cluster_id, render
 from raftkv_server.process.datadir import DirectoryLock, Layout
 
 __all__ = ["HTTP_PORT", "SECRET_FILE", "ClusterOptions", "Node", "consensus_engines", "lay_out", "wipe"]

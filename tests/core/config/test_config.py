@@ -14,11 +14,11 @@ from msgspec import Meta, Struct
 
 from raftkv_core.config import Config, Resolution, load_config
 from raftkv_core.config.sources import INTERNAL_VARIABLES, SHORT_VARIABLES
-from raftkv_core.config.text import render, show
 from raftkv_core.errors import ConfigError, PluginError
 from raftkv_core.hookspecs import ConsensusPlugin, Descriptor, Listener, StoragePlugin, TransportPlugin
 from raftkv_core.registry import Registry
 from raftkv_core.registry.loading import PluginEntryPoint
+from raftkv_server.cli.config_text import render, show
 from raftkv_testing.registry import BUILTIN, entry_point, registry_of
 
 
