@@ -215,7 +215,7 @@ MOVED = {
     "raftkv_core.testing.disk": "raftkv_testing.simulation.disk",
     "raftkv_core.testing.executor": "raftkv_testing.simulation.executor",
     "raftkv_core.testing.fixtures": "raftkv_testing.fixtures",
-    "raftkv_core.testing.holders": "raftkv_testing.holders",
+    "raftkv_core.testing.holders": "raftkv_testing.namespaces",
     "raftkv_core.testing.keeper": "raftkv_testing.supervisor",
     "raftkv_core.testing.linearizability": "raftkv_testing.linearizability",
     "raftkv_core.testing.log": "raftkv_testing.simulation.log",
@@ -242,7 +242,7 @@ MOVED = {
     "raftkv_core.testing.storage_restores": "raftkv_testing.storage.restores",
     "raftkv_core.testing.storage_snapshots": "raftkv_testing.storage.snapshots",
     "raftkv_core.testing.storage_steps": "raftkv_testing.storage.steps",
-    "raftkv_core.testing.store": "raftkv_testing.store",
+    "raftkv_core.testing.store": "raftkv_testing.local_cluster",
     "raftkv_core.testing.transport": "raftkv_testing.transport",
     "raftkv_core.testing.transport_client": "raftkv_testing.transport.client",
     "raftkv_core.testing.transport_connections": "raftkv_testing.transport.connections",
@@ -291,6 +291,7 @@ MOVED = {
 """The new path of each old one; several for a module that was split."""
 
 RENAMED: dict[str, dict[str, str]] = {
+    "raftkv_core.testing.store": {"Store": "LocalCluster"},
     "raftkv_core.claims": {"Who": "HolderInfo"},
     "raftkv_core.rights": {"Door": "Authenticator"},
     "raftkv_core.serving": {"carried_out": "raise_for_status", "told": "to_request_error"},

@@ -32,19 +32,21 @@ from raftkv_testing.ports import free_ports
 if TYPE_CHECKING:
     from raftkv_testing.mounts import Mounts
 
+__all__ = ["DEADLINE_S", "Answer", "Deployment", "ProcessKind", "free_ports", "wait_for"]
+
 DEADLINE_S = 150.0
 
-ASKED_TO_MEET_ALL = 20
+READINESS_PROBES = 20
 """So many requests almost certainly reach every HTTP worker, if there are only a few."""
 
-PATIENCE = ("RAFTKV_LIMITS__REQUEST_TIMEOUT_S", "15")
+REQUEST_TIMEOUT = ("RAFTKV_LIMITS__REQUEST_TIMEOUT_S", "15")
 """Default for tests that set no timeout: other tests' writes can delay a sync for longer than the product's
 default."""
 
 SMALL_LOG = ("RAFTKV_LOG__SEGMENT_BYTES", "16MiB")
 """Default for tests that set no size, because a node preallocates two segments at start."""
 
-Who = Literal["supervisor", "node", "engine", "master", "worker"]
+ProcessKind = Literal["supervisor", "node", "engine", "master", "worker"]
 """A node's processes: `raftkv serve`, the node, children of its consensus engine, the transport's first process, and
 its workers."""
 
@@ -139,9 +141,9 @@ management_bind = "127.0.0.1:{self.management_port}"
         assert self.process is None, "it runs already"
         self._killed_node = 0
         environ = {**os.environ, **self._environ}
-        said = self.config.read_text()
-        for name, value in (PATIENCE, SMALL_LOG):
-            if f"\n{name.rpartition('__')[2].lower()}" not in said:
+        configured = self.config.read_text()
+        for name, value in (REQUEST_TIMEOUT, SMALL_LOG):
+            if f"\n{name.rpartition('__')[2].lower()}" not in configured:
                 environ.setdefault(name, value)
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(  # noqa: S603 - our own command
@@ -179,7 +181,7 @@ management_bind = "127.0.0.1:{self.management_port}"
         with suppress(OSError):  # there is no socket, or the disk with its path is gone
             socketdir.remove((self.data / "run" / "socket").read_text().strip())
 
-    def kill(self, who: Who) -> int:
+    def kill(self, who: ProcessKind) -> int:
         """Kill one process of this kind with kill -9; return its pid."""
         assert self.process is not None
         pid = self._node_pid() if who == "node" else self.pids(who)[0]
@@ -211,11 +213,11 @@ management_bind = "127.0.0.1:{self.management_port}"
         """Wait until no process of this node is left. Raise an AssertionError if one stays."""
         wait_for(lambda: not self.pids(), f"the end of every process of the node in {self.folder}")
 
-    def pids(self, who: Who | None = None) -> list[int]:
+    def pids(self, who: ProcessKind | None = None) -> list[int]:
         """Return the pids of this data directory's processes, whoever started them; all, or those of one kind."""
         return sorted(pid for pid, kind in self._processes() if who in (None, kind))
 
-    def _processes(self) -> Iterator[tuple[int, Who]]:
+    def _processes(self) -> Iterator[tuple[int, ProcessKind]]:
         """Find processes by their environment, which also finds those that outlived their parent."""
         if self.process is not None and self.process.poll() is None:
             yield self.process.pid, "supervisor"
@@ -241,7 +243,7 @@ management_bind = "127.0.0.1:{self.management_port}"
                 if self._killed_node and self._node_pid() == self._killed_node:
                     return False  # a worker may not have noticed yet
                 # The kernel distributes connections, and some workers may connect to the node later than others.
-                return all(self.request("GET", "/readyz").status == 200 for _ in range(ASKED_TO_MEET_ALL))
+                return all(self.request("GET", "/readyz").status == 200 for _ in range(READINESS_PROBES))
             except (OSError, ValueError):  # also between two runs of the node, when its pid file is missing or empty
                 return False
 

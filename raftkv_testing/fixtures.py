@@ -1,6 +1,6 @@
 """The pytest plugin `raftkv`, with fixtures that provide a store. pytest loads it wherever `raftkv` is installed.
 
-    def test_theme(raftkv: Store) -> None:
+    def test_theme(raftkv: LocalCluster) -> None:
         raftkv.client.put("config/theme", "dark")
         assert settings_from(raftkv.url).theme == "dark"
 
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from raftkv_testing.store import Store
+    from raftkv_testing.local_cluster import LocalCluster
 
 __all__ = ["raftkv", "raftkv_cluster"]
 
@@ -24,35 +24,35 @@ _CREDENTIALS = ("RAFTKV_TOKEN_FILE", "RAFTKV_MANAGEMENT_TOKEN_FILE", "RAFTKV_CA_
 
 
 @pytest.fixture
-def raftkv(_raftkv_node: Store) -> Iterator[Store]:
+def raftkv(_raftkv_node: LocalCluster) -> Iterator[LocalCluster]:
     """An empty store with one node. Clients find it through RAFTKV_URL."""
     yield from _handed_out(_raftkv_node)
 
 
 @pytest.fixture
-def raftkv_cluster(_raftkv_nodes: Store) -> Iterator[Store]:
+def raftkv_cluster(_raftkv_nodes: LocalCluster) -> Iterator[LocalCluster]:
     """An empty store with three nodes, which a test can kill, stop and start. Clients find it through RAFTKV_URL."""
     yield from _handed_out(_raftkv_nodes)
 
 
 @pytest.fixture(scope="session")
-def _raftkv_node() -> Iterator[Store]:
+def _raftkv_node() -> Iterator[LocalCluster]:
     yield from _running(1)
 
 
 @pytest.fixture(scope="session")
-def _raftkv_nodes() -> Iterator[Store]:
+def _raftkv_nodes() -> Iterator[LocalCluster]:
     yield from _running(3)
 
 
-def _running(nodes: int) -> Iterator[Store]:
-    from raftkv_testing.store import Store  # noqa: PLC0415 - only when a test uses it
+def _running(nodes: int) -> Iterator[LocalCluster]:
+    from raftkv_testing.local_cluster import LocalCluster  # noqa: PLC0415 - only when a test uses it
 
-    with Store(nodes) as store:
+    with LocalCluster(nodes) as store:
         yield store
 
 
-def _handed_out(store: Store) -> Iterator[Store]:
+def _handed_out(store: LocalCluster) -> Iterator[LocalCluster]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAFTKV_URL", store.url)
         for name in _CREDENTIALS:

@@ -39,7 +39,7 @@ from raftkv_server.reads.leader import Monitor
 
 __all__ = ["MachineStore"]
 
-_HISTORY: Final = b"h" * 16
+_EPOCH: Final = b"h" * 16
 _CLUSTER: Final = b"c" * 16
 _CUT_OFF_S: Final = 30.0
 _TERM: Final = 3
@@ -47,7 +47,7 @@ _PAGE_CHANGES: Final = 100
 
 
 class _Backup:
-    """A stream that is held in memory."""
+    """A snapshot that is held in memory."""
 
     def __init__(self, source: SnapshotSource) -> None:
         self.label = source.label
@@ -85,8 +85,8 @@ class MachineStore:
         """Every proposed command, whatever its outcome."""
         self.held: list[asyncio.Future[None]] = []
         self.facts: dict[str, Any] = {"ready": True, "reasons": []}
-        self.figures: dict[str, Mapping[str, float]] = {}
-        """The figures that each transport has reported."""
+        self.metrics: dict[str, Mapping[str, float]] = {}
+        """The metrics that each transport has reported."""
         self.urls: dict[str, dict[str, Sequence[str]]] = {}
         """Advertised URLs by transport and node id."""
         self.on_moved: list[Callable[[], object]] = []
@@ -95,7 +95,7 @@ class MachineStore:
         """The events that were sent to the audit log."""
         self._leader_monitor = Monitor()
         self._is_cut_off = False
-        self._names = UserPublisher(
+        self._users = UserPublisher(
             self._machine,
             lambda command, _timeout_s: asyncio.ensure_future(self.propose(command)),
             node_id="node1",
@@ -104,10 +104,10 @@ class MachineStore:
             confirmed_at=lambda: boottime() - _CUT_OFF_S * self._is_cut_off,
             cut_off_s=_CUT_OFF_S,
         )
-        self.names = self._names.names
-        self.names_unconfirmed = self._names.unconfirmed
+        self.names = self._users.names
+        self.names_unconfirmed = self._users.unconfirmed
         self.closed = False
-        self.apply(commands.genesis(_CLUSTER, _HISTORY, DEFAULTS))
+        self.apply(commands.genesis(_CLUSTER, _EPOCH, DEFAULTS))
 
     # ---------------------------------------------------------------- controls for tests
 
@@ -117,13 +117,13 @@ class MachineStore:
 
     @property
     def is_cut_off(self) -> bool:
-        """Set this to act like a node that has had no leader for too long to confirm its names."""
+        """Set this to act like a node that has had no leader for too long to confirm its users."""
         return self._is_cut_off
 
     @is_cut_off.setter
     def is_cut_off(self, is_cut_off: bool) -> None:
         self._is_cut_off = is_cut_off
-        self._names.answer_now()
+        self._users.answer_now()
 
     def set_leader_state(self, state: LeaderState) -> None:
         """Act like a node that has lost its leader, or found one."""
@@ -173,7 +173,7 @@ class MachineStore:
             if not waiter.done():
                 waiter.set_result(None)
 
-    def calm(self) -> None:
+    def reset(self) -> None:
         """Reset errors, held requests and records; keep the data."""
         self.error = self.error_once = self.outcome = self.info = None
         self.release()
@@ -185,9 +185,9 @@ class MachineStore:
 
     def apply(self, command: bytes) -> Outcome:
         """Apply a command directly, without recording a request."""
-        history = b"\x00" * 16 if self.index == 0 else _HISTORY
+        epoch = b"\x00" * 16 if self.index == 0 else _EPOCH
         self.index += 1
-        data = encode_entry(history, ProposalId("test", 1, self.index), [command])
+        data = encode_entry(epoch, ProposalId("test", 1, self.index), [command])
         entry = Entry(self.index, 1, EntryKind.COMMAND, data)
         outcome = self._machine.apply(self.index - 1, [entry])[0].outcomes[0]
         layer = self._machine.begin_commit()
@@ -196,7 +196,7 @@ class MachineStore:
         self._machine.end_commit(layer, synced=False)
         moved, self._moved = self._moved, asyncio.Event()
         moved.set()
-        self._names.poll()
+        self._users.poll()
         for callback in self.on_moved:
             callback()
         return outcome
@@ -366,7 +366,7 @@ class MachineStore:
         return after
 
     def standing(self) -> Standing:
-        return Standing(_TERM, _HISTORY, self._machine.compacted)
+        return Standing(_TERM, _EPOCH, self._machine.compacted)
 
     def leader_monitor(self) -> Monitor:
         return self._leader_monitor
@@ -388,7 +388,7 @@ class MachineStore:
         self.audited.append(event)
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
-        self.figures[transport] = figures
+        self.metrics[transport] = figures
 
     async def status(self) -> dict[str, Any]:
         await self._enter("status")

@@ -26,7 +26,7 @@ from types import TracebackType
 from typing import Final
 
 from raftkv_testing.deployment import wait_for
-from raftkv_testing.holders import Holder
+from raftkv_testing.namespaces import NamespaceHolder
 
 __all__ = ["Image", "Mounts"]
 
@@ -83,7 +83,7 @@ class Mounts:
     """A mount namespace for the duration of a `with` block."""
 
     def __enter__(self) -> Mounts:
-        self._holder = Holder("mount")
+        self._holder = NamespaceHolder("mount")
         self.enter: tuple[str, ...] = ("nsenter", f"--mount=/proc/{self._holder.pid}/ns/mnt")
         """Prefix for commands to run inside."""
         return self

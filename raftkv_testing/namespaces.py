@@ -19,15 +19,13 @@ import ipaddress
 import os
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
 from typing import Final
 
-from raftkv_testing.holders import Holder
-
-__all__ = ["Host", "Network", "entered"]
+__all__ = ["Host", "NamespaceHolder", "Network", "entered"]
 
 _CLONE_NEWNET: Final = 0x40000000
 _SUBNET: Final = ipaddress.IPv4Network("10.77.0.0/24")
@@ -58,11 +56,30 @@ def entered(netns: Path) -> Iterator[None]:
         yield
 
 
+class NamespaceHolder:
+    """Keeps open a new namespace of the given `kind` of `unshare`. Its shell ends when its standard input closes, so
+    at the latest together with this process."""
+
+    def __init__(self, kind: str) -> None:
+        self._shell = subprocess.Popen(  # noqa: S603 - our own command
+            ["unshare", f"--{kind}", "sh", "-c", "echo; exec cat"],  # noqa: S607 - wherever it is
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
+        assert self._shell.stdout is not None
+        assert self._shell.stdout.readline() == b"\n", f"no {kind} namespace is to be had"
+        self.pid: Final = self._shell.pid
+
+    def close(self) -> None:
+        with suppress(OSError):
+            self._shell.communicate()
+
+
 class _Namespace:
     """A network namespace that a helper process keeps open."""
 
     def __init__(self) -> None:
-        self._holder = Holder("net")
+        self._holder = NamespaceHolder("net")
         self.pid: Final = self._holder.pid
         self.path: Final = Path(f"/proc/{self.pid}/ns/net")
         self.enter: Final = ("nsenter", f"--net={self.path}")

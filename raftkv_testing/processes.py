@@ -20,7 +20,7 @@ __all__ = ["Process", "own_tasks"]
 
 T = TypeVar("T")
 
-LOOK_AT_LEAST: Final = 64
+PRUNE_AT_MIN: Final = 64
 """Number of tasks above which finished ones are removed from the list."""
 
 _current: ContextVar[Process | None] = ContextVar("process", default=None)
@@ -34,7 +34,7 @@ class Process:
         """Tasks in the order of their start. Some may be done, because a callback for the end of each would be
         slow."""
         self.ended = False
-        self._look_at = LOOK_AT_LEAST
+        self._prune_at = PRUNE_AT_MIN
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         context = copy_context()
@@ -51,9 +51,9 @@ class Process:
 
     def own(self, task: asyncio.Task[Any]) -> None:
         self.tasks.append(task)
-        if len(self.tasks) > self._look_at:
+        if len(self.tasks) > self._prune_at:
             self.tasks = [kept for kept in self.tasks if not kept.done()]
-            self._look_at = max(LOOK_AT_LEAST, 2 * len(self.tasks))
+            self._prune_at = max(PRUNE_AT_MIN, 2 * len(self.tasks))
         if self.ended:
             task.cancel()
 

@@ -21,9 +21,9 @@ from raftkv_testing.simulation.context import (
     CLUSTER_ID,
     EMPTY,
     Stored,
-    nobody_proposes,
-    open_beside,
+    open_checked_log,
     recorded_logger,
+    refuse_proposal,
     seeded,
 )
 
@@ -117,7 +117,7 @@ class RealLife:
             network=SystemNetwork(),
             spawn=self._spawn,
             logger=recorded_logger(self.log_lines),
-            propose=nobody_proposes,
+            propose=refuse_proposal,
         )
 
     def synced(self) -> int | None:
@@ -133,7 +133,7 @@ class RealLife:
     def _open_log(self) -> DurableLog:
         assert self.log is None, "the log is opened once"
         directory = self.node.directory / "log"
-        return open_beside(self._stored, RealDisk(), directory, self._open, begins=self._begins_log)
+        return open_checked_log(self._stored, RealDisk(), directory, self._open, begins=self._begins_log)
 
     def _open(self, directory: Path) -> DurableLog:
         self.log = DurableLog(

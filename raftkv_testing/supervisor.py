@@ -1,4 +1,4 @@
-"""Runs the nodes of a `Store` (store.py). This process outlives the tests for long enough to clean up after them.
+"""Runs the nodes of a `LocalCluster`. This process outlives the tests for long enough to clean up after them.
 
     python -m raftkv_testing.supervisor 3      # number of nodes
 
@@ -37,7 +37,7 @@ READY_S: Final = 60.0
 """Seconds that a node may take until it serves."""
 
 
-class Keeper:
+class ClusterSupervisor:
     """Runs one cluster, in `root`."""
 
     def __init__(self, root: Path, count: int) -> None:
@@ -46,7 +46,7 @@ class Keeper:
         wanted = ClusterOptions(nodes=count, storage="memory", http_port=free_http_port(count))
         self._nodes = {node.name: node for node in lay_out(root, wanted, self._registry, os.environ)}
         self._members: dict[str, LocalMember] = {}
-        self._asked: tuple[str, str, float] | None = None
+        self._pending: tuple[str, str, float] | None = None
         """The pending command, the node's name and the deadline."""
 
     def run(self, signals: Signals) -> None:
@@ -54,8 +54,8 @@ class Keeper:
         os.set_blocking(COMMANDS, False)
         for name in self._nodes:
             self._start(name)
-        _tell([dict(member.urls)["http"] for member in self._members.values()])
-        while not signals.stops and self._is_wanted():
+        _reply([dict(member.urls)["http"] for member in self._members.values()])
+        while not signals.stops and self._poll_commands():
             self._step(signals, COMMANDS)
 
     def close(self, signals: Signals) -> None:
@@ -84,24 +84,24 @@ class Keeper:
         for member in members:
             member.step(time.monotonic())
 
-    def _is_wanted(self) -> bool:
+    def _poll_commands(self) -> bool:
         """Read the next command, if any, and answer a finished one. Return False at the end of all commands."""
         with suppress(BlockingIOError):
             commands = os.read(COMMANDS, 4_096).decode().splitlines()
             if not commands or "" in commands:
                 return False
             for command in commands:
-                if self._asked is not None:  # the client was interrupted and no longer waits
-                    _tell(None)
+                if self._pending is not None:  # the client was interrupted and no longer waits
+                    _reply(None)
                 self._begin(*command.split())
-        if self._asked is not None and (answer := self._outcome(*self._asked)) is not None:
-            self._asked = None
-            _tell(answer or None)
+        if self._pending is not None and (answer := self._outcome(*self._pending)) is not None:
+            self._pending = None
+            _reply(answer or None)
         return True
 
     def _begin(self, command: str, name: str) -> None:
         member = self._members[name]
-        self._asked = command, name, time.monotonic() + READY_S
+        self._pending = command, name, time.monotonic() + READY_S
         if command == "stop":
             member.stop()
         elif command == "kill":
@@ -131,7 +131,7 @@ class Keeper:
         return None
 
 
-def _tell(answer: Any) -> None:
+def _reply(answer: Any) -> None:
     print(json.dumps(answer), flush=True)  # noqa: T201 - the parent process reads it
 
 
@@ -139,13 +139,13 @@ def main(count: int) -> None:
     with Signals() as signals:
         root = Path(tempfile.mkdtemp(prefix="raftkv-test-"))
         try:
-            keeper = Keeper(root, count)
+            supervisor = ClusterSupervisor(root, count)
             try:
-                keeper.run(signals)
+                supervisor.run(signals)
             finally:
-                keeper.close(signals)
+                supervisor.close(signals)
         except RaftkvError as error:
-            _tell(str(error))
+            _reply(str(error))
         finally:
             shutil.rmtree(root, ignore_errors=True)
 

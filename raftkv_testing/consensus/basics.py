@@ -163,7 +163,7 @@ class BasicsContract(ConsensusKit):
         """The engine calls `on_role` on every change of role, term or leader, including the stop."""
         leader = await cluster.leader()
         await leader.write()
-        await _told(cluster)
+        await _wait_for_roles(cluster)
         assert ("leader", leader.engine.status().term, leader.node_id) in leader.machine.roles, (
             f"{leader} leads, but told {leader.machine.roles}: the machine must be told by `on_role`"
         )
@@ -174,7 +174,7 @@ class BasicsContract(ConsensusKit):
             )
         await cluster.restart()
         await cluster.leader()
-        await _told(cluster)
+        await _wait_for_roles(cluster)
 
     @on_cluster()
     async def test_a_term_is_never_used_twice(self, cluster: ClusterUnderTest) -> None:
@@ -281,12 +281,12 @@ async def _refuses(member: ClusterMember, when: str) -> None:
         raise AssertionError(f"{when} `read_index` must raise Unavailable")
 
 
-async def _told(cluster: ClusterUnderTest) -> None:
+async def _wait_for_roles(cluster: ClusterUnderTest) -> None:
     for member in cluster.running:
-        await _role_told(member)
+        await _wait_for_role(member)
 
 
-async def _role_told(member: ClusterMember) -> None:
+async def _wait_for_role(member: ClusterMember) -> None:
     await until(
         lambda: _role_of(member) == member.machine.roles[-1],
         lambda: (

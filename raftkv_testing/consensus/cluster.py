@@ -16,7 +16,7 @@ from raftkv_server.node.storage.checks import check_log
 from raftkv_testing.consensus.recording import NOTHING, RecordingMachine, Referee, Stored, Submission
 from raftkv_testing.real_context import RealLife, RealNode, RealNodes
 from raftkv_testing.simulation.clock import SimulatedClock
-from raftkv_testing.simulation.context import HISTORY_ID, Life, SimulatedNode, Simulation
+from raftkv_testing.simulation.context import EPOCH, Life, SimulatedNode, Simulation
 from raftkv_testing.simulation.executor import SimulatedCrash
 
 __all__ = ["ClusterMember", "ClusterUnderTest", "MakesMembers", "until", "within"]
@@ -35,7 +35,7 @@ REAL_GRACE_S: Final = 5.0
 
 POLL_S: Final = 0.002
 
-OTHER_HISTORY_ID: Final = "78" * 16
+OTHER_EPOCH: Final = "78" * 16
 
 T = TypeVar("T")
 
@@ -70,7 +70,7 @@ class ClusterMember:
     def __init__(self, cluster: ClusterUnderTest, node: SimulatedNode | RealNode, stored: Stored) -> None:
         self.node_id = node.node_id
         self.running = False
-        self._lived = False
+        self._has_run = False
         self._cluster = cluster
         self._node = node
         self._stored = stored
@@ -110,7 +110,7 @@ class ClusterMember:
     def make(self, *, room: int | None = None, begins_log: bool = False) -> None:
         """Start a process and create its engine, without starting the engine."""
         self.machine = RecordingMachine(
-            self.node_id, self._cluster.referee, self._stored, synced=self._synced, on_history=self._tell_history
+            self.node_id, self._cluster.referee, self._stored, synced=self._synced, on_epoch=self._record_epoch
         )
         if room is not None:
             self.machine.room = room
@@ -126,7 +126,7 @@ class ClusterMember:
 
     async def start(self, *, bootstrap: Sequence[Member] | None = None, room: int | None = None) -> None:
         """Create and start the member; `bootstrap` lists the members of a new cluster."""
-        lived, self._lived = self._lived, True
+        has_run, self._has_run = self._has_run, True
         try:
             await self._begin(bootstrap, room)
         except SimulatedCrash:
@@ -136,7 +136,7 @@ class ClusterMember:
         except Exception as error:
             if self._node.life is None:
                 return  # it crashed meanwhile
-            if not lived:
+            if not has_run:
                 raise
             raise AssertionError(
                 f"{self} could not start again on what its last life left: {error!r}; whatever ended it, a node "
@@ -166,8 +166,8 @@ class ClusterMember:
             check_log(log, "the engine's log", self._stored.position, self._stored.history_id)
         await self.engine.start(self.machine)
 
-    def _tell_history(self, history_id: bytes) -> None:
-        """Store the history id in the log before storage has it, as the core does."""
+    def _record_epoch(self, history_id: bytes) -> None:
+        """Store the epoch in the log before storage has it, as the core does."""
         try:
             if self.life.log is not None:
                 self.life.log.set_history(history_id)
@@ -201,9 +201,9 @@ class ClusterMember:
         self._node.lose_log()
 
     def swap_store(self) -> None:
-        """Replace the store by that of another cluster, which differs only in its history. The member must be
+        """Replace the store by that of another cluster, which differs only in its epoch. The member must be
         down."""
-        self._stored = replace(self._stored, history_id=bytes.fromhex(OTHER_HISTORY_ID))
+        self._stored = replace(self._stored, history_id=bytes.fromhex(OTHER_EPOCH))
 
     async def abandon(self) -> None:
         """Stop the member in any state, ignoring errors."""
@@ -383,21 +383,21 @@ class ClusterUnderTest:
     """Members by id. `count` of them are configured from the start; all begin at `base`."""
 
     def __init__(
-        self, kit: MakesMembers, ground: Simulation | RealNodes, count: int, base: Position = NOTHING
+        self, kit: MakesMembers, hosts: Simulation | RealNodes, count: int, base: Position = NOTHING
     ) -> None:
         self.kit = kit
         self.referee = Referee()
-        self._ground = ground
+        self._hosts = hosts
         self._base = base
         self._entries = 0
-        ground.add_nodes(count)
-        self.configured = list(ground.members)
-        self.members = {node.node_id: self._member(node) for node in ground.nodes.values()}
+        hosts.add_nodes(count)
+        self.configured = list(hosts.members)
+        self.members = {node.node_id: self._member(node) for node in hosts.nodes.values()}
 
     @property
     def simulation(self) -> Simulation:
-        assert isinstance(self._ground, Simulation)
-        return self._ground
+        assert isinstance(self._hosts, Simulation)
+        return self._hosts
 
     @property
     def network(self) -> Any:
@@ -413,14 +413,14 @@ class ClusterUnderTest:
         return [member for member in self.members.values() if member.running and not member.machine.dead]
 
     def _member(self, node: SimulatedNode | RealNode) -> ClusterMember:
-        history_id = b"" if self._base == NOTHING else bytes.fromhex(HISTORY_ID)
+        history_id = b"" if self._base == NOTHING else bytes.fromhex(EPOCH)
         return ClusterMember(self, node, Stored(self._base, history_id=history_id))
 
     def add(self) -> tuple[ClusterMember, Member]:
         """Add a node that is not a member yet."""
-        known = set(self._ground.nodes)
-        self._ground.add_nodes(1)
-        node = next(node for node_id, node in self._ground.nodes.items() if node_id not in known)
+        known = set(self._hosts.nodes)
+        self._hosts.add_nodes(1)
+        node = next(node for node_id, node in self._hosts.nodes.items() if node_id not in known)
         member = self.members[node.node_id] = ClusterMember(self, node, Stored())
         return member, node.member
 
@@ -491,7 +491,7 @@ class ClusterUnderTest:
 
     async def finish(self) -> None:
         """End a test: check that all members agree, that nothing failed, and that all stop."""
-        if isinstance(self._ground, Simulation):
+        if isinstance(self._hosts, Simulation):
             self.network.heal()
         await self.settle()
         for member in self.running:
@@ -508,7 +508,7 @@ class ClusterUnderTest:
         """Create a unique entry."""
         self._entries += 1
         return encode_entry(
-            bytes.fromhex(HISTORY_ID), ProposalId(member.node_id, member.machine.life, self._entries), [bytes(size)]
+            bytes.fromhex(EPOCH), ProposalId(member.node_id, member.machine.life, self._entries), [bytes(size)]
         )
 
     def entry_of(self, member: ClusterMember, length: int) -> bytes:

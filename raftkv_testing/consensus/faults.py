@@ -25,7 +25,7 @@ class FaultsContract(ConsensusKit):
     @on_cluster(seeds=3)
     async def test_random_faults_break_nothing(self, cluster: ClusterUnderTest) -> None:
         """Despite crashes, partitions, and slow or frozen nodes during writes and reads, nothing is lost."""
-        await _storm(self, cluster, SECONDS)
+        await _inject_faults(self, cluster, SECONDS)
 
     @needs("simulatable")
     def test_the_same_seed_does_the_same(self) -> None:
@@ -33,7 +33,7 @@ class FaultsContract(ConsensusKit):
         reproducible."""
 
         async def work(cluster: ClusterUnderTest) -> None:
-            await _storm(self, cluster, 2.0)
+            await _inject_faults(self, cluster, 2.0)
 
         once, again = (self.run(work, seed=7).referee.trace for _ in range(2))
         for number, (one, other) in enumerate(zip(once, again, strict=False)):
@@ -44,7 +44,7 @@ class FaultsContract(ConsensusKit):
         assert len(once) == len(again), f"two runs from the same seed had {len(once)} and {len(again)} events"
 
 
-async def _storm(kit: ConsensusKit, cluster: ClusterUnderTest, seconds: float) -> None:
+async def _inject_faults(kit: ConsensusKit, cluster: ClusterUnderTest, seconds: float) -> None:
     loop = asyncio.get_running_loop()
     end = loop.time() + seconds
     choice = cluster.simulation.random
@@ -68,7 +68,7 @@ async def _storm(kit: ConsensusKit, cluster: ClusterUnderTest, seconds: float) -
                     await member.submit(cluster.new_entry(member, size), timeout_s=0.5)
 
     clients = [asyncio.ensure_future(client()) for _ in range(4)]
-    faults = [*_ALONE, *(_TOGETHER if len(cluster.members) > 1 else ())]
+    faults = [*_NODE_FAULTS, *(_CLUSTER_FAULTS if len(cluster.members) > 1 else ())]
     while loop.time() < end:
         await asyncio.sleep(choice.uniform(0.05, 0.6))
         fault = choice.choice(faults)
@@ -161,8 +161,8 @@ def _slow(cluster: ClusterUnderTest, member: ClusterMember) -> None:
 
 
 _Fault = Callable[[ClusterUnderTest, ClusterMember], None]
-_ALONE: Final[tuple[_Fault, ...]] = (_power, _kill, _crash_soon, _freeze, _stall, _store_and_trim, _fill)
-_TOGETHER: Final[tuple[_Fault, ...]] = (_power_of_all, _isolate, _cut, _heal, _heal, _break, _slow)
+_NODE_FAULTS: Final[tuple[_Fault, ...]] = (_power, _kill, _crash_soon, _freeze, _stall, _store_and_trim, _fill)
+_CLUSTER_FAULTS: Final[tuple[_Fault, ...]] = (_power_of_all, _isolate, _cut, _heal, _heal, _break, _slow)
 
 
 def _short(event: tuple[Any, ...]) -> str:

@@ -25,7 +25,7 @@ class LogsContract(ConsensusKit):
 
     @on_cluster()
     async def test_a_foreign_log_is_refused(self, cluster: ClusterUnderTest) -> None:
-        """A node whose log and store have different histories does not start, even if the positions match."""
+        """A node whose log and store have different epochs does not start, even if the positions match."""
         member = await _stopped_with_data(cluster)
         member.swap_store()
         await _is_refused(

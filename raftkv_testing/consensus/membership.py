@@ -84,18 +84,18 @@ class MembershipContract(ConsensusKit):
         for member in members:
             member.machine.store()
             await member.stop()
-        told = []
+        reported = []
         for member in members:
             member.make()
             work = member.engine.surviving_members(member.machine.engine_state)
-            told.append(await within(work, "surviving_members must end by itself"))
+            reported.append(await within(work, "surviving_members must end by itself"))
             await member.abandon()
-        for member, said in zip(members, told, strict=True):
-            assert said is not None, "an engine that claims `membership` knows its members, whatever is configured"
-            assert {each.node_id: each.address for each in said} == known, (
-                f"{member} tells of the members {said} before a start, but they were {known}"
+        for member, listed in zip(members, reported, strict=True):
+            assert listed is not None, "an engine that claims `membership` knows its members, whatever is configured"
+            assert {each.node_id: each.address for each in listed} == known, (
+                f"{member} tells of the members {listed} before a start, but they were {known}"
             )
-            assert said == told[0], "the next engine begins on every member by itself, so all are told the same"
+            assert listed == reported[0], "the next engine begins on every member by itself, so all are told the same"
 
     @needs("membership", "replicated")
     @on_cluster()
@@ -242,8 +242,8 @@ async def _change(member: ClusterMember, change: Callable[..., Awaitable[None]],
         except (RaftkvError, asyncio.TimeoutError) as error:
             if may_be_made and isinstance(error, InvalidRequest) and error.code == "no_such_member":
                 return None
-            is_again = isinstance(error, (Unavailable, OutcomeUnknown))
-            if not is_again or asyncio.get_running_loop().time() > give_up:
+            is_retryable = isinstance(error, (Unavailable, OutcomeUnknown))
+            if not is_retryable or asyncio.get_running_loop().time() > give_up:
                 raise AssertionError(
                     f"{change.__name__} ended with {error!r} in a healthy cluster: an engine that claims "
                     "`membership` can do it"
@@ -261,10 +261,10 @@ async def _led_by(cluster: ClusterUnderTest, target: ClusterMember) -> None:
 
 async def _agree(cluster: ClusterUnderTest, expected: set[str]) -> None:
     for member in cluster.running:
-        await _names(member, expected)
+        await _wait_for_members(member, expected)
 
 
-async def _names(member: ClusterMember, expected: set[str]) -> None:
+async def _wait_for_members(member: ClusterMember, expected: set[str]) -> None:
     await until(
         lambda: {one.node_id for one in member.engine.members()} == expected,
         lambda: (

@@ -14,7 +14,7 @@ from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster
 
 __all__ = ["ReadsContract"]
 
-PATIENCE_S: Final = 5.0
+FAILOVER_S: Final = 5.0
 """Simulated seconds in which the other members elect a leader and write."""
 
 
@@ -85,7 +85,7 @@ class ReadsContract(ConsensusKit):
     @on_cluster(seeds=2)
     async def test_a_lease_is_over_before_another_leads(self, cluster: ClusterUnderTest) -> None:
         """A leader that is cut off in one or both directions never serves a lease read that misses a newer write."""
-        for cut_off in (_both_ways, _deaf, _mute):
+        for cut_off in (_cut_both_ways, _cut_incoming, _cut_outgoing):
             old = await cluster.leader()
             await old.write()
             cut_off(cluster, old)
@@ -157,7 +157,7 @@ async def _read_everywhere(cluster: ClusterUnderTest, level: Level) -> None:
 async def _stays_fresh(cluster: ClusterUnderTest, old: ClusterMember, level: Level) -> None:
     """Read on `old` while the others elect a leader and write: every successful read must be complete."""
     others = cluster.others(old)
-    end = asyncio.get_running_loop().time() + PATIENCE_S
+    end = asyncio.get_running_loop().time() + FAILOVER_S
     enough = len(cluster.referee.commands) + 20
 
     def goes_on() -> bool:
@@ -177,15 +177,15 @@ async def _stays_fresh(cluster: ClusterUnderTest, old: ClusterMember, level: Lev
     await asyncio.gather(read(), *(write(member) for member in others))
 
 
-def _both_ways(cluster: ClusterUnderTest, old: ClusterMember) -> None:
+def _cut_both_ways(cluster: ClusterUnderTest, old: ClusterMember) -> None:
     cluster.network.isolate(old.node_id)
 
 
-def _deaf(cluster: ClusterUnderTest, old: ClusterMember) -> None:
+def _cut_incoming(cluster: ClusterUnderTest, old: ClusterMember) -> None:
     for member in cluster.others(old):
         cluster.network.cut(member.node_id, old.node_id)
 
 
-def _mute(cluster: ClusterUnderTest, old: ClusterMember) -> None:
+def _cut_outgoing(cluster: ClusterUnderTest, old: ClusterMember) -> None:
     for member in cluster.others(old):
         cluster.network.cut(old.node_id, member.node_id)

@@ -8,7 +8,7 @@
     again = RecordingMachine("node1", referee, machine.stored)     # after a restart, with the stored state
     referee.check()                                   # raises AssertionError with all violations
 
-The machine's state is the list of applied command entries, and its stream contains that list. The referee never
+The machine's state is the list of applied command entries, and its snapshot contains that list. The referee never
 raises an exception during a call, because the engine would swallow it. It records violations of the contract, and a
 trace of all events for comparing two runs.
 """
@@ -24,7 +24,7 @@ import msgpack
 
 from raftkv_core.errors import DataDirectoryError, NotApplied
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Position, Role
-from raftkv_testing.simulation.context import CLUSTER_ID, HISTORY_ID, NOTHING, Stored
+from raftkv_testing.simulation.context import CLUSTER_ID, EPOCH, NOTHING, Stored
 
 __all__ = ["NOTHING", "RecordingMachine", "Referee", "Stored", "Submission"]
 
@@ -58,7 +58,7 @@ class Referee:
         self.lives = 0
         self.alone: set[RecordingMachine] = set()
         """Machines whose last `on_alone` call was True."""
-        self._places: dict[bytes, list[Position]] = {}
+        self._positions: dict[bytes, list[Position]] = {}
         self._passed: dict[int, str] = {}
         self._led: dict[int, tuple[str, int]] = {}
 
@@ -72,17 +72,17 @@ class Referee:
     def check(self) -> None:
         """Raise AssertionError if the contract has been violated so far."""
         for submission in self.submissions.values():
-            self._judge(submission)
+            self._check_submission(submission)
         if self.complaints:
             raise AssertionError("\n".join(self.complaints))
 
     def applied(self, machine: RecordingMachine, entry: Entry) -> None:
         """Check a command entry that `machine` applies for the first time."""
         before = self.commands.setdefault(entry.index, entry)
-        place = Position(entry.index, entry.term)
-        places = self._places.setdefault(entry.data, [])
-        if place not in places:
-            places.append(place)
+        position = Position(entry.index, entry.term)
+        positions = self._positions.setdefault(entry.data, [])
+        if position not in positions:
+            positions.append(position)
         if before != entry:
             self.complain(
                 f"{machine.name} applied another entry at index {entry.index} (term {entry.term}) than was applied "
@@ -93,8 +93,8 @@ class Referee:
             self._disagree(entry.index, machine.name, self._passed[entry.index])
         submission = self.submissions.get(entry.data)
         if submission is not None and submission.life == machine.life and submission.applied is None:
-            self._see_others_ask(machine, entry)
-            submission.applied = place
+            self._check_alone(machine, entry)
+            submission.applied = position
             submission.acknowledged.set()
             self.acknowledged = max(self.acknowledged, entry.index)
 
@@ -111,7 +111,7 @@ class Referee:
         elif life != machine.life:
             self.complain(f"{name} leads term {term} again after a restart: a term is never used twice")
 
-    def _see_others_ask(self, machine: RecordingMachine, entry: Entry) -> None:
+    def _check_alone(self, machine: RecordingMachine, entry: Entry) -> None:
         for each in self.alone - {machine}:
             if not each.dead and each.applied.index < entry.index:
                 self.complain(
@@ -125,8 +125,8 @@ class Referee:
             "command: every node applies the same entries, and what was acknowledged is never lost"
         )
 
-    def _judge(self, submission: Submission) -> None:
-        at = self._places.get(submission.data, [])
+    def _check_submission(self, submission: Submission) -> None:
+        at = self._positions.get(submission.data, [])
         if len(at) > 1:
             self.complain(f"one entry was applied at {at}: `submit` hands an entry over at most once")
         if not submission.returned:
@@ -160,8 +160,8 @@ class _Pending:
 class RecordingMachine:
     """Implements `raftkv_core.interfaces.consensus.Machine` for one process of one node.
 
-    `synced`, if given, returns the last index that the node's log has synced. `on_history` is called before anything
-    is stored, when a history begins with the first command or is joined through a stream.
+    `synced`, if given, returns the last index that the node's log has synced. `on_epoch` is called before anything
+    is stored, when an epoch begins with the first command or is joined through a snapshot.
     """
 
     def __init__(
@@ -171,7 +171,7 @@ class RecordingMachine:
         stored: Stored,
         *,
         synced: Callable[[], int | None] = lambda: None,
-        on_history: Callable[[bytes], None] = lambda _history_id: None,
+        on_epoch: Callable[[bytes], None] = lambda _history_id: None,
     ) -> None:
         self.name = name
         self.stored = stored
@@ -191,7 +191,7 @@ class RecordingMachine:
         self._pending: list[_Pending] = []
         self._started_at = stored.position.index
         self._synced = synced
-        self._on_history = on_history
+        self._on_epoch = on_epoch
         self.stopped = False
         """Whether the engine's `stop` has returned."""
         self._ended = False
@@ -248,7 +248,7 @@ class RecordingMachine:
         self.referee.note(self.name, "apply", prev_index, [tuple(entry) for entry in entries])
         if not self._may_apply(prev_index, entries) or self.faults:
             return
-        if any(entry.kind == EntryKind.COMMAND for entry in entries) and not self._has_history():
+        if any(entry.kind == EntryKind.COMMAND for entry in entries) and not self._has_epoch():
             return
         self.runs.append(len(entries))
         for entry in entries:
@@ -293,12 +293,12 @@ class RecordingMachine:
             self.referee.passed(self, entry.index)
         self._move(Position(entry.index, entry.term))
 
-    def _has_history(self) -> bool:
-        """Begin a history if there is none. Return False if `on_history` fails, which stops a node."""
+    def _has_epoch(self) -> bool:
+        """Begin an epoch if there is none. Return False if `on_epoch` fails, which stops a node."""
         if not self.history_id:
-            history_id = bytes.fromhex(HISTORY_ID)
+            history_id = bytes.fromhex(EPOCH)
             try:
-                self._on_history(history_id)
+                self._on_epoch(history_id)
             except Exception as error:  # noqa: BLE001 - whatever it is
                 self.fatal(f"the log was not told its history: {error!r}")
                 return False
@@ -330,18 +330,18 @@ class RecordingMachine:
             else:
                 await asyncio.sleep(0.001)
 
-    async def snapshot(self) -> _Stream:
+    async def snapshot(self) -> _Snapshot:
         await self.make_durable(self.applied.index)
         stored = self.stored
         rows = [list(entry) for entry in stored.commands]
-        return _Stream(stored.position, msgpack.packb([list(stored.position), rows, stored.engine_state]))
+        return _Snapshot(stored.position, msgpack.packb([list(stored.position), rows, stored.engine_state]))
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> Position:
         data = b"".join([chunk async for chunk in chunks])
         position, rows, state = msgpack.unpackb(data)
         if self.dead or position[0] <= self.applied.index:
             return self.applied
-        if not self._has_history():
+        if not self._has_epoch():
             raise DataDirectoryError(self.faults[-1])
         self.commands = [Entry(*row) for row in rows]
         for entry in self.commands:
@@ -385,7 +385,7 @@ class RecordingMachine:
 
 
 @dataclass
-class _Stream:
+class _Snapshot:
     """Implements `raftkv_core.interfaces.consensus.Snapshot`."""
 
     label: Position

@@ -189,7 +189,7 @@ class ReplicationContract(ConsensusKit):
     @on_cluster()
     async def test_a_member_that_was_away_catches_up(self, cluster: ClusterUnderTest) -> None:
         """It catches up even if the others have trimmed the entries that it lacks: from their logs, or by a
-        stream."""
+        snapshot."""
         away = cluster.others(await cluster.leader())[0]
         away.power_loss()
         leader = await cluster.leader()
@@ -231,7 +231,7 @@ class ReplicationContract(ConsensusKit):
         )
         leader = await cluster.leader()
         await leader.write()
-        told = len(faulty.machine.roles)
+        roles_before = len(faulty.machine.roles)
         with suppress(RaftkvError):
             await leader.engine.transfer_leadership(faulty.node_id, 1.0)
         holds = f"{faulty} leads, though it was told not to: `refuse_to_lead` holds for ever"
@@ -242,4 +242,4 @@ class ReplicationContract(ConsensusKit):
         [other] = cluster.others(faulty, leader)
         await other.write_at_last()
         await faulty.write_at_last()
-        assert "leader" not in {role for role, _term, _leader in faulty.machine.roles[told:]}, holds
+        assert "leader" not in {role for role, _term, _leader in faulty.machine.roles[roles_before:]}, holds

@@ -52,14 +52,14 @@ __all__ = [
     "SimulatedNode",
     "Simulation",
     "Stored",
-    "nobody_proposes",
-    "open_beside",
+    "open_checked_log",
     "recorded_logger",
+    "refuse_proposal",
     "seeded",
 ]
 
 CLUSTER_ID: Final = "c" * 32
-HISTORY_ID: Final = "48" * 16
+EPOCH: Final = "48" * 16
 SEGMENT_BYTES: Final = 16 << 10
 """Small, so that trimming takes effect and simulated disks stay cheap."""
 
@@ -129,7 +129,7 @@ class SimulatedNode:
         stored: Stored = EMPTY,
         begins_log: bool = False,
     ) -> Life:
-        """Start a process. `stored` is the content of storage, which the log must match; see `open_beside`."""
+        """Start a process. `stored` is the content of storage, which the log must match; see `open_checked_log`."""
         assert self.life is None, f"{self.node_id} runs already"
         self.disk.make_directory(LOG)
         self.life = Life(self, self._simulation.network, members, on_fatal, stored, begins_log=begins_log)
@@ -202,7 +202,7 @@ class Life:
             network=self.endpoint,
             spawn=self._spawn,
             logger=recorded_logger(self.log_lines),
-            propose=nobody_proposes,
+            propose=refuse_proposal,
         )
 
     def synced(self) -> int | None:
@@ -220,7 +220,7 @@ class Life:
 
     def _open_log(self) -> DurableLog:
         assert self.log is None, "the log is opened once"
-        return open_beside(self._stored, self.node.disk, LOG, self._open, begins=self._begins_log)
+        return open_checked_log(self._stored, self.node.disk, LOG, self._open, begins=self._begins_log)
 
     def _open(self, directory: Path) -> DurableLog:
         self.log = DurableLog(
@@ -252,7 +252,7 @@ class Life:
             self._on_fatal(reason)
 
 
-def open_beside(
+def open_checked_log(
     stored: Stored, disk: Disk, directory: Path, open_log: Callable[[Path], DurableLog], *, begins: bool
 ) -> DurableLog:
     """Open the core's log in `directory` as the core does, for a store with the content `stored`. `begins`: the store
@@ -268,7 +268,7 @@ def open_beside(
     return log
 
 
-async def nobody_proposes(_command: bytes, _timeout_s: float) -> Outcome:
+async def refuse_proposal(_command: bytes, _timeout_s: float) -> Outcome:
     """Refuse, because an engine under test has no proposer."""
     raise Unavailable("nothing proposes commands here")
 

@@ -214,9 +214,9 @@ class SimulatedThread(_SimulatedWorker, Executor):
             result, error = job(), None
         except Exception as raised:  # noqa: BLE001 - passed on to the future
             result, error = None, raised
-        self._clock.call_later(self._latency_s() / 2, lambda: self._tell(future, result, error))
+        self._clock.call_later(self._latency_s() / 2, lambda: self._resolve(future, result, error))
 
-    def _tell(self, future: asyncio.Future[Any], result: Any, error: Exception | None) -> None:
+    def _resolve(self, future: asyncio.Future[Any], result: Any, error: Exception | None) -> None:
         self._busy = False
         if self._dead:
             return

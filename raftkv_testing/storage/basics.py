@@ -1,4 +1,4 @@
-"""The storage contract, part one: tables, rows, order, bounds, limits and figures."""
+"""The storage contract, part one: tables, rows, order, bounds, limits and metrics."""
 
 from __future__ import annotations
 

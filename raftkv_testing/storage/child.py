@@ -31,7 +31,7 @@ __all__ = [
     "changes",
     "commit_number",
     "numbered_rows",
-    "say",
+    "print_report",
     "shown",
     "shown_rows",
 ]
@@ -181,7 +181,7 @@ def reader(spec: Spec) -> None:
                 opened.close()
         except (StorageError, NotImplementedError) as error:
             answer = {"error": type(error).__name__, "message": str(error)}
-        say(answer)
+        print_report(answer)
 
 
 def committer(spec: Spec) -> NoReturn:
@@ -191,10 +191,10 @@ def committer(spec: Spec) -> NoReturn:
         first = int(txn.get("meta", b"number") or b"0") + 1
     for number in itertools.count(first):
         commit_number(storage, number)
-        say(["committed", number])
+        print_report(["committed", number])
         if number % 10 == 0:
             storage.sync()
-            say(["synced", number])
+            print_report(["synced", number])
     raise AssertionError
 
 
@@ -205,7 +205,7 @@ def holder(spec: Spec) -> None:
         for table, rows in OLD.items():
             txn.put_many(table, rows.items())
         txn.commit()
-    say("done")
+    print_report("done")
     sys.stdin.read()
     storage.close()
 
@@ -242,7 +242,7 @@ def _named(path: str) -> Any:
     return found
 
 
-def say(answer: Any) -> None:
+def print_report(answer: Any) -> None:
     """Send a document to the parent process."""
     sys.stdout.buffer.write(msgspec.json.encode(answer) + b"\n")
     sys.stdout.buffer.flush()

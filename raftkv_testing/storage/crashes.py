@@ -21,7 +21,18 @@ from typing import Any, Final
 import msgspec
 
 from raftkv_core.interfaces.storage import Restore, Storage
-from raftkv_testing.storage.child import NEW, OLD, Change, Rows, Spec, change, changes, commit_number, say, shown
+from raftkv_testing.storage.child import (
+    NEW,
+    OLD,
+    Change,
+    Rows,
+    Spec,
+    change,
+    changes,
+    commit_number,
+    print_report,
+    shown,
+)
 from raftkv_testing.storage.filters import die_at_a_sync, no_room
 from raftkv_testing.storage.steps import Death, Parent, Process, alone, kill_at, stop_before_each_line
 
@@ -30,7 +41,7 @@ __all__ = ["activation", "activation_beside_a_reader", "commits", "creation", "f
 _Run = Callable[[list[int]], object]
 """The operation to interrupt. It updates the list: the number of its commits, and of those that were synced."""
 _Prepare = Callable[[Path], _Run]
-_Look = Callable[[Spec, Path], dict[str, Any]]
+_Inspect = Callable[[Spec, Path], dict[str, Any]]
 
 SMALL_BYTES: Final = 16 << 10
 """A full disk still accepts this much, but not the largest row of `changes`."""
@@ -64,28 +75,30 @@ def full(spec: Spec) -> None:
     for taken_bytes in (0, SMALL_BYTES):
         directory = Path(spec.directory) / str(taken_bytes)
         report: dict[str, Any] = {"where": None, "full": alone(partial(_refused, spec, directory, taken_bytes))}
-        say({**report, **_go_on_with_it(spec, directory)})
+        print_report({**report, **_go_on_with_it(spec, directory)})
 
 
 def syncs(spec: Spec) -> None:
     """Make commits that the engine calls durable, in a process that dies at its first sync."""
     for with_sync in (True, False):
-        say(alone(partial(_promise, spec, Path(spec.directory) / str(with_sync), with_sync)))
+        print_report(alone(partial(_promise, spec, Path(spec.directory) / str(with_sync), with_sync)))
 
 
-def _at_each_step(spec: Spec, prepare: _Prepare, look: _Look, *, witness: bool = False, cut: bool = False) -> None:
+def _at_each_step(
+    spec: Spec, prepare: _Prepare, inspect: _Inspect, *, witness: bool = False, cut: bool = False
+) -> None:
     spec.engine()  # import it once, not in each fork; only forks use the engine
     for step in itertools.count(-1):
         directory = Path(spec.directory) / str(step)
         writer = Process(partial(_write, prepare, directory, step >= 0))
-        fault = writer.says()
+        fault = writer.receive()
         beside = Process(partial(_witness, spec, directory)) if witness else None
         if beside is not None:
-            fault = fault or beside.says()
+            fault = fault or beside.receive()
         death = Death(fault) if fault else kill_at(step, writer, directory)
         if fault or (step >= 0 and death.where is None):
             if fault:
-                say({"where": fault})
+                print_report({"where": fault})
                 writer.end()
             if beside is not None:
                 beside.end()
@@ -94,13 +107,13 @@ def _at_each_step(spec: Spec, prepare: _Prepare, look: _Look, *, witness: bool =
         if beside is not None:
             report["witness"] = beside.ask()
         torn = list(_torn(directory, death)) if cut else []
-        report.update(look(spec, directory))
+        report.update(inspect(spec, directory))
         if beside is not None:
             report["witness_then"] = beside.ask()
             beside.end()
-        say(report)
+        print_report(report)
         for where, copy in torn:
-            say({"where": where, "done": death.done_before, **look(spec, copy)})
+            print_report({"where": where, "done": death.done_before, **inspect(spec, copy)})
             shutil.rmtree(copy)
         shutil.rmtree(directory, ignore_errors=True)
         if isinstance(death.where, dict):
@@ -124,7 +137,7 @@ def _torn(directory: Path, death: Death) -> Iterator[tuple[str, Path]]:
 def _write(prepare: _Prepare, directory: Path, traced: bool, parent: Parent) -> Any:
     run = prepare(directory)
     done = [1, 1]
-    parent.tell_and_wait(None)
+    parent.send_and_wait(None)
     if traced:
         stop_before_each_line(parent, done)
     run(done)
@@ -202,9 +215,9 @@ def _witness(spec: Spec, directory: Path, parent: Parent) -> Any:
     """Keep a reader open. Report what it sees after the writer has died, and after the next writer has started."""
     opened = spec.reader(directory)
     pinned = opened.read()
-    parent.tell_and_wait(None)
+    parent.send_and_wait(None)
     with opened.read() as newest, spec.reader(directory).read() as reopened:
-        parent.tell_and_wait({"pinned": shown(pinned), "newest": shown(newest), "reopened": shown(reopened)})
+        parent.send_and_wait({"pinned": shown(pinned), "newest": shown(newest), "reopened": shown(reopened)})
     return {"pinned": shown(pinned)}
 
 

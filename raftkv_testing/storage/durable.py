@@ -26,11 +26,11 @@ class DurableContract(StorageKit):
         """After kill -9 during commits, the first N commits are complete, and N includes all synced ones."""
         before = 0
         for rounds in (1, 40, 7, 90):
-            said = {"committed": before, "synced": before}
+            reported = {"committed": before, "synced": before}
             with Child("committer", self.spec(directory)) as writer:
                 for _number in range(rounds):
-                    said.update([writer.says()])
-                said.update(writer.kill())
+                    reported.update([writer.receive()])
+                reported.update(writer.kill())
             storage = self.make(directory)
             found = contents(storage)
             at_risk = storage.commits_at_risk
@@ -40,7 +40,7 @@ class DurableContract(StorageKit):
                 f"a commit must be there whole or not at all, and so must those before it: the newest that kill -9"
                 f" left is {before}, but the rows are not those that the commits 1 to {before} leave"
             )
-            _assert_kept(before, said["committed"], said["synced"], at_risk, "after kill -9")
+            _assert_kept(before, reported["committed"], reported["synced"], at_risk, "after kill -9")
 
     @needs("durable")
     def test_a_crash_in_a_commit_leaves_all_of_it_or_nothing(self) -> None:
@@ -144,7 +144,7 @@ class DurableContract(StorageKit):
         folder = quick_folder()
         try:
             with Child(role, self.spec(folder), module="crashes") as child:
-                while (report := child.says()) is not None:
+                while (report := child.receive()) is not None:
                     yield report
         finally:
             shutil.rmtree(folder)

@@ -46,7 +46,7 @@ class Child:
     def __exit__(self, *_error: object) -> None:
         self.kill()
 
-    def says(self) -> Any:
+    def receive(self) -> Any:
         """Return the next document, or None if the process has ended successfully. Fail if it has failed."""
         assert self._process.stdout is not None
         assert self._process.stderr is not None
@@ -62,7 +62,7 @@ class Child:
         assert self._process.stdin is not None
         self._process.stdin.write(word.encode() + b"\n")
         self._process.stdin.flush()
-        return self.says()
+        return self.receive()
 
     def rows(self, word: str) -> Rows:
         """Return the answer to `newest` or `pinned`."""
@@ -81,17 +81,17 @@ class Child:
         """Kill the process with kill -9; return its unread documents. May be called twice."""
         self._process.kill()
         self._process.wait()
-        said: list[Any] = []
+        reported: list[Any] = []
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         assert self._process.stderr is not None
         if not self._process.stdout.closed:
-            said = [msgspec.json.decode(line) for line in self._process.stdout if line.endswith(b"\n")]
+            reported = [msgspec.json.decode(line) for line in self._process.stdout if line.endswith(b"\n")]
         with suppress(BrokenPipeError):
             self._process.stdin.close()
         self._process.stdout.close()
         self._process.stderr.close()
-        return said
+        return reported
 
 
 class ProcessesContract(StorageKit):
@@ -134,7 +134,7 @@ class ProcessesContract(StorageKit):
         """Opening, reading and closing in another process adds, removes and enlarges no file. The writer is suspended
         meanwhile, because its library may do all that in the background."""
         with Child("holder", self.spec(directory)) as writer:
-            writer.says()
+            writer.receive()
             writer.suspend()
             before = _listing(directory)
             with self._reader(directory) as reader:

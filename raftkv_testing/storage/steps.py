@@ -44,18 +44,18 @@ _FOLDER: Final = (-1, 0)
 class Parent:
     """A fork's connection to its parent process."""
 
-    def __init__(self, ear: int, mouth: int) -> None:
-        self._ear = ear
-        self._mouth = mouth
+    def __init__(self, read_fd: int, write_fd: int) -> None:
+        self._read_fd = read_fd
+        self._write_fd = write_fd
 
-    def tell(self, answer: Any) -> None:
+    def send(self, answer: Any) -> None:
         rest = msgspec.json.encode(answer) + b"\n"
         while rest:
-            rest = rest[os.write(self._mouth, rest) :]
+            rest = rest[os.write(self._write_fd, rest) :]
 
-    def tell_and_wait(self, answer: Any) -> None:
-        self.tell(answer)
-        if not os.read(self._ear, 1):
+    def send_and_wait(self, answer: Any) -> None:
+        self.send(answer)
+        if not os.read(self._read_fd, 1):
             os._exit(1)
 
 
@@ -63,48 +63,48 @@ class Process:
     """Calls `run` in a fork. Its return value is the last document that the fork sends."""
 
     def __init__(self, run: Callable[[Parent], Any]) -> None:
-        ear, self._mouth = os.pipe()
-        hearing, mouth = os.pipe()
+        read_fd, self._write_fd = os.pipe()
+        answers_fd, write_fd = os.pipe()
         self._pid = os.fork()
         if not self._pid:
-            os.close(self._mouth)
-            os.close(hearing)
-            _live(Parent(ear, mouth), run)
-        os.close(ear)
-        os.close(mouth)
-        self._hearing = os.fdopen(hearing, "rb")
+            os.close(self._write_fd)
+            os.close(answers_fd)
+            _run_child(Parent(read_fd, write_fd), run)
+        os.close(read_fd)
+        os.close(write_fd)
+        self._answers = os.fdopen(answers_fd, "rb")
 
-    def says(self) -> Any:
+    def receive(self) -> Any:
         """Return the next document from the fork."""
-        line = self._hearing.readline()
+        line = self._answers.readline()
         return msgspec.json.decode(line) if line else {"error": DIED}
 
     def ask(self) -> Any:
         """Let the fork continue, and return its next document."""
-        os.write(self._mouth, b"g")
-        return self.says()
+        os.write(self._write_fd, b"g")
+        return self.receive()
 
     def end(self) -> None:
         os.kill(self._pid, signal.SIGKILL)
         os.waitpid(self._pid, 0)
-        os.close(self._mouth)
-        self._hearing.close()
+        os.close(self._write_fd)
+        self._answers.close()
 
 
 def alone(run: Callable[[Parent], Any]) -> Any:
     """Call `run` in a process that then dies without closing anything. Return its result or its error."""
     process = Process(run)
-    said = process.says()
+    reported = process.receive()
     process.end()
-    return said
+    return reported
 
 
-def _live(parent: Parent, run: Callable[[Parent], Any]) -> NoReturn:
+def _run_child(parent: Parent, run: Callable[[Parent], Any]) -> NoReturn:
     try:
-        parent.tell(run(parent))
+        parent.send(run(parent))
         os._exit(0)
     except BaseException as error:  # noqa: BLE001
-        parent.tell({"error": type(error).__name__, "message": str(error)})
+        parent.send({"error": type(error).__name__, "message": str(error)})
         os._exit(1)
 
 
@@ -141,19 +141,19 @@ def kill_at(step: int, writer: Process, directory: Path) -> Death:
     before: _State = {}
     done_before: Any = None
     appended: Appended | None = None
-    said = writer.ask()
-    while isinstance(said, list):
+    reported = writer.ask()
+    while isinstance(reported, list):
         state = _state(directory)
         if states < 0 or state != before:
             appended = _appended(directory, before, state) if states >= 0 else None
             states, before = states + 1, state
             if states == step:
                 writer.end()
-                return Death(said[0], said[1], done_before, appended)
-        done_before = said[1]
-        said = writer.ask()
+                return Death(reported[0], reported[1], done_before, appended)
+        done_before = reported[1]
+        reported = writer.ask()
     writer.end()
-    return Death(said) if "error" in said else Death(None, said["done"])
+    return Death(reported) if "error" in reported else Death(None, reported["done"])
 
 
 def stop_before_each_line(parent: Parent, done: object) -> None:
@@ -161,13 +161,13 @@ def stop_before_each_line(parent: Parent, done: object) -> None:
     to files, report the position and completed work, and wait. The kit's own lines count, because an engine may have
     no Python code."""
 
-    def look(where: str) -> None:
-        parent.tell_and_wait([where, done])
+    def pause_at(where: str) -> None:
+        parent.send_and_wait([where, done])
 
     def in_frame(frame: FrameType, event: str, _argument: object) -> Any:
         if event == "line":
             name = frame.f_code.co_filename
-            look("the kit's next call" if name.startswith(_KIT) else f"{Path(name).name}:{frame.f_lineno}")
+            pause_at("the kit's next call" if name.startswith(_KIT) else f"{Path(name).name}:{frame.f_lineno}")
         return in_frame
 
     def on_call(frame: FrameType, _event: str, _argument: object) -> Any:
@@ -177,7 +177,7 @@ def stop_before_each_line(parent: Parent, done: object) -> None:
 
     def audit(event: str, _arguments: object) -> None:
         if event in _CHANGES:
-            look(event)
+            pause_at(event)
 
     sys.addaudithook(audit)
     sys.settrace(on_call)

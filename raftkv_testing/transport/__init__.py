@@ -29,7 +29,7 @@ from raftkv_testing.transport.client import Client, Event, Got, Operation, Trans
 from raftkv_testing.transport.connections import ConnectionsContract
 from raftkv_testing.transport.failures import FailuresContract
 from raftkv_testing.transport.kit import Served, TransportKit, needs
-from raftkv_testing.transport.lifecycle import LifeContract
+from raftkv_testing.transport.lifecycle import LifecycleContract
 from raftkv_testing.transport.limits import LimitsContract
 from raftkv_testing.transport.requests import BytesContract, ReadsContract
 from raftkv_testing.transport.watches import WatchesContract
@@ -55,6 +55,6 @@ class TransportContract(
     ConnectionsContract,
     LimitsContract,
     WatchesContract,
-    LifeContract,
+    LifecycleContract,
 ):
     """All parts of the contract. Set `plugin`, `settings` and `claims`, and implement `connect`."""

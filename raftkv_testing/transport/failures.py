@@ -38,9 +38,9 @@ class FailuresContract(TransportKit):
             served.store.error = error
             with self._failing(operation.name, error) as failure:
                 operation.run(served.client())
-            told = type(failure.value)
-            assert told is type(error), (
-                f"{operation.name}: {type(error).__name__} must be told as such, not as {told.__name__}"
+            raised = type(failure.value)
+            assert raised is type(error), (
+                f"{operation.name}: {type(error).__name__} must be told as such, not as {raised.__name__}"
             )
             assert failure.value.outcome == error.outcome
 

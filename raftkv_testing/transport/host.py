@@ -46,8 +46,8 @@ _LOOP_TURNS: Final = 10
 class Refused(Exception):
     """The transport did not start. The message is its own error text."""
 
-    def __init__(self, said: str, status: int | None = None, error: BaseException | None = None) -> None:
-        super().__init__(said)
+    def __init__(self, message: str, status: int | None = None, error: BaseException | None = None) -> None:
+        super().__init__(message)
         self.status = status
         """Exit status of its process."""
         self.error = error
@@ -211,7 +211,7 @@ class InProcessHost(Host):
 
     def close(self) -> None:
         if self._transport is not None:
-            self.loop.call(self.store.calm)
+            self.loop.call(self.store.reset)
             with suppress(Exception):  # other tests cover stopping; do not hide an earlier failure
                 self.stop(1.0)
         super().close()

@@ -101,12 +101,12 @@ class Served:
         """Return the bytes that a client sends for a put."""
         with recorded(self.address) as wire, closing(self.client(address=wire.address)) as client:
             client.put(b"on-the-wire", b"v" * 100)
-        self.call(self.store.calm)
+        self.call(self.store.reset)
         return wire.sent
 
     def assert_goes_on(self, after: str) -> None:
         """Check that a new client is served, at once or as soon as a temporary shortage has ended."""
-        self.call(self.store.calm)
+        self.call(self.store.reset)
 
         def value(client: Client) -> bytes | None:
             client.put(b"goes-on", b"yes")
@@ -262,10 +262,10 @@ class TransportKit(ABC):
     @pytest.fixture
     def served(self, shared: Served) -> Iterator[Served]:
         """The shared transport, after its store was reset and all of its processes have reconnected."""
-        shared.call(shared.store.calm)
+        shared.call(shared.store.reset)
         eventually(shared.host.finds_store, "connections to a node that came back")
         yield shared
-        shared.call(shared.store.calm)
+        shared.call(shared.store.reset)
         shared.hang_up()
 
 

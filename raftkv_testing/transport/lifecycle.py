@@ -14,9 +14,9 @@ from raftkv_testing.transport.host import Host, InProcessHost, ProcessHost, Refu
 from raftkv_testing.transport.kit import Served, TransportKit, eventually, needs
 from raftkv_testing.transport.sockets import numeric
 
-__all__ = ["LifeContract"]
+__all__ = ["LifecycleContract"]
 
-PATIENT_S: Final = 3_600.0
+LONG_S: Final = 3_600.0
 """A deadline that no test reaches."""
 SHORT_S: Final = 0.3
 
@@ -24,14 +24,14 @@ ENGINE: Final = "raftkv_storage_memory.memory_storage"
 """The storage engine in the configuration of a process under test."""
 
 
-class LifeContract(TransportKit):
+class LifecycleContract(TransportKit):
     """From `start` to `stop`."""
 
     def test_it_listens_where_it_says(self, served: Served) -> None:
         """The transport binds exactly the addresses in `listeners(settings)`."""
-        said = {numeric(Address.parse(listener.bind)) for listener in served.host.listeners}
+        stated = {numeric(Address.parse(listener.bind)) for listener in served.host.listeners}
         bound = served.host.bound()
-        assert bound == said, f"listeners(settings) must tell what is bound: it says {said}, bound is {bound}"
+        assert bound == stated, f"listeners(settings) must tell what is bound: it says {stated}, bound is {bound}"
 
     def test_clients_are_served_when_it_has_started(self, tmp_path: Path) -> None:
         """The first request after the start is answered without a retry."""
@@ -53,9 +53,9 @@ class LifeContract(TransportKit):
             with self.hosting(tmp_path / str(number)) as host:
                 taken = Address.parse(host.listeners[number].bind)
                 refusal = self._refusal_to_start(host, taken)
-                said = str(refusal)
-                assert str(taken.port) in said, f"a port in use must be a clear error that names it: {said!r}"
-                assert "Traceback" not in said, f"a port in use must be one clear line: {said}"
+                stated = str(refusal)
+                assert str(taken.port) in stated, f"a port in use must be a clear error that names it: {stated!r}"
+                assert "Traceback" not in stated, f"a port in use must be one clear line: {stated}"
                 assert refusal.error is None or isinstance(refusal.error, RaftkvError), (
                     f"a port in use must be a ConfigError, not {refusal.error!r}"
                 )
@@ -76,7 +76,7 @@ class LifeContract(TransportKit):
             try:
                 put = pool.submit(served.client().put, b"under-way", b"v")
                 eventually(lambda: served.store.held, "a command under way")
-                stop = pool.submit(served.host.stop, PATIENT_S)
+                stop = pool.submit(served.host.stop, LONG_S)
                 eventually(
                     lambda: not accepts(served.address), "a stop must take no new clients: the end of listening"
                 )
@@ -113,7 +113,7 @@ class LifeContract(TransportKit):
             silent.sendall(b"\x00")
             if "watch" in self.claims:
                 next(watcher.watch(0))
-            self._stop(served.host, PATIENT_S, "a stop must not wait for clients that want nothing")
+            self._stop(served.host, LONG_S, "a stop must not wait for clients that want nothing")
             self._assert_over(served.host)
 
     def test_it_can_be_started_again(self, tmp_path: Path) -> None:
@@ -121,7 +121,7 @@ class LifeContract(TransportKit):
         with self.serving(tmp_path / "first") as served:
             served.client().put(b"k", b"v")
             settings = {name: getattr(served.host.settings, name) for name in served.host.settings.__struct_fields__}
-            served.host.stop(PATIENT_S)
+            served.host.stop(LONG_S)
             with self.serving(tmp_path / "second", **settings) as again:
                 again.client().put(b"k", b"v")
 
@@ -146,7 +146,7 @@ class LifeContract(TransportKit):
             served.client().put(b"k", b"v")
             served.client().get(b"k")
             served.hang_up()
-            host.stop(PATIENT_S)
+            host.stop(LONG_S)
             if isinstance(host, InProcessHost):
                 assert not host.misused, f"a transport must use nothing of its store but Store: {host.misused}"
             imported = [line.rpartition("|")[2].strip() for line in host.output().splitlines()]
@@ -165,7 +165,7 @@ class LifeContract(TransportKit):
         with self.serving(tmp_path / "transport", **protection) as served:
             assert served.listener.protected, "listeners(settings) must say that the listener is protected"
             served.client().put(b"k", b"v")
-            served.call(served.store.calm)
+            served.call(served.store.reset)
             self._assert_refused(served)
 
     def _assert_refused(self, served: Served) -> None:

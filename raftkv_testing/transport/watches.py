@@ -26,31 +26,31 @@ class WatchesContract(TransportKit):
         before = served.store.revision
         self._change(served, 3)
         events = served.client().watch(before)
-        told = list(islice(events, 3))
+        received = list(islice(events, 3))
         self._change(served, 10)
         served.call(lambda: served.store.apply(commands.delete(b"watched-1")))
         three = [commands.op_put(b"watched-%d" % number, b"by a transaction") for number in (7, 8, 9)]
         served.call(lambda: served.store.apply(commands.txn([], three)))
-        self._assert_told(served, before, told, events)
+        self._assert_received(served, before, received, events)
 
     @needs("watch")
     def test_a_watch_catches_up_with_many_changes(self, served: Served) -> None:
         """There is no gap between two pages."""
         before = served.store.revision
         self._change(served, MANY)
-        self._assert_told(served, before, [], served.client().watch(before))
+        self._assert_received(served, before, [], served.client().watch(before))
 
     @needs("watch")
     def test_a_watch_resumes_where_it_ended(self, served: Served) -> None:
         """Another client can resume after the last complete revision; no change is missing or repeated."""
         before = served.store.revision
         self._change(served, 20)
-        told: list[Event] = []
+        received: list[Event] = []
         for part in (1, 7, 5):
             client = served.client()
-            told += islice(client.watch(told[-1].revision if told else before), part)
+            received += islice(client.watch(received[-1].revision if received else before), part)
             client.close()
-        self._assert_told(served, before, told, served.client().watch(told[-1].revision))
+        self._assert_received(served, before, received, served.client().watch(received[-1].revision))
 
     @needs("watch")
     def test_watchers_do_not_disturb_each_other(self, served: Served) -> None:
@@ -65,8 +65,8 @@ class WatchesContract(TransportKit):
         for _ in range(20):
             served.put(b"watched-0", bytes(256 << 10))
         for stream in streams[2:]:
-            told = _expected(served, before)[:1]
-            self._assert_told(served, before, told, stream)
+            received = _expected(served, before)[:1]
+            self._assert_received(served, before, received, stream)
         served.assert_goes_on("a watcher that never reads")
 
     @needs("watch")
@@ -76,7 +76,7 @@ class WatchesContract(TransportKit):
         self._change(served, 5)
         served.call(lambda: served.store.compact(before + 3))
         self._assert_ends(served.client().watch(before), Compacted, "whose changes are no longer kept")
-        self._assert_told(served, before + 3, [], served.client().watch(before + 3))
+        self._assert_received(served, before + 3, [], served.client().watch(before + 3))
 
     @needs("watch")
     def test_a_watch_that_falls_behind_is_told(self, served: Served) -> None:
@@ -97,12 +97,12 @@ class WatchesContract(TransportKit):
 
         served.call(change)
 
-    def _assert_told(self, served: Served, after: int, told: list[Event], rest: Iterator[Event]) -> None:
+    def _assert_received(self, served: Served, after: int, received: list[Event], rest: Iterator[Event]) -> None:
         """Check that the changes received so far and the next ones are exactly those after `after`."""
         wanted = _expected(served, after)
         asked = "a watch must tell every change once, in order, and in whole"
         for number, event in enumerate(wanted):
-            found = told[number] if number < len(told) else next(rest)
+            found = received[number] if number < len(received) else next(rest)
             assert found == event, f"{asked}: change {number} after revision {after} is {event}, told was {found}"
 
     def _assert_ends(self, events: Iterator[Event], kind: type[RequestError], what: str) -> None:

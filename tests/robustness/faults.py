@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv_core._util.files import sync
-from raftkv_testing.deployment import Deployment, Who, wait_for
+from raftkv_testing.deployment import Deployment, ProcessKind, wait_for
 from raftkv_testing.namespaces import Host, Network
 from tests.robustness.cluster import PATIENCE_S, Cluster, output_tail
 from tests.robustness.heavy import HEAVY
@@ -150,7 +150,7 @@ def pause_a_machine(run: Run) -> None:
     _pause(run, run.one(), None)
 
 
-def _pause(run: Run, node: Deployment, who: Who | None) -> None:
+def _pause(run: Run, node: Deployment, who: ProcessKind | None) -> None:
     pids = node.pids(who)
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
@@ -212,7 +212,7 @@ def kill_a_master(run: Run) -> None:
     _kill_front_end(run, "master")
 
 
-def _kill_front_end(run: Run, who: Who) -> None:
+def _kill_front_end(run: Run, who: ProcessKind) -> None:
     """Wait for such a process and kill it. There may be none yet, as an orphaned worker still reports ready."""
     node = run.one()
     pid = run.choice.choice(wait_for(lambda: node.pids(who), f"a {who}", PATIENCE_S))

@@ -14,23 +14,23 @@ import pytest
 from raftkv_client import Client
 from raftkv_client.transactions import put
 from raftkv_testing.deployment import DEADLINE_S, wait_for
-from raftkv_testing.store import Store
+from raftkv_testing.local_cluster import LocalCluster
 
 pytestmark = [pytest.mark.http, pytest.mark.pysyncobj]
 
 KILLED = """
 import os, signal
-from raftkv_testing.store import Store
+from raftkv_testing.local_cluster import LocalCluster
 
-store = Store().__enter__()
+store = LocalCluster().__enter__()
 store.client.put("a", "1")
-print(store._keeper._process.pid, flush=True)
+print(store._supervisor._process.pid, flush=True)
 os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
 @pytest.mark.parametrize("time", ["first", "second"])
-def test_each_test_finds_a_store_as_new(raftkv: Store, time: str) -> None:
+def test_each_test_finds_a_store_as_new(raftkv: LocalCluster, time: str) -> None:
     """Earlier writes, locks and kills leave no trace, and clients find the store without configuration."""
     assert list(raftkv.client.range()) == []
     with Client() as client:
@@ -40,7 +40,7 @@ def test_each_test_finds_a_store_as_new(raftkv: Store, time: str) -> None:
     raftkv.nodes[0].kill()
 
 
-def test_many_keys_are_removed_too(raftkv: Store) -> None:
+def test_many_keys_are_removed_too(raftkv: LocalCluster) -> None:
     """The store has more keys than one request removes."""
     for start in range(0, 1_500, 500):
         raftkv.client.txn([], [put(f"{number}", "") for number in range(start, start + 500)])
@@ -48,16 +48,16 @@ def test_many_keys_are_removed_too(raftkv: Store) -> None:
     assert list(raftkv.client.range()) == []
 
 
-def test_a_store_that_runs_is_not_begun_again(raftkv: Store) -> None:
+def test_a_store_that_runs_is_not_begun_again(raftkv: LocalCluster) -> None:
     """Otherwise leaving the block would end the store for all later tests."""
     with pytest.raises(RuntimeError, match="is already running"), raftkv:
         pass
 
 
-def test_an_interrupted_test_does_not_harm_the_next(raftkv: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_test_does_not_harm_the_next(raftkv: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The test is interrupted, as by a time limit, while it kills a node."""
     with monkeypatch.context() as patch:
-        patch.setattr(raftkv._keeper, "answer", Mock(side_effect=TimeoutError))
+        patch.setattr(raftkv._supervisor, "answer", Mock(side_effect=TimeoutError))
         with pytest.raises(TimeoutError):
             raftkv.nodes[0].kill()
     raftkv.reset()
@@ -65,7 +65,7 @@ def test_an_interrupted_test_does_not_harm_the_next(raftkv: Store, monkeypatch: 
 
 
 @pytest.mark.long
-def test_a_cluster_survives_what_is_done_to_its_nodes(raftkv_cluster: Store) -> None:
+def test_a_cluster_survives_what_is_done_to_its_nodes(raftkv_cluster: LocalCluster) -> None:
     """Writes survive the kill of one node, and of all nodes once they are restarted."""
     first, second, third = raftkv_cluster.nodes
     client = Client(timeout=DEADLINE_S)

@@ -13,7 +13,7 @@ from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 from raftkv_core.commands.entries import ProposalId, encode_entry
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Member, Position
 from raftkv_testing.consensus.recording import RecordingMachine, Referee, Stored
-from raftkv_testing.simulation.context import HISTORY_ID, Simulation
+from raftkv_testing.simulation.context import EPOCH, Simulation
 from raftkv_testing.simulation.virtual import run_virtual
 
 M = TypeVar("M", bound=Message)
@@ -24,7 +24,7 @@ ELECTION_S = 0.7
 
 def entry(index: int, term: int, number: int = 0) -> Entry:
     """Make an entry whose content differs for each number."""
-    data = encode_entry(bytes.fromhex(HISTORY_ID), ProposalId("node2", 1, 100 * index + number), [b"x"])
+    data = encode_entry(bytes.fromhex(EPOCH), ProposalId("node2", 1, 100 * index + number), [b"x"])
     return Entry(index, term, EntryKind.COMMAND, data)
 
 

@@ -38,7 +38,7 @@ from raftkv_server.node.storage.checks import check_core_log
 from raftkv_server.wal import DurableLog
 from raftkv_testing.consensus.cluster import ClusterUnderTest
 from raftkv_testing.consensus.kit import ConsensusKit, on_cluster
-from raftkv_testing.simulation.context import HISTORY_ID
+from raftkv_testing.simulation.context import EPOCH
 
 
 @on_rig
@@ -539,13 +539,13 @@ async def test_what_a_stream_brought_may_have_been_applied(rig: Rig) -> None:
 async def test_a_crash_before_the_log_is_begun_anew_behind_a_stream(rig: Rig) -> None:
     """The log still has entries that a dead leader never committed; the start trusts the store."""
     log = rig.engine.log
-    log.set_history(bytes.fromhex(HISTORY_ID))
+    log.set_history(bytes.fromhex(EPOCH))
     await rig.follow(*(entry(index, 5) for index in range(2, 9)))
     await rig.hear("node3", Beat(6, 1))
     await rig.machine.restore(_only(msgspec.msgpack.encode([Position(4, 6), [], b""])))
     await log.wait_flushed()
     assert log.last == Position(8, 5)
-    assert not check_core_log(log, Path("log"), rig.machine.applied, bytes.fromhex(HISTORY_ID))
+    assert not check_core_log(log, Path("log"), rig.machine.applied, bytes.fromhex(EPOCH))
 
 
 async def _only(chunk: bytes) -> AsyncIterator[bytes]:

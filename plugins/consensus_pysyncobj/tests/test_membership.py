@@ -21,7 +21,7 @@ from raftkv_testing.consensus.cluster import ClusterMember, ClusterUnderTest, un
 from raftkv_testing.consensus.kit import ConsensusKit, on_cluster
 from raftkv_testing.consensus.recording import Stored
 from raftkv_testing.simulation import context
-from raftkv_testing.simulation.context import HISTORY_ID
+from raftkv_testing.simulation.context import EPOCH
 from raftkv_testing.simulation.disk import SimDisk
 
 T = TypeVar("T")
@@ -414,7 +414,7 @@ class TestBeginning(Nodes):
         first = cluster.first
         await first.stop()
         for member in cluster.others(first):
-            engine_of(member).log.set_history(bytes.fromhex(HISTORY_ID))  # like the core
+            engine_of(member).log.set_history(bytes.fromhex(EPOCH))  # like the core
         await (await cluster.leader(cluster.others(first))).write()
         lost = _without_disk(self, cluster, first)
         lost.make()

@@ -20,7 +20,7 @@ from raftkv_testing.consensus.cluster import until
 from raftkv_testing.consensus.recording import RecordingMachine, Referee, Stored
 from raftkv_testing.deployment import DEADLINE_S
 from raftkv_testing.real_context import RealNodes
-from raftkv_testing.simulation.context import HISTORY_ID
+from raftkv_testing.simulation.context import EPOCH
 
 __all__ = ["OneNode", "fake_program"]
 
@@ -102,7 +102,7 @@ class OneNode:
         """Make a unique entry."""
         self._entries += 1
         proposal = ProposalId("node1", self.machine.life, self._entries)
-        return encode_entry(bytes.fromhex(HISTORY_ID), proposal, [bytes(size)])
+        return encode_entry(bytes.fromhex(EPOCH), proposal, [bytes(size)])
 
     async def write(self) -> Position:
         """Submit an entry and wait until it is applied."""

@@ -92,7 +92,7 @@ def serving(**options):
             yield server
         finally:
             server.hang_up()
-        server.call(host.store.calm)
+        server.call(host.store.reset)
         eventually(lambda: not server.in_use(), "the release of all that clients held")
         host.stop(1.0)
         assert (host.left(), host.misused) == ([], [])

@@ -16,7 +16,7 @@ def _leases(server):
 
 def wait(server, etcd, lease, method="Lock/Lock", name=b"locks/x", **more):
     """Begin a call, and return it once it watches the claim before its own."""
-    server.call(server.store.calm)
+    server.call(server.store.reset)
     stream = etcd.stream(method).send(name=name, lease=lease, **more, end=True)
     eventually(
         lambda: "changes" in dict(server.store.asked) and server.store.record(name + b"/%x" % lease), "a waiter"

@@ -185,7 +185,7 @@ def test_a_stream_that_sends_ahead_is_slowed_and_not_failed(server):
         asking = pool.submit(ask, server, "POST", "/v3/watch", body)
         eventually(lambda: server.store.held and server.call(is_held_back), "a pause")
         server.let_pass(3_600)
-        server.call(server.store.calm)
+        server.call(server.store.reset)
         assert all(json.loads(asking.result().readline())["result"]["created"] for _ in range(2))
 
 

@@ -271,7 +271,7 @@ def test_streams_that_send_ahead_are_slowed_and_not_failed(serve):
         etcd.send(stream.id, data[:sent])
     eventually(lambda: server.worker.bodies_bytes == 3 * sent, "full windows")
     server.let_pass(3_600)
-    server.call(server.store.calm)
+    server.call(server.store.reset)
     for stream in streams:
         etcd.send(stream.id, data[sent:])
         assert all(next(stream).created for _ in range(count + 1))

@@ -103,7 +103,7 @@ def test_an_event_is_read_once_for_a_range_and_encoded_once(server, stream, monk
     assert next(stream.send(progress_request={})).watch_id == -1
     encode, encoded = events.key_value, []
     monkeypatch.setattr(events, "key_value", lambda *row: encoded.append(row) or encode(*row))
-    server.call(server.store.calm)
+    server.call(server.store.reset)
     server.put(b"a")
     gather(stream, 20)
     assert len(encoded) == 1

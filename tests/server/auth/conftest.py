@@ -21,7 +21,7 @@ class Teams:
         self.tokens = {}
         self.red = await self.add("red", write=["red/*", "locks/red*"], read=["config/*"])
         self.blue = await self.add("blue", write=["blue/*", "locks/blue*"])
-        self.store.calm()
+        self.store.reset()
         return self
 
     async def __aexit__(self, *_error):

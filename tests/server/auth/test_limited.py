@@ -121,7 +121,7 @@ async def test_a_name_that_cannot_write_never_reaches_the_log(teams):
     """Its transactions are reads, also the empty one that settles a call. Without a key to read it is refused."""
     reader, scraper = await teams.add("reader", read=["config/*"]), await teams.add("scraper", metrics=True)
     teams.store.put(b"config/a", b"1")
-    teams.store.calm()
+    teams.store.reset()
     assert (await reader.propose(c.txn([is_one(b"config/a")], []))).payload == [True, []]
     assert (await reader.propose(c.txn([], [], idempotency_key=b"me;turn=1"))).status == Status.OK
     for send in (scraper.propose, scraper.query):

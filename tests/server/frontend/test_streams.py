@@ -49,7 +49,7 @@ def test_who_left_before_a_watch_began_is_not_waited_for(served: Served) -> None
     for _ in range(10):
         with served.connect() as connection:
             connection.sendall(b"".join([frame({"token": "", **request}) for request in requests]))
-    figures = served.store.figures
+    figures = served.store.metrics
     wait_for(lambda: figures.get("reference", {}).get("requests_total", 0) >= 20, "the requests")
     wait_for(lambda: figures["reference"]["connections"] == 0, "the end of all connections")
 
@@ -62,7 +62,7 @@ def test_a_killed_worker_is_replaced_and_its_counts_go_on(served: Served) -> Non
     client.close()
 
     def figure(name: str) -> float:
-        return served.store.figures.get("reference", {}).get(name, 0)
+        return served.store.metrics.get("reference", {}).get(name, 0)
 
     wait_for(lambda: figure("requests_total") >= 50 and figure("connections") == 0, "the figures")
     before = figure("requests_total")

@@ -1,6 +1,6 @@
 """A real store for tests of programs that use one: in memory, on free ports.
 
-    with Store(nodes=3) as store:
+    with LocalCluster(nodes=3) as store:
         store.client.put("config/theme", "dark")
         store.nodes[0].kill()                   # kill -9 of all its processes
         assert MyProgram(store.url).theme() == "dark"
@@ -24,23 +24,23 @@ from typing import Any, Final
 from raftkv_client import Client
 from raftkv_testing.deployment import wait_for
 
-__all__ = ["Node", "Store"]
+__all__ = ["LocalCluster", "Node"]
 
-QUICK: Final = {
+FAST_SETTINGS: Final = {
     "RAFTKV_LOG__SYNC": "false",
     "RAFTKV_LOG__UNSAFE": "true",
     "RAFTKV_LOG__SEGMENT_BYTES": "16MiB",
     "RAFTKV_TRANSPORT__HTTP__WORKERS": "1",
 }
 """Fast settings, because this data need not survive a power loss."""
-_REMOVED_AT_ONCE: Final = 1_000
+_DELETE_LIMIT: Final = 1_000
 
 
 class Node:
     """One node of a store. Each method returns when its work is done, or raises RuntimeError with the reason."""
 
-    def __init__(self, keeper: _Keeper, url: str, name: str) -> None:
-        self._keeper = keeper
+    def __init__(self, supervisor: _SupervisorProcess, url: str, name: str) -> None:
+        self._supervisor = supervisor
         self.url: Final = url
         self.name: Final = name
 
@@ -49,45 +49,45 @@ class Node:
 
     def stop(self) -> None:
         """Stop in order, as for an upgrade. Does nothing if the node is down."""
-        self._keeper.ask(f"stop {self.name}")
+        self._supervisor.ask(f"stop {self.name}")
 
     def kill(self) -> None:
         """Kill all processes with `kill -9`, like a crash. Does nothing if the node is down."""
-        self._keeper.ask(f"kill {self.name}")
+        self._supervisor.ask(f"kill {self.name}")
 
     def start(self, *, wait: bool = True) -> None:
         """Start the node with its existing data. Does nothing if it runs. It serves once a majority of the nodes run:
         to start several nodes for that, set `wait` only for the last one."""
-        self._keeper.ask(f"start {self.name}")
+        self._supervisor.ask(f"start {self.name}")
         if wait:
-            self._keeper.ask(f"wait {self.name}")
+            self._supervisor.ask(f"wait {self.name}")
 
 
-class Store:
+class LocalCluster:
     """One node or a cluster, for the duration of a `with` block."""
 
     def __init__(self, nodes: int = 1) -> None:
         self._count = nodes
         self.nodes: Sequence[Node] = ()
 
-    def __enter__(self) -> Store:
+    def __enter__(self) -> LocalCluster:
         """Return when all nodes serve. Raises RuntimeError."""
         if self.nodes:
             raise RuntimeError("this store is already running; use it without `with`")
-        self._keeper = _Keeper(self._count)
+        self._supervisor = _SupervisorProcess(self._count)
         try:
-            urls = self._keeper.answer()
-            self.nodes = [Node(self._keeper, url, f"node{number}") for number, url in enumerate(urls, 1)]
+            urls = self._supervisor.answer()
+            self.nodes = [Node(self._supervisor, url, f"node{number}") for number, url in enumerate(urls, 1)]
             self.start()
         except BaseException:
-            self._keeper.close()
+            self._supervisor.close()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
         if "client" in vars(self):  # the client was used
             self.client.close()
-        self._keeper.close()
+        self._supervisor.close()
 
     @property
     def url(self) -> str:
@@ -114,27 +114,27 @@ class Store:
         """Remove some keys; return whether none is left."""
         connection = HTTPConnection(self.nodes[0].url.partition("://")[2])
         try:
-            connection.request("DELETE", f"/v1/kv?all=true&limit={_REMOVED_AT_ONCE}")
+            connection.request("DELETE", f"/v1/kv?all=true&limit={_DELETE_LIMIT}")
             answer = connection.getresponse()
             return answer.status == 200 and not json.load(answer)["more"]
         finally:
             connection.close()
 
 
-class _Keeper:
-    """The process that runs the nodes (keeper.py). It has its own session, so Ctrl-C does not reach it. It ends when
-    its standard input closes, however this process ended."""
+class _SupervisorProcess:
+    """The process that runs the nodes (supervisor.py). It has its own session, so Ctrl-C does not reach it. It ends
+    when its standard input closes, however this process ended."""
 
     def __init__(self, count: int) -> None:
         environ = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
-        self._one_at_a_time = threading.Lock()
+        self._lock = threading.Lock()
         self._unread = 1
         """Answers that are still expected; more than one if a test was interrupted while it waited."""
         self._process = subprocess.Popen(  # noqa: S603 - our own command
             [sys.executable, "-m", "raftkv_testing.supervisor", str(count)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            env={**environ, **QUICK},
+            env={**environ, **FAST_SETTINGS},
             cwd="/",  # otherwise -m would import modules from the current folder
             start_new_session=True,
             text=True,
@@ -142,7 +142,7 @@ class _Keeper:
 
     def ask(self, command: str) -> None:
         assert self._process.stdin is not None
-        with self._one_at_a_time:
+        with self._lock:
             self._unread += 1
             with suppress(BrokenPipeError):  # reported by the answer
                 self._process.stdin.write(f"{command}\n")
