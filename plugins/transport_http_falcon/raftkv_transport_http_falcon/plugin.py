@@ -65,7 +65,8 @@ class HttpSettings(ListenerSettings, kw_only=True):
     answers_bytes_max: Annotated[
         int,
         Meta(
-            description="maximum size of unread answers in one worker; beyond it, the slowest connection is closed",
+            description="maximum size of unread answers in one worker; beyond it, connections are closed: "
+            "stalled ones first, then those with the most unread bytes",
             ge=4 << 20,
         ),
     ] = 64 << 20
