@@ -22,7 +22,7 @@ from raftkv_transport_http_falcon.connections.manager import ConnectionManager
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.app import Site
-from raftkv_transport_http_falcon.serving.routes import names
+from raftkv_transport_http_falcon.serving.routes import route_labels
 
 from raftkv_core.commands import Outcome
 from raftkv_core.config import Config, Selected
@@ -92,7 +92,7 @@ async def run(operation: str, rounds: int, requests: int, profiler: cProfile.Pro
     """Return the processor seconds a request for each round."""
     loop = asyncio.get_running_loop()
     settings = HttpSettings(access="names" if operation == "named put" else "auto")
-    counters = Counters(names(), 1)
+    counters = Counters(route_labels(), 1)
     config = Config(storage=Selected(name="memory"), consensus=Selected(name="solo"), transports=[])
     service = Service(config, settings, counters)
     stub = StubStore(loop)

@@ -75,21 +75,17 @@ class NamespaceHolder:
             self._shell.communicate()
 
 
-class _Namespace:
+class _Namespace(NamespaceHolder):
     """A network namespace that a helper process keeps open."""
 
     def __init__(self) -> None:
-        self._holder = NamespaceHolder("net")
-        self.pid: Final = self._holder.pid
+        super().__init__("net")
         self.path: Final = Path(f"/proc/{self.pid}/ns/net")
         self.enter: Final = ("nsenter", f"--net={self.path}")
 
     def run(self, *command: str) -> None:
         done = subprocess.run([*self.enter, *command], capture_output=True, text=True, check=False)  # noqa: S603
         assert done.returncode == 0, f"{' '.join(command)}: {done.stderr}"
-
-    def close(self) -> None:
-        self._holder.close()
 
 
 @dataclass

@@ -25,7 +25,7 @@ from raftkv_transport_http_falcon.connections.manager import ConnectionManager
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.app import Site
-from raftkv_transport_http_falcon.serving.routes import names
+from raftkv_transport_http_falcon.serving.routes import route_labels
 from uvicorn.server import ServerState
 
 from raftkv_core.config import Config, LoggingSettings, Selected
@@ -151,7 +151,7 @@ class Served(Endpoint):
         self._stop = asyncio.Event()
         self.store = MachineStore()
         config = Config(storage=Selected(name="memory"), consensus=Selected(name="solo"), transports=[])
-        counters = Counters(names(), 1)
+        counters = Counters(route_labels(), 1)
 
         async def connect() -> Any:
             return Patchable(self.store)

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from raftkv_transport_http_falcon.hookspecs import HttpRoute
 from raftkv_transport_http_falcon.serving import plugin_routes
-from raftkv_transport_http_falcon.serving.routes import names
+from raftkv_transport_http_falcon.serving.routes import route_labels
 
 from plugins.transport_http_falcon.tests.conftest import read_all
 from raftkv_core.hookspecs import hookimpl
@@ -100,7 +100,7 @@ def test_added_routes_are_described(served: Any, install: Any, example: PluginEn
     }
     assert [each["name"] for each in described["get"]["parameters"]] == ["page"]
     assert "/visits/{page}" in served.get("/v1/nothing").json()["detail"]
-    assert names(["/visits/{page}"])[-1] == "http:/visits/{page}"
+    assert route_labels(["/visits/{page}"])[-1] == "http:/visits/{page}"
 
 
 def test_added_routes_have_the_same_gate_and_errors(served: Any, install: Any, example: PluginEntryPoint) -> None:

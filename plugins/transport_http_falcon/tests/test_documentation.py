@@ -6,10 +6,10 @@ import re
 from pathlib import Path
 
 import raftkv_transport_http_falcon
-from raftkv_transport_http_falcon.api import monitoring
 from raftkv_transport_http_falcon.serving.routes import ROUTES
 
-REFERENCE = (Path(__file__).resolve().parents[3] / "docs" / "http-api.md").read_text()
+ROOT = Path(__file__).resolve().parents[3]
+REFERENCE = (ROOT / "docs" / "http-api.md").read_text()
 SOURCES = sorted(Path(str(raftkv_transport_http_falcon.__file__)).parent.rglob("*.py"))
 
 
@@ -59,8 +59,8 @@ def test_every_status_is_described() -> None:
 
 def test_codes_that_are_named_exist() -> None:
     """The code raises every error code in the reference."""
-    root = Path(monitoring.raftkv_core.__file__).parent
-    everything = "".join(path.read_text() for path in [*SOURCES, *root.rglob("*.py")])
+    ours = [path for package in ("raftkv_core", "raftkv_server") for path in (ROOT / package).rglob("*.py")]
+    everything = "".join(path.read_text() for path in [*SOURCES, *ours])
     single = "overloaded|sealed|compacted|unavailable|unauthorized"
     names = set(re.findall(rf"`([a-z]+(?:_[a-z]+)+|{single})`", section("Errors")))
     for name in names - {"not_applied", "token_file"}:

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from raftkv_transport_http_falcon.api.folders import Folders
-from raftkv_transport_http_falcon.api.ranges import above_prefix
 
 from raftkv_core.interfaces.transport import Range, ReadInfo, Record
+from raftkv_server.frontend.requests import above_prefix
 
 TREE = ("app/b/1", "app/b/2/x", "app/c", "app/d/1", "app/d0", "app/", "apple", "b/1")
 

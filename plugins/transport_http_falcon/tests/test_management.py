@@ -10,7 +10,7 @@ from raftkv_transport_http_falcon.connections.manager import ConnectionManager
 from raftkv_transport_http_falcon.connections.worker_state import Application
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
-from raftkv_transport_http_falcon.serving.routes import ROUTES, names
+from raftkv_transport_http_falcon.serving.routes import ROUTES, route_labels
 
 from plugins.transport_http_falcon.tests.bad_requests import NO_MEMBERS
 from raftkv_core.errors import InvalidRequest, NotApplied, Unavailable
@@ -166,7 +166,7 @@ def test_which_listener_a_connection_came_in_by(
 
     data, management = cast("list[Application]", [object(), object()])
     manager = ConnectionManager(
-        data, (management, management_at), HttpSettings(), Counters(names(), 1).of(0), node_id="n"
+        data, (management, management_at), HttpSettings(), Counters(route_labels(), 1).of(0), node_id="n"
     )
     assert manager.application_at(server) is (management if is_management else data)
 

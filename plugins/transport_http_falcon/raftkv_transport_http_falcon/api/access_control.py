@@ -37,7 +37,7 @@ class AccessControl:
         self._open_store = authenticator.enter() if authenticator.is_open else None
         address = Address.parse(bind)
         self._checks_host = authenticator.is_open and address.is_loopback
-        self._names = {name.lower() for name in (*hosts, address.host, socket.gethostname(), "localhost")}
+        self._hosts = {name.lower() for name in (*hosts, address.host, socket.gethostname(), "localhost")}
         self._good_hosts: set[bytes] = set()
 
     def admit(self, fields: Mapping[bytes, bytes], scope: Scope, right: Right, changes: bool) -> LimitedStore | None:
@@ -76,7 +76,7 @@ class AccessControl:
 
     def _check_host(self, host: bytes) -> None:
         name = _host_name(host.decode("latin-1").strip(" \t"))
-        if name and not (_is_address(name) or name in self._names or name.endswith(".localhost")):
+        if name and not (_is_address(name) or name in self._hosts or name.endswith(".localhost")):
             raise Problem(
                 421,
                 "unknown_host",

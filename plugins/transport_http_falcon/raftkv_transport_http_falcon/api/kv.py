@@ -171,7 +171,7 @@ def _put_options(req: Request) -> tuple[float | None, dict[str, Any]]:
     if ttl_ms and "lease" in read:
         raise Problem(400, "bad_parameter", "give either lease or ttl_s, not both")
     if ttl_ms:
-        return timeout_s, {"lease": req.drawing()(), "ttl_ms": ttl_ms}
+        return timeout_s, {"lease": req.lease_ids()(), "ttl_ms": ttl_ms}
     return timeout_s, ({"lease": read_lease(read.text("lease"))} if "lease" in read else {})
 
 

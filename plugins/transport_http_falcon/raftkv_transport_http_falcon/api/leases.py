@@ -82,7 +82,7 @@ class LeasesResource(Resource):
         ttl_ms = read_ttl_ms(query)
         if not ttl_ms:
             raise Problem(400, "bad_parameter", "give the time to live in seconds: ?ttl_s=30")
-        lease = req.drawing()()
+        lease = req.lease_ids()()
         command = commands.lease_grant(lease, ttl_ms, idempotency_key=req.fields.get(b"idempotency-key"))
         await req.propose(command, timeout_s=query.seconds("timeout_s"))
         respond(req, resp, {"lease": lease_id(lease), "ttl_s": ttl_ms / 1_000})

@@ -80,7 +80,7 @@ class LockResource(Resource):
             ),
             ttl_ms=ttl_ms,
             wait_s=query.seconds("wait_s") or 0.0,
-            lease=req.drawing()(),
+            lease=req.lease_ids()(),
             comes_back=partial(_will_retry, req),
         )
         respond(req, resp, {"name": text, **self._row(claim), "ttl_s": ttl_ms / 1_000})

@@ -9,7 +9,7 @@ from raftkv_server.frontend.requests import above_prefix
 from raftkv_transport_http_falcon.api.requests import Query
 from raftkv_transport_http_falcon.problems import Problem
 
-__all__ = ["above", "above_prefix", "continued", "read_range"]
+__all__ = ["above", "continued", "read_range"]
 
 
 def read_range(query: Query) -> tuple[bytes, bytes | None]:

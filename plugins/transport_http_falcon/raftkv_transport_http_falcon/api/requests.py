@@ -71,7 +71,7 @@ class Request(falcon.asgi.Request):
         """The parameter `timeout_s`, for routes without other parameters. Raises Problem 400."""
         return self.query().seconds("timeout_s") if self.scope["query_string"] else None
 
-    def drawing(self) -> LeaseIdGenerator:
+    def lease_ids(self) -> LeaseIdGenerator:
         """Return the generator of ids for this request's new leases."""
         return LeaseIdGenerator(self.fields.get(b"idempotency-key"), self.store.name)
 

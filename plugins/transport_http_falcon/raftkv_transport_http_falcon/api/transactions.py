@@ -70,12 +70,12 @@ class TransactionResource(Resource):
         timeout_s = req.timeout_s
         binary = wants_msgpack(req)
         table = _Table(await read_document(req), "the transaction")
-        draw = req.drawing()
+        new_lease_id = req.lease_ids()
         compares = [
             _compare(_Table(entry, f"compare[{number}]")) for number, entry in enumerate(table.entries("compare"))
         ]
-        then = _operations(table, "then", draw)
-        otherwise = _operations(table, "else", draw)
+        then = _operations(table, "then", new_lease_id)
+        otherwise = _operations(table, "else", new_lease_id)
         table.close()
         command = commands.txn(compares, then, otherwise, idempotency_key=req.fields.get(b"idempotency-key"))
         if only_reads(command):
@@ -192,9 +192,9 @@ def _compare(table: _Table) -> Compare:
     return compare
 
 
-def _put(table: _Table, draw: LeaseIdGenerator) -> Operation:
+def _put(table: _Table, new_lease_id: LeaseIdGenerator) -> Operation:
     content_type = table.text("content_type")
-    lease, ttl_ms = _lease(table, draw)
+    lease, ttl_ms = _lease(table, new_lease_id)
     return commands.op_put(
         table.octets("key"),
         table.octets("value"),
@@ -204,18 +204,18 @@ def _put(table: _Table, draw: LeaseIdGenerator) -> Operation:
     )
 
 
-def _lease(table: _Table, draw: LeaseIdGenerator) -> tuple[int, int]:
+def _lease(table: _Table, new_lease_id: LeaseIdGenerator) -> tuple[int, int]:
     """Read the lease of a put: an existing one, or with `ttl_s` a new one. Returns its id, and the time of a new
     one."""
     lease, ttl_ms = table.text("lease"), table.milliseconds("ttl_s")
     if lease is not None and ttl_ms:
         raise Problem(400, "malformed_body", "give either lease or ttl_s, not both")
     if ttl_ms:
-        return draw(), ttl_ms
+        return new_lease_id(), ttl_ms
     return (0 if lease is None else read_lease(lease)), 0
 
 
-def _add(table: _Table, _draw: LeaseIdGenerator) -> Operation:
+def _add(table: _Table, _new_lease_id: LeaseIdGenerator) -> Operation:
     return commands.op_add(table.octets("key"), table.number("delta", 1, minimum=-(1 << 63)))
 
 
@@ -230,11 +230,11 @@ def put_of_row(row: Any, what: str) -> Operation:
     return operation
 
 
-def _delete(table: _Table, _draw: LeaseIdGenerator) -> Operation:
+def _delete(table: _Table, _new_lease_id: LeaseIdGenerator) -> Operation:
     return commands.op_delete(table.octets("key"), table.optional_octets("end"))
 
 
-def _get(table: _Table, _draw: LeaseIdGenerator) -> Operation:
+def _get(table: _Table, _new_lease_id: LeaseIdGenerator) -> Operation:
     return commands.op_get(table.octets("key"), table.optional_octets("end"), limit=table.number("limit", 0))
 
 
@@ -246,10 +246,10 @@ _OPERATIONS: Final[Mapping[str, Callable[[_Table, LeaseIdGenerator], Operation]]
 }
 
 
-def _operations(table: _Table, name: str, draw: LeaseIdGenerator) -> list[Operation]:
+def _operations(table: _Table, name: str, new_lease_id: LeaseIdGenerator) -> list[Operation]:
     entries = table.entries(name)
     return _plain_puts(entries) or [
-        _operation(_Table(entry, f"{name}[{number}]"), draw) for number, entry in enumerate(entries)
+        _operation(_Table(entry, f"{name}[{number}]"), new_lease_id) for number, entry in enumerate(entries)
     ]
 
 
@@ -268,8 +268,8 @@ def _plain_puts(entries: Sequence[Any]) -> list[Operation] | None:
     return commands.op_puts(keys, values)
 
 
-def _operation(table: _Table, draw: LeaseIdGenerator) -> Operation:
-    operation = table.word("op", _OPERATIONS)(table, draw)
+def _operation(table: _Table, new_lease_id: LeaseIdGenerator) -> Operation:
+    operation = table.word("op", _OPERATIONS)(table, new_lease_id)
     table.close()
     return operation  # type: ignore[no-any-return]  # `word` returns Any
 

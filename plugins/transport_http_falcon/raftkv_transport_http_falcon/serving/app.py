@@ -131,10 +131,10 @@ class Site:
         service, settings = self.service, self.service.settings
         service.node = await self._connect()
         self._access = Access(service.node)
-        authenticator = partial(self._access.door, names=settings.access == "names")
+        with_tokens = partial(self._access.door, names=settings.access == "names")
         clients, managers = (
-            authenticator(token_file=settings.token_file),
-            authenticator(token_file=settings.management_token_file),
+            with_tokens(token_file=settings.token_file),
+            with_tokens(token_file=settings.management_token_file),
         )
         if not (clients.is_open and managers.is_open):
             await self._access.start()

@@ -39,7 +39,7 @@ from raftkv_transport_http_falcon.legacy import keys as legacy_keys
 from raftkv_transport_http_falcon.legacy import management
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
-__all__ = ["ROUTES", "Route", "Router", "names"]
+__all__ = ["ROUTES", "Route", "Router", "route_labels"]
 
 _CONDITIONS: Final = (b"if-match", b"if-none-match")
 _ORDER: Final = ("GET", "HEAD", "PUT", "POST", "PATCH", "DELETE")
@@ -107,7 +107,7 @@ ROUTES: Final = (
 )
 
 
-def names(added: Iterable[str] = ()) -> list[str]:
+def route_labels(added: Iterable[str] = ()) -> list[str]:
     """The names under which requests are counted. `added`: the paths of other plugins on the clients' listener."""
     return ["none", *(f"{route.listener}:{route.path}" for route in ROUTES), *(f"http:{path}" for path in added)]
 

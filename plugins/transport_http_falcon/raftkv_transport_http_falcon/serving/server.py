@@ -33,7 +33,7 @@ from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.app import Connect, Site
 from raftkv_transport_http_falcon.serving.plugin_routes import find_routes
-from raftkv_transport_http_falcon.serving.routes import names
+from raftkv_transport_http_falcon.serving.routes import route_labels
 from raftkv_transport_http_falcon.serving.sockets import adjust, choose, listen
 from raftkv_transport_http_falcon.serving.worker import HttpWorker
 
@@ -58,7 +58,7 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
         self.config = config
         self.settings = settings
         self.counters = Counters(
-            names(route.path for _, route in find_routes(config.disabled)), settings.worker_count
+            route_labels(route.path for _, route in find_routes(config.disabled)), settings.worker_count
         )
         self._connect = connect
         self._descriptors = [each.detach() for each in sockets]
