@@ -156,7 +156,7 @@ def _() -> Patches:
 
     def believing(replicator: Any, peer: str, append: Any) -> None:
         on_append(replicator, peer, append)
-        if replicator.raft.leader == peer and append.term == replicator.raft.term:
+        if replicator.raft.election.leader == peer and append.term == replicator.raft.term:
             replicator.raft.commit = max(replicator.raft.commit, min(append.commit, replicator._log.last_index))
 
     return [(Replicator, "_on_append", believing)]
@@ -236,7 +236,7 @@ def _() -> Patches:
 def _() -> Patches:
     def counting(replicator: Any, peer: str, vote: Any) -> None:
         raft = replicator.raft
-        if vote.term == raft.term and raft.role == "candidate":
+        if vote.term == raft.term and raft.election.role == "candidate":
             raft.election.on_vote(peer, vote)
 
     return [(Votes, "_on_vote", counting)]

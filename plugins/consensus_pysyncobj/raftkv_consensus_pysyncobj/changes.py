@@ -262,10 +262,11 @@ class Changes:
         engine = self._engine
         raft = engine.raft
         wanted = [node_id] if node_id else engine.others()
-        if await engine.until(lambda: bool(raft.leader), deadline) and raft.leader in wanted:
+        if await engine.until(lambda: bool(raft.election.leader), deadline) and raft.election.leader in wanted:
             return
         raise OutcomeUnknown(
-            f"{engine.me} stepped down, but {raft.leader or 'nobody'} leads now, not {node_id or 'another member'}"
+            f"{engine.me} stepped down, but {raft.election.leader or 'nobody'} leads now, not "
+            f"{node_id or 'another member'}"
         )
 
     def _has(self, target: str, index: int, term: int) -> bool:

@@ -33,7 +33,7 @@ __all__ = ["Election", "PySyncObjElection"]
 
 
 class Election(Protocol):
-    """One member's term, vote and role. No method blocks. Set the three callbacks before the first call."""
+    """One member's term, vote and role. No method blocks. Set the callbacks before the first call."""
 
     term: int
     leads: bool
@@ -45,6 +45,8 @@ class Election(Protocol):
     """Monotonic time of the leader's last message. The caller keeps it up to date."""
     send: Callable[[str, VoteRequest | Vote], None]
     """Must hold the message back until the log is synced."""
+    on_change: Callable[[], None]
+    """Called as soon as `term` or `leads` may have changed."""
     on_timeout: Callable[[], None]
     """Called when no leader was heard for an election timeout. It should collect pre-votes, then call `campaign`."""
     on_elected: Callable[[], None]
@@ -217,6 +219,7 @@ class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is un
     term: int = _library("raftCurrentTerm")
     state: tuple[object, ...] = _library("raftState", "raftCurrentTerm", "raftLeader")
     send: Callable[[str, VoteRequest | Vote], None]
+    on_change: Callable[[], None]
     on_timeout: Callable[[], None]
     on_elected: Callable[[], None]
 
@@ -344,6 +347,11 @@ class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is un
     def _SyncObj__setState(self, state: int) -> None:
         self._SyncObj__raftState = state
         self.leads = state == _LEADER
+        self.on_change()
+
+    def _SyncObj__setCurrentTerm(self, term: int, vote: str | None) -> None:
+        super()._SyncObj__setCurrentTerm(term, vote)
+        self.on_change()
 
     def _SyncObj__onBecomeLeader(self) -> None:
         super()._SyncObj__onBecomeLeader()

@@ -134,7 +134,7 @@ class RaftNode(ABC):
 
     def _reached_leader(self) -> str | None:
         """Return the leader if it can take this node's requests now."""
-        leader = self.raft.leader if self._role == "follower" else None
+        leader = self.raft.election.leader if self._role == "follower" else None
         if leader is None:
             return None
         if leader == self.me:

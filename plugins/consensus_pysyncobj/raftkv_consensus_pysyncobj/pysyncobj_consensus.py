@@ -296,8 +296,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
         """Report role, term and leader to the core."""
         raft = self.raft
         self._reported = raft.election.state
-        role = self._role if self._role == "stopped" else raft.role
-        leader = None if role == "stopped" else raft.leader
+        role = self._role if self._role == "stopped" else raft.election.role
+        leader = None if role == "stopped" else raft.election.leader
         self.snapshots.led_by(leader)
         if leader is not None:
             self.statuses.led()
@@ -408,9 +408,9 @@ class PySyncObjConsensus(RaftNode, Consensus):
         if self._role == "starting":
             return ConsensusStatus(self._role, self.log.term, None, 0, self.log.last_index, self.log.figures())
         raft = self.raft
-        role: Role = self._role if self._role == "stopped" else raft.role
+        role: Role = self._role if self._role == "stopped" else raft.election.role
         metrics = {**self.log.figures(), **self.statuses.metrics()}
-        leader = None if role == "stopped" else raft.leader
+        leader = None if role == "stopped" else raft.election.leader
         reason = "" if leader is not None else self._explain_no_leader()
         return ConsensusStatus(role, raft.term, leader, raft.commit, self.log.last_index, metrics, reason)
 

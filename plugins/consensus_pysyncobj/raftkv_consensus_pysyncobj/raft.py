@@ -4,32 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from math import inf
-from operator import attrgetter
-from typing import Any
 
 from raftkv_consensus_pysyncobj.election import Election
 from raftkv_consensus_pysyncobj.follower import Follower
-from raftkv_core.interfaces.consensus import Entry, Role
+from raftkv_core.interfaces.consensus import Entry
 from raftkv_core.interfaces.log import Log
 
 __all__ = ["Raft"]
 
 
-def _of_election(name: str) -> Any:
-    """Read an attribute of the election without a Python function call: a put reads these many times."""
-    return property(attrgetter(f"election.{name}"))
-
-
 class Raft:
     """One member's state. `Replicator` changes it."""
 
-    term: int = _of_election("term")
-    role: Role = _of_election("role")
-    leader: str | None = _of_election("leader")
-    leads: bool = _of_election("leads")
-
     def __init__(self, election: Election, log: Log, monotonic: Callable[[], float], applied: int) -> None:
         self.election = election
+        self.term, self.leads = election.term, election.leads
+        """Copies of the election's, which are cheaper to read: a put reads them many times."""
+        election.on_change = self._copy_election
         self._log = log
         self._monotonic = monotonic
         self._connected: set[str] = set()
@@ -49,6 +40,9 @@ class Raft:
         """Called when a membership entry is appended; it is in force from then on."""
         self.on_cut: Callable[[int], None] = lambda _index: None
         """Called after the entries from this index on were truncated."""
+
+    def _copy_election(self) -> None:
+        self.term, self.leads = self.election.term, self.election.leads
 
     def match(self, node_id: str) -> int:
         """Index up to which a peer's log is known to match ours, durably on both sides."""

@@ -25,7 +25,7 @@ async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
         leader, term = await engine.find_leader(deadline), engine.raft.term
 
         def over(leader: str = leader, term: int = term) -> bool:
-            return engine.raft.term != term or engine.raft.leader != leader
+            return engine.raft.term != term or engine.raft.election.leader != leader
 
         try:
             if leader == engine.me:

@@ -223,7 +223,7 @@ class Replicator(Votes):
 
     def installed(self, peer: str, index: int) -> None:
         """Acknowledge a snapshot from `peer` that brought the store to `index`, if that peer still leads."""
-        if self.raft.leader == peer:
+        if self.raft.election.leader == peer:
             self._once_synced(partial(self._send, peer, Ack(self.raft.term, 0, True, index)))
 
     # ---------------------------------------------------------------- entries, as the leader

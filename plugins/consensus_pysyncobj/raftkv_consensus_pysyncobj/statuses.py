@@ -50,8 +50,8 @@ class Statuses:
         role: Role | None = None
         if node_id not in engine.membership.committed:
             role = "learner"
-        elif raft.leader is not None:
-            role = "leader" if node_id == raft.leader else "follower"
+        elif raft.election.leader is not None:
+            role = "leader" if node_id == raft.election.leader else "follower"
         match: int | None = None
         if engine.leads:
             match = engine.log.synced_index if mine else raft.match(node_id)
@@ -87,7 +87,7 @@ class Statuses:
     async def of_leader(self, timeout_s: float) -> Sequence[MemberStatus]:
         """Return the leader's view, or this node's own if no leader answers."""
         engine = self._engine
-        leader = engine.raft.leader if engine.started else None
+        leader = engine.raft.election.leader if engine.started else None
         if leader is not None and leader != engine.me:
             return await self._ask_peer(leader, timeout_s) or self.here()
         return self.here()

@@ -131,7 +131,12 @@ class Votes(ABC):
 
     def _on_vote(self, peer: str, vote: Vote) -> None:
         raft = self.raft
-        if vote.term == raft.term and raft.role == "candidate" and peer in self._voters() and peer not in self._votes:
+        if (
+            vote.term == raft.term
+            and raft.election.role == "candidate"
+            and peer in self._voters()
+            and peer not in self._votes
+        ):
             self._votes.add(peer)
             self._election.on_vote(peer, vote)
 
@@ -141,7 +146,7 @@ class Votes(ABC):
 
     def _on_takeover(self, peer: str, takeover: Takeover) -> None:
         raft = self.raft
-        is_asked = takeover.term == raft.term and raft.leader == peer
+        is_asked = takeover.term == raft.term and raft.election.leader == peer
         if is_asked and self._election.voter and self.may_lead and not self.installing:
             self._campaign(raft.term + 1, takeover=True)
 

@@ -156,7 +156,7 @@ async def test_h_vote_counts_once_and_from_members_only(rig: Rig) -> None:
     await rig.hear("node2", PreVoted(term))
     await rig.hear("node9", Vote(term), Vote(term))
     await rig.hear("node3", Vote(term - 1), Vote(term + 1))
-    assert rig.engine.raft.role == "candidate"
+    assert rig.engine.raft.election.role == "candidate"
     await rig.hear("node3", Vote(term))
     assert rig.engine.raft.leads
 
@@ -243,7 +243,7 @@ async def test_time_that_passes_within_a_tick_makes_no_cluster_of_one(rig: Rig) 
     """A node that knows no members yet must not elect itself either, and begin its own history."""
     await rig.engine.start(rig.machine)
     tick_often(rig.engine.raft.election)
-    assert (rig.engine.raft.role, rig.engine.raft.term) == ("follower", 0)
+    assert (rig.engine.raft.election.role, rig.engine.raft.term) == ("follower", 0)
 
 
 @on_rig
@@ -288,7 +288,7 @@ async def test_a_leader_that_is_gone_at_once_is_waited_for_again(rig: Rig) -> No
     rig.engine._received("node3", Newer(6))
     await asyncio.sleep(0.01)
     assert not looking.done()
-    assert rig.engine.raft.leader is None
+    assert rig.engine.raft.election.leader is None
     rig.engine._received("node2", Append(6, 1, 1, 1, 1, []))
     assert await looking == "node2"
 
