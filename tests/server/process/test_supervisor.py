@@ -485,8 +485,8 @@ MAIN = """
 import os, sys
 from raftkv_core.config import LoggingSettings
 from raftkv_server.process.launch import Launch
-from raftkv_server.process.log_format import Lines
-from raftkv_server.process.supervisor import Supervised, run
+from raftkv_server.process.log_format import LineLogger
+from raftkv_server.process.supervisor import NodeSupervisor, run
 
 script, node, *transports = sys.argv[1:]
 launch = Launch(
@@ -494,7 +494,7 @@ launch = Launch(
     [(f"t{n}", [sys.executable, script, f"t{n}", each]) for n, each in enumerate(transports)],
     os.environ,
 )
-sys.exit(run(Supervised(launch, Lines(LoggingSettings()))))
+sys.exit(run(NodeSupervisor(launch, LineLogger(LoggingSettings()))))
 """
 
 
