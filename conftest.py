@@ -12,6 +12,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import signal
@@ -85,6 +86,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         for name in names(item.path):
             item.add_marker(name)
+
+
+def pytest_collection_finish() -> None:
+    """Spare each later garbage collection the thousands of collected tests."""
+    gc.freeze()
 
 
 @pytest.hookimpl(optionalhook=True)
