@@ -147,8 +147,8 @@ def test_a_restore_that_was_killed_begins_no_cluster(backup: Path, tmp_path: Pat
     program = """if True:
         import os, sys
         from raftkv_server.cli import main
-        from raftkv_server.node import copies
-        copies.install = lambda *_, **_named: os._exit(9)
+        from raftkv_server.node.storage import backup
+        backup.install = lambda *_, **_named: os._exit(9)
         main()
     """
     words = ["restore", str(backup), "--config", str(target.config)]
