@@ -51,7 +51,7 @@ MOVED = {
     "raftkv_core.cli.root": "raftkv_server.cli.root",
     "raftkv_core.cli.seal": "raftkv_server.cli.seal",
     "raftkv_core.cli.serve": "raftkv_server.cli.serve",
-    "raftkv_core.cli.up": "raftkv_server.cli.up",
+    "raftkv_core.cli.up": "raftkv_server.cli.up.command",
     "raftkv_core.cli.version": "raftkv_server.cli.version",
     "raftkv_core.cluster_secret": "raftkv_core.config.cluster_secret",
     "raftkv_core.commit": "raftkv_server.process.build_info",

@@ -9,7 +9,7 @@ from raftkv_core.hookspecs import CommandPlugin, Register, hookimpl
 __all__ = ["COMMANDS"]
 
 COMMANDS: Final = (
-    CommandPlugin("up", "raftkv_server.cli.up:app", "Run a cluster on this machine, to try things out."),
+    CommandPlugin("up", "raftkv_server.cli.up.command:app", "Run a cluster on this machine, to try things out."),
     CommandPlugin("serve", "raftkv_server.cli.serve:app", "Run one node from its configuration file."),
     CommandPlugin("config", "raftkv_server.cli.config:app", "Write, check and show configuration files."),
     CommandPlugin("plugins", "raftkv_server.cli.plugins:plugins", "List the installed plugins and their errors."),

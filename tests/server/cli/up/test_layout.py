@@ -18,8 +18,8 @@ from raftkv_core.config import load_config
 from raftkv_core.errors import ConfigError, DataDirectoryError, DirectoryLocked, PluginError
 from raftkv_core.hookspecs import ConsensusPlugin, Listener, TransportPlugin
 from raftkv_core.registry import Registry
-from raftkv_server.cli import up as up_module
-from raftkv_server.cli.up import ports as _up_ports
+from raftkv_server.cli.up import command as up_module
+from raftkv_server.cli.up import ports
 from raftkv_server.cli.up.layout import ClusterOptions, Node, lay_out, wipe
 from raftkv_server.cli.up.member import LocalMember
 from raftkv_server.cli.up.view import Row
@@ -75,7 +75,7 @@ def laid_out(root: Path, registry: Registry, environ: Mapping[str, str] | None =
     return lay_out(root, ClusterOptions(**wanted), registry, environ or {})
 
 
-def ports(nodes: list[Node], registry: Registry) -> dict[str, list[int]]:
+def ports_of(nodes: list[Node], registry: Registry) -> dict[str, list[int]]:
     """Return the ports by listener, in the order of the nodes."""
     found: dict[str, list[int]] = {}
     for node in nodes:
@@ -97,14 +97,14 @@ def test_one_node_where_nothing_replicates(tmp_path: Path, alone: Registry) -> N
     assert [node.name for node in nodes] == ["node1"]
     assert nodes[0].config.consensus.name == "solo"
     assert nodes[0].config.node.bootstrap
-    assert ports(nodes, alone) == {"http": [8080], "management": [6000]}
+    assert ports_of(nodes, alone) == {"http": [8080], "management": [6000]}
 
 
 def test_three_nodes_where_something_replicates(tmp_path: Path, replicated: Registry) -> None:
     """With one, the default is three nodes that know each other, on the ports of the documentation."""
     nodes = laid_out(tmp_path, replicated)
     assert [node.name for node in nodes] == ["node1", "node2", "node3"]
-    assert ports(nodes, replicated) == {
+    assert ports_of(nodes, replicated) == {
         "http": [8080, 8081, 8082],
         "management": [6000, 6001, 6002],
         "raft": [8088, 8089, 8090],
@@ -120,9 +120,9 @@ def test_three_nodes_where_something_replicates(tmp_path: Path, replicated: Regi
 def test_the_management_port_is_chosen_apart(tmp_path: Path, replicated: Registry) -> None:
     """It can be set at the first run or later, and no other port moves with it."""
     nodes = laid_out(tmp_path, replicated, http_port=9080, management_port=9180)
-    there = ports(nodes, replicated)
+    there = ports_of(nodes, replicated)
     assert (there["http"], there["management"]) == ([9080, 9081, 9082], [9180, 9181, 9182])
-    then = ports(laid_out(tmp_path, replicated, management_port=9280), replicated)
+    then = ports_of(laid_out(tmp_path, replicated, management_port=9280), replicated)
     assert then == {**there, "management": [9280, 9281, 9282]}
 
 
@@ -132,13 +132,13 @@ def test_the_etcd_port_adds_its_transport(tmp_path: Path) -> None:
     from raftkv_transport_etcd.plugin import ETCD
 
     registry = registry_of(HTTP, RAFT, ETCD)
-    plain = ports(laid_out(tmp_path / "later", registry), registry)
+    plain = ports_of(laid_out(tmp_path / "later", registry), registry)
     assert "etcd" not in plain
     for folder in (tmp_path / "later", tmp_path / "at once"):
-        assert ports(laid_out(folder, registry, etcd_port=2379), registry) == {**plain, "etcd": [2379, 2380, 2381]}
-    moved = ports(laid_out(tmp_path / "later", registry, http_port=9080), registry)
+        assert ports_of(laid_out(folder, registry, etcd_port=2379), registry) == {**plain, "etcd": [2379, 2380, 2381]}
+    moved = ports_of(laid_out(tmp_path / "later", registry, http_port=9080), registry)
     assert (moved["http"], moved["etcd"]) == ([9080, 9081, 9082], [2379, 2380, 2381])
-    assert ports(laid_out(tmp_path / "later", registry, etcd_port=2479), registry) == {
+    assert ports_of(laid_out(tmp_path / "later", registry, etcd_port=2479), registry) == {
         **moved,
         "etcd": [2479, 2480, 2481],
     }
@@ -155,7 +155,7 @@ def test_a_taken_etcd_port_names_its_own_option(tmp_path: Path) -> None:
         with pytest.raises(
             ConfigError, match=r"node1 \(etcd\) cannot listen .* move these ports with --etcd-port \d+"
         ):
-            _up_ports.check(nodes, registry)
+            ports.check(nodes, registry)
 
 
 def test_an_engines_own_addresses_differ_on_each_node(tmp_path: Path) -> None:
@@ -261,7 +261,7 @@ def test_the_file_is_what_serve_reads(tmp_path: Path, alone: Registry) -> None:
 def test_a_port_moves_every_port_of_every_node(tmp_path: Path, replicated: Registry) -> None:
     """Two clusters fit on one machine: all defaults move by the same distance."""
     nodes = laid_out(tmp_path, replicated, http_port=9080)
-    assert ports(nodes, replicated) == {
+    assert ports_of(nodes, replicated) == {
         "http": [9080, 9081, 9082],
         "management": [7000, 7001, 7002],
         "raft": [9088, 9089, 9090],
@@ -292,8 +292,8 @@ def test_moving_the_ports_keeps_the_rest(tmp_path: Path, replicated: Registry) -
     file = first[1].config_file
     file.write_text(file.read_text().replace("# rows = 7", "rows = 9").replace("# value_bytes = ", "value_bytes = "))
     moved = laid_out(tmp_path, replicated, http_port=9080)
-    assert ports(moved, replicated)["http"] == [9080, 9081, 9082]
-    assert ports(moved, replicated)["raft"] == [9088, 9089, 9090]
+    assert ports_of(moved, replicated)["http"] == [9080, 9081, 9082]
+    assert ports_of(moved, replicated)["raft"] == [9088, 9089, 9090]
     assert "127.0.0.1:9089" in moved[0].config.cluster.members.values()
     assert moved[1].config.cluster.id == first[1].config.cluster.id
     assert moved[1].config.transports[0].settings["rows"] == 9
@@ -381,7 +381,7 @@ def test_the_environment_does_not_make_two_nodes_one(tmp_path: Path, replicated:
     nodes = laid_out(tmp_path, replicated, environ)
     assert [node.name for node in nodes] == ["node1", "node2", "node3"]
     assert nodes[1].config.node.data_dir == str(tmp_path / "node2" / "data")
-    assert ports(nodes, replicated)["http"] == [8080, 8081, 8082]
+    assert ports_of(nodes, replicated)["http"] == [8080, 8081, 8082]
     assert {node.config.limits.request_timeout_s for node in nodes} == {2.5}
 
 
@@ -452,9 +452,9 @@ def test_a_port_in_use_is_found_before_anything_starts(tmp_path: Path, alone: Re
         with pytest.raises(
             ConfigError, match=rf"node1 \(http\) cannot listen on 127.0.0.1:{port}: the port is in use"
         ):
-            _up_ports.check(nodes, alone)
+            ports.check(nodes, alone)
     nodes[0].config.transports[0].settings |= {"bind": "127.0.0.1:0", "management_bind": "127.0.0.1:0"}
-    _up_ports.check(nodes, alone)
+    ports.check(nodes, alone)
 
 
 def test_a_port_in_use_leaves_nothing_behind(
@@ -509,9 +509,9 @@ def test_what_to_paste_leads_to_nodes_elsewhere() -> None:
 
 def test_ports_that_stayed_are_told(tmp_path: Path, alone: Registry) -> None:
     """A user who names no port but gets unusual ones learns which, the file that sets them, and how to go back."""
-    assert _up_ports.moved(laid_out(tmp_path, alone)[0], alone) == ""
+    assert ports.moved(laid_out(tmp_path, alone)[0], alone) == ""
     laid_out(tmp_path, alone, http_port=8180)
-    told = _up_ports.moved(laid_out(tmp_path, alone)[0], alone)
+    told = ports.moved(laid_out(tmp_path, alone)[0], alone)
     assert "node1 listens on 8180 (http), 6100 (management)" in told
     assert f"{tmp_path}/node1/raftkv.toml" in told
     assert "--http-port 8080 moves all ports back" in told
@@ -520,7 +520,7 @@ def test_ports_that_stayed_are_told(tmp_path: Path, alone: Registry) -> None:
 def test_nodes_that_would_share_a_port_are_refused(tmp_path: Path, replicated: Registry) -> None:
     """Nine nodes reach from the client ports into the Raft ports."""
     with pytest.raises(ConfigError, match=r"node1 \(raft\) and node9 \(http\).*port 8088; use fewer --nodes"):
-        _up_ports.check(laid_out(tmp_path, replicated, nodes=9), replicated)
+        ports.check(laid_out(tmp_path, replicated, nodes=9), replicated)
 
 
 @pytest.mark.parametrize(
@@ -535,9 +535,9 @@ def test_nodes_that_would_share_a_port_are_refused(tmp_path: Path, replicated: R
 def test_a_listener_is_told_as_it_is_reached(tmp_path: Path, alone: Registry, bind: str, told: str) -> None:
     """This includes a listener on all interfaces, and one without a port."""
     [node] = laid_out(tmp_path, alone)
-    assert _up_ports.url(node.config, Bound("http", "http", bind)) == told
+    assert ports.url(node.config, Bound("http", "http", bind)) == told
 
 
 def test_a_unix_socket_needs_no_port() -> None:
     """Nothing connects to its path as if it were a host's name."""
-    assert _up_ports.accepts(Address.parse("unix:/run/nobody.sock"))
+    assert ports.accepts(Address.parse("unix:/run/nobody.sock"))

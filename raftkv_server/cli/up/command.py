@@ -1,0 +1,286 @@
+"""`raftkv up`: run a cluster on this machine, to try things out.
+
+One process supervises all nodes (`raftkv_server.process.supervisor`) and shows their state. If one of several nodes
+dies, it is restarted after a pause, as a service manager would do, so that its recovery can be watched.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from signal import SIG_IGN, SIGINT, signal
+from tempfile import TemporaryDirectory
+from typing import Annotated, Final
+
+import typer
+
+from raftkv_core import __version__
+from raftkv_core.config.checks import check_machine
+from raftkv_core.errors import DataDirectoryError
+from raftkv_core.registry import Registry
+from raftkv_server.cli.errors import report
+from raftkv_server.cli.lazy import installed_plugins, names_of
+from raftkv_server.cli.up import ports
+from raftkv_server.cli.up.layout import HTTP_PORT, ClusterOptions, Node, consensus_engines, lay_out, wipe
+from raftkv_server.cli.up.member import LocalMember
+from raftkv_server.cli.up.metrics import compare
+from raftkv_server.cli.up.view import Plain, Row, Table, open_view
+from raftkv_server.process.datadir import DirectoryLock, Layout
+from raftkv_server.process.nonblocking_stderr import make_nonblocking
+from raftkv_server.process.python_build import this_python
+from raftkv_server.process.signals import Signals
+from raftkv_server.process.temporary import temporary_places
+
+__all__ = ["app", "example_commands", "introduction"]
+
+_CLIENT_LISTENERS: Final = (
+    ("http", "RAFTKV_URL", f"http://127.0.0.1:{HTTP_PORT}"),
+    ("management", "RAFTKV_MANAGEMENT_URL", "http://127.0.0.1:6000"),
+)
+"""The listeners that commands and clients use: listener, environment variable, default URL."""
+
+app = typer.Typer(add_completion=False)
+
+
+@app.command()
+def up(
+    *,
+    nodes: Annotated[
+        int | None,
+        typer.Option(min=1, help="Number of nodes. Default: 3 if an installed consensus engine replicates, else 1."),
+    ] = None,
+    storage: Annotated[
+        str | None,
+        typer.Option(
+            help="Storage engine. Default: lmdb if it is installed, else memory.", autocompletion=names_of("storage")
+        ),
+    ] = None,
+    consensus: Annotated[
+        str | None,
+        typer.Option(
+            help="Consensus engine: pysyncobj (RaftKV's own Raft, with PySyncObj's leader election; the default), "
+            "sidecar (HashiCorp Raft, an established library), or solo (the default for one node).",
+            autocompletion=names_of("consensus"),
+        ),
+    ] = None,
+    data_dir: Annotated[Path, typer.Option(help="Folder for the nodes' data and configuration.")] = Path("data"),
+    http_port: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=65_535,
+            help=f"Client port of the first node; all other ports shift with it. Later runs keep it. "
+            f"Default: {HTTP_PORT}.",
+        ),
+    ] = None,
+    management_port: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=65_000,
+            help="Management port of the first node; the other nodes follow. Default: 2080 below the client port.",
+        ),
+    ] = None,
+    etcd_port: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=65_000,
+            help="Also serve etcd's clients: at this port on the first node, such as 2379; the other nodes follow. "
+            "Later runs keep it.",
+        ),
+    ] = None,
+    fresh: Annotated[
+        bool, typer.Option("--fresh", help="First remove the nodes and data of an earlier run.")
+    ] = False,
+    restore: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Start a new cluster with the data of a backup.", show_default=False),
+    ] = None,
+    restart: Annotated[
+        bool | None,
+        typer.Option(
+            "--restart/--no-restart",
+            help="Restart a node when it dies. Default: yes with several nodes, no with one.",
+            show_default=False,
+        ),
+    ] = None,
+) -> None:
+    """Run a cluster on this machine, in the foreground, to try things out.
+
+    Ctrl-C or SIGTERM stops all nodes. Their data stays, and the next run
+    continues with it. Each node has its configuration in its own folder, such
+    as DATA_DIR/node1/raftkv.toml; `raftkv serve` with that file runs the node
+    alone.
+    """
+    registry = installed_plugins()
+    wanted = ClusterOptions(
+        nodes, storage, consensus, http_port, management_port, restored=restore is not None, etcd_port=etcd_port
+    )
+    if not any(data_dir.glob("node*")):
+        _dry_run(wanted, registry, data_dir)
+    with ExitStack() as held:
+        held.enter_context(closing(DirectoryLock.acquire(Layout(data_dir))))
+        if fresh:
+            _dry_run(wanted, registry, data_dir)
+            if restore is not None:
+                from raftkv_server.node.storage.backup import check_backup  # noqa: PLC0415  (slow to import, and seldom needed)
+
+                check_backup(restore)
+            wipe(data_dir)
+        laid_out = lay_out(data_dir, wanted, registry, os.environ)
+        if restore is not None:
+            _fill(laid_out, restore, registry, data_dir)
+        again = len(laid_out) > 1 if restart is None else restart
+        members = [held.enter_context(closing(LocalMember(node, registry, restart=again))) for node in laid_out]
+        ports.check(laid_out, registry)
+        status = _run(members, introduction(members, wanted, data_dir, registry))
+    raise typer.Exit(status)
+
+
+def _fill(nodes: Sequence[Node], backup: Path, registry: Registry, data_dir: Path) -> None:
+    """Restore the backup on all nodes of a new cluster, in parallel processes. If one of them fails, remove the
+    cluster."""
+    from multiprocessing import get_context  # noqa: PLC0415  (slow to import, and rarely needed)
+
+    from raftkv_server.cli.backup import show_progress  # noqa: PLC0415
+    from raftkv_server.node.storage.backup import restore  # noqa: PLC0415
+
+    def fill(node: Node) -> None:
+        signal(SIGINT, SIG_IGN)  # the parent process stops this one
+        try:
+            restore(node.config, registry, backup, lambda _done, _all: None)
+        except Exception as error:  # noqa: BLE001 - reported like a command's error
+            sys.exit(report(error))
+
+    first, *others = nodes
+    filling = [get_context("fork").Process(target=fill, args=(node,)) for node in others]
+    try:
+        for process in filling:
+            process.start()
+        with show_progress("restore") as progress:
+            restore(first.config, registry, backup, progress)
+        for node, process in zip(others, filling, strict=True):
+            process.join()
+            if process.exitcode:
+                raise DataDirectoryError(f"restoring {node.name} failed, so no cluster was created")
+    except BaseException:
+        for process in filling:
+            if process.pid is not None:
+                process.kill()
+                process.join()
+        wipe(data_dir)
+        raise
+
+
+def _dry_run(wanted: ClusterOptions, registry: Registry, data_dir: Path) -> None:
+    """Try a new cluster's configuration in a temporary folder first, so that a refused one changes nothing here."""
+    with TemporaryDirectory(prefix="raftkv-", dir=next(iter(temporary_places(data_dir)), None)) as elsewhere:
+        laid_out = lay_out(Path(elsewhere), wanted, registry, os.environ)
+        ports.check(laid_out, registry)
+        check_machine(laid_out[0].config, registry, prepare=True)  # the others differ only in their addresses
+
+
+def introduction(
+    members: Sequence[LocalMember], wanted: ClusterOptions, data_dir: Path, registry: Registry
+) -> list[str]:
+    """Return the lines to print before the nodes start."""
+    config = members[0].node.config
+    count = "1 node" if len(members) == 1 else f"{len(members)} nodes"
+    lines = [
+        f"raftkv {__version__}: {count}, storage {config.storage.name}, consensus {config.consensus.name}, "
+        f"data in {data_dir}"
+    ]
+    if wanted.nodes is None and wanted.consensus is None and len(members) == 1:
+        lines.append(_why_one(members[0], registry))
+    if wanted.http_port is None and (summary := ports.moved(members[0].node, registry)):
+        lines.append(summary)
+    if not config.transports:
+        lines.append(
+            "No transport is usable, so only the node socket is served; `raftkv plugins` shows why http is missing."
+        )
+    if not (python := this_python()).optimised:
+        lines.append(f"{python}: raftkv runs faster on an optimised build, such as Debian's or uv's.")
+    return lines + [f"{member.node.name}: {warning}" for member in members for warning in member.node.warnings]
+
+
+def _why_one(member: LocalMember, registry: Registry) -> str:
+    """Explain why there is one node and not three."""
+    if not (replicated := consensus_engines(registry)):
+        return "One node, because no consensus engine that replicates is installed."
+    if member.node.config.consensus.name in replicated:
+        return f"One node, as configured in {member.node.config_file}."
+    return (
+        f"One node, as configured in {member.node.config_file}. To run three nodes on {replicated[0]}, choose "
+        "another --data-dir, or pass --fresh, which removes this node's data."
+    )
+
+
+def _run(members: Sequence[LocalMember], introduction: Sequence[str]) -> int:
+    """Run all nodes until they have ended; return the exit status."""
+    make_nonblocking(lambda event, lines: typer.echo(f"{lines} {event}"), "stdout")
+    with Signals() as signals:
+        for member in members:
+            member.start()
+        view = open_view()  # its imports overlap with the nodes' start
+        try:
+            with suppress(OSError):
+                for line in introduction:
+                    view.say(line)
+            return _watch(members, view, signals)
+        finally:
+            with suppress(OSError):
+                view.close()
+
+
+def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals) -> int:
+    hints: list[str] = []
+    while True:
+        now, stops = time.monotonic(), signals.stops
+        for member in members:
+            if stops == 1:
+                member.stop()
+            elif stops:
+                member.force()
+            member.step(now)
+        rows = [member.row(now) for member in members]
+        answering = [member for member, row in zip(members, rows, strict=True) if row.applied is not None]
+        rows = compare(rows, {member.node.name: member.samples.digests for member in answering})
+        hints = hints or example_commands(rows)
+        with suppress(OSError):  # nodes need a clean stop even if the output goes to a full disk
+            view.show(rows, hints)
+            for member in members:
+                while member.failures:
+                    view.say(member.failures.pop(0))
+        if all(member.ended for member in members):
+            asked = [member for member in members if not (stops and member.down)]
+            return max((member.exit_code for member in asked), default=0)
+        times = [member.wake_at for member in members]
+        signals.wait(
+            [descriptor for member in members for descriptor in member.descriptors],
+            until=min((at for at in times if at is not None), default=None),
+        )
+
+
+def example_commands(rows: Sequence[Row]) -> list[str]:
+    """Return commands to try once all nodes have started: a write to one node, and a read from another if there is
+    one. If the nodes use other URLs than the defaults, `export` lines come first."""
+    if any(row.state in {"starting", "waiting", "catching up"} for row in rows):
+        return []
+    nodes = [urls for row in rows if row.state == "ready" and "http" in (urls := dict(row.urls))]
+    if not nodes:
+        return []
+    elsewhere = [
+        f"  export {variable}={','.join(node[what] for node in nodes if what in node)}"
+        for what, variable, usual in _CLIENT_LISTENERS
+        if nodes[0].get(what, usual) != usual
+    ]
+    write, read = nodes[0]["http"], nodes[:2][-1]["http"]
+    lines = ["Try it:", *elsewhere, f"  curl -X PUT -d world {write}/v1/kv/hello", f"  curl {read}/v1/kv/hello"]
+    if endpoints := ",".join(node["etcd"] for node in nodes if "etcd" in node):
+        lines.append(f"  etcdctl --endpoints {endpoints} get hello")
+    return lines
