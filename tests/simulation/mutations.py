@@ -514,7 +514,7 @@ def _() -> Patches:
     return [(Feed, "changed", newest)]
 
 
-@bug("counted-again", "an addition that comes again is counted again", seeds=5, **HOLDERS)
+@bug("counted-again", "an addition that comes again is counted again", seeds=20, **HOLDERS)
 def _() -> Patches:
     answer = IdempotencyTable.answer
 
