@@ -96,13 +96,13 @@ def test_a_watch_outlasts_a_failure_while_it_catches_up(
     db: Client, served: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The list that replaces compacted changes needs a quorum, which may be missing at that moment."""
-    watch, difference = db.watch(), batches.Watching._difference
+    watch, difference = db.watch(), batches.WatchBatches._difference
 
     def fail_once(*_arguments: Any) -> None:
-        monkeypatch.setattr(batches.Watching, "_difference", difference)
+        monkeypatch.setattr(batches.WatchBatches, "_difference", difference)
         raise batches.RequestError("no quorum", retryable=True)
 
-    monkeypatch.setattr(batches.Watching, "_difference", fail_once)
+    monkeypatch.setattr(batches.WatchBatches, "_difference", fail_once)
     monkeypatch.setattr(batches, "Pause", lambda _seconds: Pause(0.0))
     db.put("a", "x")
     served.store.compact(db.put("a", "y"))

@@ -52,7 +52,7 @@ def test_changes_that_are_no_longer_kept_are_judged_by_their_sum(total: int, wro
     assert broken(LINES, [skipped(9, total)]) == []
     assert broken(LINES, [*CHANGES[:2], skipped(9, total)]) == []
     (found,) = broken(LINES, [skipped(9, wrong)])
-    assert f"came to {wrong}, not to 5 up to 11" in found
+    assert f"came to {wrong}, not 5 to 11" in found
 
 
 @pytest.mark.parametrize(

@@ -415,3 +415,7 @@ class ServerConnection(asyncio.Protocol):
                 exchange.abandon()
                 self.write(closing_response(problem, self.shared.common_headers(), exchange.scope["method"]))
                 self._close()
+
+
+Connection = ServerConnection
+"""The name of this class in release 0.1.1."""
