@@ -364,15 +364,15 @@ def test_load_imports_what_the_descriptor_names() -> None:
         ("quite_another.engine:Engine", r"module 'quite_another' is missing; `pip install raftkv-fake`"),
         ("raftkv_fake_that_needs:Engine", r"module 'quite_another' is missing; `pip install raftkv-fake`"),
         (
-            "raftkv_server.cli.memry:MemoryStorage",
-            r"its load is 'raftkv_server.cli.memry:MemoryStorage', and there is no module "
-            r"'raftkv_server.cli.memry'\. Did you mean 'raftkv_storage_memory.memory_storage'\?",
+            "raftkv_storage_memory.memry_storage:MemoryStorage",
+            r"its load is 'raftkv_storage_memory.memry_storage:MemoryStorage', and there is no module "
+            r"'raftkv_storage_memory.memry_storage'\. Did you mean 'raftkv_storage_memory.memory_storage'\?",
         ),
         (
             "raftkv_fake_that_errs:Engine",
             r"there is no module 'raftkv_core.limts'\. Did you mean 'raftkv_core.limits'\?",
         ),
-        ("raftkv_core.xyz:Xyz", r"there is no module 'raftkv_core.xyz'\. raftkv_core has: .*builtin, .*log, "),
+        ("raftkv_core.xyz:Xyz", r"there is no module 'raftkv_core.xyz'\. raftkv_core has: .*commands, .*limits, "),
         ("raftkv_core.limits.xyz:Xyz", r"there is no module 'raftkv_core.limits.xyz'\."),
         (
             "raftkv_faek_that_fits.x:Engine",

@@ -92,7 +92,7 @@ def up(tmp_path: Path) -> Iterator[Callable[..., Up]]:
 def core_alone(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
     """Hide all transports, replicated engines and plugin libraries."""
     libraries = tmp_path_factory.mktemp("libraries")
-    for module in {module for plugin in PLUGINS.values() for module in plugin.modules}:
+    for module in {module for name in PLUGINS.keys() - {"memory", "solo"} for module in PLUGINS[name].modules}:
         (libraries / f"{module}.py").write_text("raise ModuleNotFoundError('not for the core', name=__name__)\n")
     monkeypatch.setenv("PYTHONPATH", str(libraries))
     registry = Registry.discover()
