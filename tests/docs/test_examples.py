@@ -15,6 +15,7 @@ ELSEWHERE = {"docs/plugins.md": "tests/packaging/test_outside_plugin.py"}
 """Pages that install things, and who follows them."""
 
 LONG = (
+    "clustering.md",
     *("tutorial.md", "operations.md", "http-api.md"),
     *("coordination.md", "command-line.md", "client.md", "etcd.md", "security.md"),
 )

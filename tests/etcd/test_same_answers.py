@@ -61,6 +61,7 @@ def served_by(folder: Path, engine: str) -> Iterator[Node]:
         pytest.param("sidecar", 4, 10_000, marks=[pytest.mark.long, pytest.mark.sidecar, pytest.mark.timeout(1_200)]),
     ],
 )
+@pytest.mark.long
 def test_random_requests_get_the_same_answers(tmp_path: Path, engine: str, seed: int, steps: int) -> None:
     """Status, error and every field agree, revisions included; so do the events of a watch."""
     with (
@@ -101,6 +102,7 @@ def test_random_requests_get_the_same_answers(tmp_path: Path, engine: str, seed:
         assert len(seen) >= 8, f"too few kinds of errors were compared: {seen}"
 
 
+@pytest.mark.long
 def test_only_we_send_the_deletes_of_the_compacted_revision(tmp_path: Path) -> None:
     """An intended difference: etcd 3.4 skips them in silence, and etcd 3.7 sends them."""
     found = []

@@ -114,6 +114,7 @@ def test_a_restore_says_what_its_first_start_needs(backup: Path, tmp_path: Path)
 
 
 @pytest.mark.parametrize("damage", ["flipped", "revision", "short", "longer", "other format", "no stream"])
+@pytest.mark.long
 def test_restore_refuses_a_damaged_file_and_leaves_nothing(backup: Path, tmp_path: Path, damage: str) -> None:
     """A flipped, missing or extra byte, or another format, gets a specific error. The directory stays empty, so a
     retry with a good file works."""

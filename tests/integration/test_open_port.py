@@ -12,6 +12,7 @@ from tests.support.commands import said_here
 pytestmark = [pytest.mark.http, pytest.mark.etcd]
 
 
+@pytest.mark.long
 def test_it_starts_and_warns_everywhere(tmp_path: Path) -> None:
     """The check, the log and the status name the open port and the remedy."""
     node = Node(tmp_path, storage="memory")

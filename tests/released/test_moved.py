@@ -72,6 +72,7 @@ def test_old_paths_run_as_programs(tmp_path: Path, module: str) -> None:
 
 
 @pytest.mark.parametrize("new_too", [False, True])
+@pytest.mark.long
 def test_pytest_loads_the_kit_by_its_old_name(pytester: pytest.Pytester, new_too: bool) -> None:
     """Once, also beside the new name, and failures of the suites still show their values."""
     pytester.makeconftest(

@@ -87,7 +87,7 @@ def test_a_data_directory_goes_on(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "release", ["format-1", *(pytest.param(each, marks=pytest.mark.long) for each in RELEASES[1:-1]), RELEASES[-1]]
+    "release", [*(pytest.param(each, marks=pytest.mark.long) for each in RELEASES[:-1]), RELEASES[-1]]
 )
 @pytest.mark.parametrize("storage", ["lmdb", pytest.param("memory", marks=pytest.mark.long)])
 def test_a_backup_is_restored(release: str, storage: str, tmp_path: Path) -> None:

@@ -81,6 +81,7 @@ def test_what_is_told_of_a_write_that_nobody_answered_is_so(seeds: int) -> None:
 
 
 @pytest.mark.parametrize("seeds", [1, pytest.param(AT_ONCE, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_a_write_that_was_given_up_does_not_undo_a_newer_one(seeds: int) -> None:
     """This holds even if nodes are paused with the write in their buffers. Without the Python client the write can be
     applied late, but only within the documented time.

@@ -22,6 +22,7 @@ def test_the_program_accepts_the_newest_format() -> None:
 @pytest.mark.etcd
 @pytest.mark.http
 @pytest.mark.lmdb
+@pytest.mark.long
 def test_a_real_node_applies_commands_of_format_4(tmp_path: Path) -> None:
     """A nested transaction and a new name pass through the real program."""
     nested = {"request_txn": {"success": [{"request_put": {"key": text(b"a"), "value": text(b"nested")}}]}}

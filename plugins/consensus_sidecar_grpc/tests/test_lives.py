@@ -198,6 +198,7 @@ def test_it_waits_longer_each_time(place: OneNode) -> None:
         (74, Unavailable, "ended with status 74: bind is no address"),
     ],
 )
+@pytest.mark.long
 def test_one_that_cannot_start_says_why(place: OneNode, status: int, error: type[Exception], said: str) -> None:
     """The error has the sidecar's own words, and no process is left."""
     place.plan(exits=[[status, "bind is no address"]] * 4)

@@ -18,20 +18,20 @@ def _registered() -> StoragePlugin:
 
 
 class TestByDefault(StorageContract):
-    """The whole contract with default settings, except for a small reserve that is quick to copy."""
-
-    plugin = _registered()
-    settings: ClassVar = {"reserve_bytes": 1 << 20}
-
-
-@pytest.mark.long
-class TestMetasync(StorageContract):
-    """The contract with each commit fully synced. Creation and activation take the same steps as by default."""
+    """Default settings, except for a small reserve that is quick to copy. `TestMetasync` runs the slowest tests."""
 
     plugin = _registered()
     test_a_crash_in_creation_leaves_a_store_or_none = None
     test_a_crash_in_activation_leaves_the_old_store_or_the_new = None
     test_a_crash_in_activation_beside_a_reader = None
+    settings: ClassVar = {"reserve_bytes": 1 << 20}
+
+
+@pytest.mark.long
+class TestMetasync(StorageContract):
+    """The whole contract with each commit fully synced. Creation and activation take the same steps as by default."""
+
+    plugin = _registered()
     settings: ClassVar = {"metasync": True, "reserve_bytes": 1 << 20}
 
 

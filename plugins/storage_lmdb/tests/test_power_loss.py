@@ -70,7 +70,9 @@ print("lost", lost)
 
 
 @pytest.mark.parametrize("metasync", [False, pytest.param(True, marks=pytest.mark.long)])
-@pytest.mark.parametrize("mode", ["commit", "sync", "activate", "create"])
+@pytest.mark.parametrize(
+    "mode", ["commit", "sync", *(pytest.param(each, marks=pytest.mark.long) for each in ("activate", "create"))]
+)
 def test_a_power_loss(tmp_path: Path, mode: str, metasync: bool) -> None:
     """After a commit, at most `commits_at_risk` commits are lost; after sync, activate and create, nothing is."""
     program = [sys.executable, "-c", PROGRAM, str(tmp_path), mode, str(metasync)]

@@ -226,6 +226,7 @@ print("done")
 
 @pytest.mark.needs("root", "mount")
 @pytest.mark.parametrize("reserve_bytes", [0, 4 * MIB])
+@pytest.mark.long
 def test_a_full_file_system(tmp_path: Path, reserve_bytes: int) -> None:
     """Writes raise StorageFull, a restart finds no half commit, and the reserve allows deletes."""
     assert "free space" in on_a_small_disk(FULL_DISK, tmp_path, reserve_bytes)

@@ -305,6 +305,7 @@ class TestRefusals:
             ({"tls_cert_file": CERTIFICATE, "tls_key_file": "/nowhere/key"}, "directory: '/nowhere/k"),
         ],
     )
+    @pytest.mark.long
     def test_missing_files(self, gunicorn: Start, settings: dict[str, str], message: str) -> None:
         """The error comes before any port is bound."""
         server = gunicorn(wait=False, **settings)

@@ -337,6 +337,7 @@ def test_a_value_that_looks_like_an_option(outside: Outside) -> None:
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
+@pytest.mark.long
 def test_shells_complete_commands_and_options(shell: str, outside: Outside) -> None:
     """Completion offers the commands of the core and the plugins, and a command's options."""
 

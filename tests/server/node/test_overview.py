@@ -7,16 +7,15 @@ from pathlib import Path
 
 from raftkv_server import node
 
-ASIDE = {"__init__", "__main__", "children"}
-"""The package itself, the process's entry point, and a module name kept from the first release."""
+ASIDE = {"__init__", "__main__", "__pycache__", "DESIGN"}
 
 
 def test_every_module_is_on_the_way() -> None:
     """The docstring of `raftkv_server.node` lists each of its modules once, and none that no longer exists."""
     assert node.__doc__ is not None
     listed = re.findall(
-        r"^    ([a-z_]+(?:, [a-z_]+)*)   +\S", node.__doc__.partition("order to read")[2], re.MULTILINE
+        r"^    ([a-z_]+(?:, [a-z_]+)*)/?   +\S", node.__doc__.partition("in this order")[2], re.MULTILINE
     )
     names = [name for line in listed for name in line.split(", ")]
-    modules = {path.stem for path in Path(node.__path__[0]).glob("*.py")}
+    modules = {path.stem for path in Path(node.__path__[0]).iterdir()}
     assert sorted(names) == sorted(modules - ASIDE)

@@ -147,6 +147,7 @@ def test_damaged_data_is_refused_for_good(serve: Serve) -> None:
 
 @pytest.mark.http
 @pytest.mark.needs("root", "namespaces")
+@pytest.mark.long
 def test_an_address_that_comes_later_is_waited_for(serve: Serve) -> None:
     """After a boot, the network may come up later than the service manager expects."""
     http = 'http = { bind = "10.77.0.1:8080", insecure = true }'

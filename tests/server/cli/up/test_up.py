@@ -118,6 +118,7 @@ def test_up_works_with_the_node_socket_alone(up: Callable[..., Up]) -> None:
 
 
 @pytest.mark.usefixtures("core_alone")
+@pytest.mark.long
 def test_a_dead_node_is_shown_as_down(up: Callable[..., Up]) -> None:
     """Without --restart a killed node stays down. When none is left, the run ends and shows the end of the log."""
     running = up("--storage", "memory")

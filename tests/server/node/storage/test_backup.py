@@ -136,6 +136,7 @@ def test_a_recovery_by_a_clock_that_is_behind_is_refused(tmp_path: Path) -> None
     "engine",
     [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
 )
+@pytest.mark.long
 def test_short_revisions_stay_short_and_rise(tmp_path: Path, engine: str) -> None:
     """They follow the clock through a restore, a restart and a recovery. Without the option they become long, and
     then cannot be made short again."""
