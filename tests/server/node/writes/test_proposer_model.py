@@ -58,7 +58,7 @@ class World:
         self.term = 1
         self.given_out = 0
         self.ends: dict[int, Outcome | RequestError] = {}
-        self.carried_out: set[int] = set()
+        self.executed: set[int] = set()
         self.pending: list[tuple[asyncio.Future[Position | None], bytes]] = []
         self.proposer = Proposer(
             "node1",
@@ -134,7 +134,7 @@ class World:
         if entry is not None:
             decoded = decode_entry(entry)
             numbers = [int(command) for command in decoded.commands]
-            self.carried_out.update(numbers)
+            self.executed.update(numbers)
             result = AppliedEntry(decoded.proposal, [Outcome(0, number) for number in numbers])
         self.proposer.applied([result], Position(self.applied, term))
 
@@ -185,7 +185,7 @@ class World:
             _term, entry = self.log[self.applied]
             self.applied += 1
             if entry is not None:
-                self.carried_out.update(int(command) for command in decode_entry(entry).commands)
+                self.executed.update(int(command) for command in decode_entry(entry).commands)
         if ahead:
             self.proposer.restored(Position(self.applied, self.log[self.applied - 1][0]))
 
@@ -220,9 +220,9 @@ class World:
         }
         for number, end in self.ends.items():
             if isinstance(end, Outcome):
-                assert number in self.raise_for_status
+                assert number in self.executed
             elif end.outcome == "not_applied":
-                assert number not in self.carried_out | possible, f"{end!r}, and yet it may be"
+                assert number not in self.executed | possible, f"{end!r}, and yet it may be"
         assert self.proposer.waiting_commands == 0
 
 
