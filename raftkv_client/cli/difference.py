@@ -1,0 +1,69 @@
+"""Shows what a command is about to change, and asks whether to go on.
+
+differences = [Difference(b"db/port", b"5432", b"6432")]
+print_differences(differences, err=True)       # ~ db/port: 5432 -> 6432
+confirm("Change 1 key?", yes=yes)
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Sequence
+from typing import Annotated, Final, NamedTuple
+
+import typer
+
+from raftkv_client.cli.printing import one_line, printable
+from raftkv_client.errors import ClientError, InvalidRequest
+
+__all__ = ["Difference", "Yes", "confirm", "count_differences", "print_differences"]
+
+Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
+
+_VALUE_LETTERS_MAX: Final = 60
+_CONTEXT_LETTERS: Final = 20
+
+
+class Difference(NamedTuple):
+    """A change of one key. None stands for a key that does not exist."""
+
+    key: bytes
+    before: bytes | None
+    after: bytes | None
+
+
+def count_differences(differences: Sequence[Difference]) -> dict[str, int]:
+    """Return the numbers of keys `added`, `changed` and `removed`."""
+    added = sum(each.before is None for each in differences)
+    removed = sum(each.after is None for each in differences)
+    return {"added": added, "changed": len(differences) - added - removed, "removed": removed}
+
+
+def print_differences(differences: Iterable[Difference], *, err: bool = False) -> None:
+    """Print a line for each key: `+` added, `~` changed, `-` removed. `err`: to standard error."""
+    for key, before, after in differences:
+        values = [one_line(value, f"({len(value):,} bytes)") for value in (before, after) if value is not None]
+        sign, colour = ("+", "green") if before is None else ("-", "red") if after is None else ("~", "yellow")
+        name = printable(key.decode(errors="backslashreplace"))
+        typer.secho(f"{sign} {name}: {' -> '.join(_excerpts(values))}", fg=colour, err=err)
+
+
+def _excerpts(values: list[str]) -> list[str]:
+    """Shorten long values to the place where they begin to differ."""
+    start = 0
+    if len(values) == 2 and max(map(len, values)) > _VALUE_LETTERS_MAX:
+        start = max(0, len(os.path.commonprefix(values)) - _CONTEXT_LETTERS)  # noqa: RUF071 - texts, not paths
+    end = start + _VALUE_LETTERS_MAX
+    return [f"{'...' * (start > 0)}{value[start:end]}{'...' * (len(value) > end)}" or '""' for value in values]
+
+
+def confirm(question: str, *, yes: bool) -> None:
+    """Return if `yes` is set or the user agrees. Raises InvalidRequest without a terminal, else ClientError."""
+    if yes:
+        return
+    if not sys.stdin.isatty():
+        raise InvalidRequest("no terminal to confirm on; nothing was changed. Pass --yes to go ahead")
+    typer.echo(f"{printable(question)} [y/N] ", nl=False, err=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise ClientError("not confirmed; nothing was changed")
