@@ -75,7 +75,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Add markers by folder. Runs first, so that `-m` sees them."""
+    """Add markers by folder, and `long` to the inherited tests in a class's `long_tests`. Runs first, so that `-m`
+    sees them."""
     folders = {ROOT / plugin.directory: name for name, plugin in PLUGINS.items()}
     folders |= {ROOT / "tests" / place: name for name, places in PARTS.items() for place in places}
 
@@ -86,6 +87,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         for name in names(item.path):
             item.add_marker(name)
+        if item.name in getattr(getattr(item, "cls", None), "long_tests", ()):
+            item.add_marker("long")
 
 
 def pytest_collection_finish() -> None:

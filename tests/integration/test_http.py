@@ -163,6 +163,7 @@ def test_status_metrics_and_health(node: Deployment) -> None:
     assert b"raftkv" in node.request("GET", "/metrics").body
 
 
+@pytest.mark.long
 def test_a_killed_worker_is_replaced_and_reads_go_on(node: Deployment) -> None:
     """After kill -9 of every HTTP worker, gunicorn replaces them and the data is unchanged."""
     assert node.process is not None

@@ -33,6 +33,7 @@ def test_every_released_module_imports_without_a_warning(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("package", sorted({name.partition(".")[0] for name in MOVED}))
+@pytest.mark.long
 def test_an_old_path_may_be_the_first_import(tmp_path: Path, package: str) -> None:
     """Importing its package installs the table."""
     python("-c", f"import {next(name for name in MOVED if name.startswith(package))}", cwd=tmp_path)

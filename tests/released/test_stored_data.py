@@ -140,6 +140,7 @@ def test_a_sealed_store_stays_sealed_and_goes_on_as_it_was_to(release: str, tmp_
 
 
 @pytest.mark.parametrize("name", ["lmdb-stopped", pytest.param("memory-stopped", marks=pytest.mark.long)])
+@pytest.mark.long
 def test_a_watch_from_the_compacted_revision_does_not_skip_its_deletes(name: str, tmp_path: Path) -> None:
     """The release compacted to a revision that deleted two keys. They arrive, or the watch ends as compacted."""
     compacted = NOTED[f"format-4/{name}"]["status"]["compacted_revision"]

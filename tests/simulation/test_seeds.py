@@ -143,6 +143,7 @@ def test_a_seed_does_the_same_in_every_process() -> None:
     assert len(hashes) == 1
 
 
+@pytest.mark.long
 def test_a_seed_that_fails_says_how_to_see_it_again(capsys: pytest.CaptureFixture[str]) -> None:
     """The printed command is complete, and reproduces the failure."""
     arguments = ["--seeds", "20", "--mutate", "local-reads"]

@@ -165,6 +165,7 @@ class TestStreams:
         asyncio.run(scenario())
 
     @pytest.mark.parametrize(("how", "said"), [("cut", "cut"), ("short", "not restored")])
+    @pytest.mark.long
     def test_one_that_breaks_off_changes_nothing(self, tmp_path: Path, how: str, said: str) -> None:
         """The sidecar may disconnect, or end the stream too early."""
         source, target = OneNode(tmp_path / "source"), OneNode(tmp_path / "target")

@@ -19,6 +19,10 @@ class TestOnFakeSidecar(ConsensusContract):
 
     plugin = replace(SIDECAR, capabilities=lambda _settings: frozenset({"linearizable_reads"}))
     test_changes_of_membership_are_refused_by_name = None  # the engine passes changes on, whatever it claims here
+    long_tests = (
+        "test_a_term_is_never_used_twice",
+        "test_reads_work_right_after_an_election_without_writes",
+    )
 
     @pytest.fixture(autouse=True)
     def program(self, tmp_path: Path) -> None:

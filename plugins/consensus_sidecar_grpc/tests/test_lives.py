@@ -150,6 +150,7 @@ def test_none_of_them_leads_once_that_was_refused(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_one_that_cannot_be_told_not_to_lead_is_ended(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise it would continue to lead with faulty data."""
     monkeypatch.setattr(supervisor, "REFUSE_TIMEOUT_S", 0.1)
@@ -212,6 +213,7 @@ def test_one_that_cannot_start_says_why(place: OneNode, status: int, error: type
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_a_first_one_that_fails_for_a_moment_is_tried_again(place: OneNode) -> None:
     """The sidecar of a killed node may still hold the directory."""
     place.plan(exits=[[74, "the log is locked"]] * 3)
@@ -370,6 +372,7 @@ def test_a_node_that_gets_no_process_says_so(place: OneNode, monkeypatch: pytest
 
 
 @pytest.mark.parametrize("number", [errno.ENOENT, errno.EACCES, errno.ENOEXEC])
+@pytest.mark.long
 def test_a_program_that_cannot_run_here_stops_the_node(
     place: OneNode, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
@@ -457,6 +460,7 @@ def test_it_does_not_outlive_its_node(tmp_path: Path) -> None:
     wait_for(lambda: not is_there(pid), "the sidecar's end")
 
 
+@pytest.mark.long
 def test_what_a_killed_node_left_is_used_again(tmp_path: Path) -> None:
     """The next start uses the same folder of sockets, so only one exists."""
     folders = set()

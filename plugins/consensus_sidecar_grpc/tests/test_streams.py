@@ -182,6 +182,7 @@ def test_a_machine_that_refuses_ends_it() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_one_goes_out_in_parts_that_fit() -> None:
     """The header has label and length; no message is larger than 1 MiB."""
     data = bytes(range(256)) * (3 * CHUNK_BYTES_MAX // 256)

@@ -18,20 +18,30 @@ def _registered() -> StoragePlugin:
 
 
 class TestByDefault(StorageContract):
-    """Default settings, except for a small reserve that is quick to copy. `TestMetasync` runs the slowest tests."""
+    """The whole contract with default settings, except for a small reserve that is quick to copy."""
 
     plugin = _registered()
-    test_a_crash_in_creation_leaves_a_store_or_none = None
-    test_a_crash_in_activation_leaves_the_old_store_or_the_new = None
-    test_a_crash_in_activation_beside_a_reader = None
+    long_tests = (
+        "test_a_crash_in_creation_leaves_a_store_or_none",
+        "test_a_crash_in_activation_leaves_the_old_store_or_the_new",
+        "test_a_crash_in_activation_beside_a_reader",
+        "test_a_crash_in_a_commit_leaves_all_of_it_or_nothing",
+        "test_a_reader_leaves_the_directory_alone",
+        "test_a_reader_that_dies_harms_nobody",
+        "test_it_agrees_with_a_dictionary",
+        "test_reader_threads_beside_the_writer",
+    )
     settings: ClassVar = {"reserve_bytes": 1 << 20}
 
 
 @pytest.mark.long
 class TestMetasync(StorageContract):
-    """The whole contract with each commit fully synced. Creation and activation take the same steps as by default."""
+    """The contract with each commit fully synced. Creation and activation take the same steps as by default."""
 
     plugin = _registered()
+    test_a_crash_in_creation_leaves_a_store_or_none = None
+    test_a_crash_in_activation_leaves_the_old_store_or_the_new = None
+    test_a_crash_in_activation_beside_a_reader = None
     settings: ClassVar = {"metasync": True, "reserve_bytes": 1 << 20}
 
 

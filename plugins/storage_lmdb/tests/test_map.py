@@ -162,6 +162,7 @@ def test_an_aborted_transaction_does_not_wait_for_readers(opens: Opens) -> None:
         assert [each.result(timeout=60) for each in reading] == [0] * 4
 
 
+@pytest.mark.long
 def test_readers_elsewhere_follow_the_map(opens: Opens, directory: Path) -> None:
     """A reader with a small map can read rows stored beyond it. Only its older snapshot is ended."""
     storage = opens(map_size=MIB)
@@ -217,6 +218,7 @@ except Exception as error:
 """
 
 
+@pytest.mark.long
 def test_a_small_address_space(directory: Path) -> None:
     """If the system refuses the map, a smaller one is used. If that cannot grow, the error says so, and no data is
     lost."""

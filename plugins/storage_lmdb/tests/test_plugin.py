@@ -73,6 +73,7 @@ def test_too_many_readers_are_told_so(opens: Opens) -> None:
         read.close()
 
 
+@pytest.mark.long
 def test_the_slot_of_a_dead_reader_is_freed(opens: Opens, directory: Path) -> None:
     """After a reader was killed, `maintain` frees its slot and the pages of its snapshot."""
     storage = opens()

@@ -415,6 +415,7 @@ def test_out_of_gunicorn_and_into_it(gunicorn: Callable[..., Any]) -> None:
     assert json.loads(again.splitlines()[-1])["rows"] == 6_000
 
 
+@pytest.mark.long
 def test_a_load_does_not_hold_up_a_stop(gunicorn: Callable[..., Any]) -> None:
     """A stop ends the import, and the error says how much was written."""
     server = gunicorn(graceful_timeout_s=60.0)

@@ -125,6 +125,13 @@ class TestHttp(TransportContract):
     """Two workers, and no longer times than a test can wait for; else as it is installed."""
 
     plugin = _registered()
+    long_tests = (
+        "test_a_port_in_use_is_a_clear_error",
+        "test_a_stop_does_not_wait_for_ever",
+        "test_a_stop_does_not_wait_for_those_who_want_nothing",
+        "test_it_can_be_started_again",
+        "test_it_opens_no_storage",
+    )
     settings: ClassVar[Mapping[str, Any]] = {
         "bind": "127.0.0.1:{port}",
         "management_bind": "127.0.0.1:{port}",

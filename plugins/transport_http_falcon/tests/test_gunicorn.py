@@ -48,6 +48,7 @@ def test_both_listeners_answer(gunicorn: Start) -> None:
     assert server.stop() == 0
 
 
+@pytest.mark.long
 def test_without_a_management_listener(gunicorn: Start) -> None:
     """`management_bind = ""` disables it."""
     server = gunicorn(management_bind="")
@@ -56,6 +57,7 @@ def test_without_a_management_listener(gunicorn: Start) -> None:
         server.management.get("/health")
 
 
+@pytest.mark.long
 def test_no_environment_variable_decides(gunicorn: Start, tmp_path: Path) -> None:
     """Variables that gunicorn and uvicorn normally read have no effect."""
     server = gunicorn(
@@ -198,6 +200,7 @@ def test_it_ends_with_its_supervisor(gunicorn: Start) -> None:
 class TestStopping:
     """Stopping with SIGTERM. The contract suite covers requests in progress."""
 
+    @pytest.mark.long
     def test_idle_connections_and_watches_do_not_hold_it_up(self, gunicorn: Start) -> None:
         """A stop closes them at once, long before their timeouts."""
         server = gunicorn(graceful_timeout_s=3_600.0, keepalive_s=3_000.0, header_timeout_s=3_000.0)
@@ -210,6 +213,7 @@ class TestStopping:
             assert server.stop() == 0
         assert "Traceback" not in server.output()
 
+    @pytest.mark.long
     def test_who_waits_for_a_lock_does_not_hold_it_up(self, gunicorn: Start, eventually: Eventually) -> None:
         """A stop sends waiting clients to another node at once."""
         server = gunicorn(graceful_timeout_s=3_600.0)
@@ -230,6 +234,7 @@ class TestStopping:
             assert second.recv(65536).startswith(b"HTTP/1.1 503")
         assert "Traceback" not in server.output()
 
+    @pytest.mark.long
     def test_it_is_quiet_about_it(self, gunicorn: Start) -> None:
         """A clean start and stop log one line, in the configured format."""
         server = gunicorn()
@@ -270,6 +275,7 @@ class TestTls:
         assert eventually(answer, "an answer").startswith(b"HTTP/1.1 204")
         assert server.raw(b"GET /livez HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n") == b""
 
+    @pytest.mark.long
     def test_client_certificates(self, gunicorn: Start, eventually: Eventually) -> None:
         """With `tls_client_ca_file`, clients without a certificate of that CA are refused."""
         server = gunicorn(
@@ -341,6 +347,7 @@ class TestRefusals:
         assert "raftkv serve" in result.stderr
 
     @pytest.mark.parametrize("module", ["httptools", "uvloop"])
+    @pytest.mark.long
     def test_without_its_fast_parts(self, module: str, tmp_path: Path) -> None:
         """If a fast library is missing, the start fails instead of using a slow one."""
         resolved = tmp_path / "resolved.json"

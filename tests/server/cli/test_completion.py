@@ -95,6 +95,7 @@ def test_one_command_installs_it(shell: str, tmp_path: Path) -> None:
     assert "_RAFTKV_COMPLETE" in install(tmp_path, shell).read_text()
 
 
+@pytest.mark.long
 def test_bash_completes_after_a_tab(tmp_path: Path) -> None:
     """In a new bash, `raftkv conf<TAB>` becomes `raftkv config`, and the completed command runs."""
     install(tmp_path, "bash")

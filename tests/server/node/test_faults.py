@@ -244,6 +244,7 @@ def raftkv_register_storage(register):
 
 
 @pytest.mark.parametrize("debug", ["0", "1"])
+@pytest.mark.long
 def test_a_node_that_refuses_a_plugin_says_so_in_one_line(tmp_path: Path, config_of: Any, debug: str) -> None:
     """The last line names plugin and error, with exit status 2. A traceback precedes it when debugging."""
     site = tmp_path / "site"

@@ -517,6 +517,7 @@ def test_the_log_is_trimmed_behind_the_stream_file(run: Run, start_node: Any, mo
     run(work())
 
 
+@pytest.mark.long
 def test_the_tail_for_slow_followers_is_bounded_in_bytes(run: Run, start_node: Any, monkeypatch: Any) -> None:
     """10,000 entries may take 40 GB. So large entries are trimmed once the rest takes `keep_bytes`, and small ones
     when there are more than `keep_entries`.

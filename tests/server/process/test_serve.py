@@ -100,6 +100,7 @@ def test_a_node_starts_and_stops(serve: Serve) -> None:
 
 
 @pytest.mark.needs("safe_path")
+@pytest.mark.long
 def test_what_lies_in_the_current_folder_is_no_module(
     serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -134,6 +135,7 @@ def test_another_node_is_refused_with_the_reason(serve: Serve) -> None:
     assert serve.said.count("belongs to node 'node1', not to 'node2'") == 1
 
 
+@pytest.mark.long
 def test_damaged_data_is_refused_for_good(serve: Serve) -> None:
     """With unreadable storage, `serve` exits with 3, so that no service manager keeps restarting it."""
     serve.start()
@@ -172,6 +174,7 @@ def test_a_wrong_configuration_is_refused(serve: Serve) -> None:
 
 @pytest.mark.pysyncobj
 @pytest.mark.parametrize("key", ["join_token_file", "join_ca_file"])
+@pytest.mark.long
 def test_a_missing_file_of_who_joins_is_told_before_anything_is_written(serve: Serve, key: str) -> None:
     """The error names the key. `config check` reports it too, but not for a node that has data and so has joined."""
     joining = f"join_addr = '127.0.0.1:1'\n{key} = 'none'\n[consensus]\nuse = 'pysyncobj'\n"
@@ -289,6 +292,7 @@ def test_a_stop_before_the_node_is_ready_is_clean(serve: Serve) -> None:
     assert serve.stop() == 0
 
 
+@pytest.mark.long
 def test_a_long_path_serves(tmp_path: Path, until: Callable[..., object]) -> None:
     """A data directory of more than 200 characters works, its socket answers."""
     serve = Serve(tmp_path, until, data=f"{'d' * 100}/{'e' * 100}")

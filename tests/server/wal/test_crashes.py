@@ -433,7 +433,6 @@ class CrashingLog(RuleBasedStateMachine):
 
 TestCrashingLog = CrashingLog.TestCase
 TestCrashingLog.settings = settings(
-    max_examples=100,
     stateful_step_count=50,
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],

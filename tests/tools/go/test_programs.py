@@ -63,6 +63,7 @@ def test_built_once_for_each_state(program: GoProgram) -> None:
 
 
 @pytest.mark.needs("go")
+@pytest.mark.long
 def test_the_newest_few_are_kept(program: GoProgram, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cache does not grow with each change."""
     monkeypatch.setattr(go_programs, "BUILDS_KEPT_MAX", 2)
@@ -75,6 +76,7 @@ def test_the_newest_few_are_kept(program: GoProgram, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.needs("go")
+@pytest.mark.long
 def test_a_file_is_replaced_for_one_program(program: GoProgram, tmp_path: Path) -> None:
     """An overlay changes neither the module's own file nor its build, and counts as a source."""
     other = tmp_path / "other.go"

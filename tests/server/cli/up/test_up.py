@@ -142,6 +142,7 @@ def test_restart_brings_a_dead_node_back(up: Callable[..., Up]) -> None:
 
 @pytest.mark.usefixtures("core_alone")
 @pytest.mark.parametrize("connect", [os.pipe, pytest.param(os.openpty, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_a_dead_node_comes_back_while_nobody_reads_the_output(
     up: Callable[..., Up], connect: Callable[[], tuple[int, int]], monkeypatch: pytest.MonkeyPatch
 ) -> None:

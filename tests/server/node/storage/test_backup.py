@@ -60,6 +60,7 @@ def saved(folder: Path) -> Path:
     "engine",
     [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
 )
+@pytest.mark.long
 def test_a_member_that_is_cut_off_gives_no_backup_unless_asked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, engine: str
 ) -> None:
@@ -112,6 +113,7 @@ def test_a_backup_that_is_restored_twice_gives_no_token_twice(
 
 
 @pytest.mark.pysyncobj
+@pytest.mark.long
 def test_a_recovery_by_a_clock_that_is_behind_is_refused(tmp_path: Path) -> None:
     """The data was restored at a later clock time, so another recovery could reuse the same revisions."""
     solo, file = make_config(tmp_path / "solo", "solo"), tmp_path / "backup"
