@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, overload
 
 from raftkv_client import batches, bulk
 from raftkv_client.async_handles import AsyncFlag, AsyncLease, AsyncLock, AsyncStream
@@ -15,7 +15,7 @@ from raftkv_client.keeping import Renewer, Renewers
 from raftkv_client.nodes import Nodes
 from raftkv_client.operations import Level, Operations
 from raftkv_client.transactions import Compare, Operation
-from raftkv_client.values import Change, Data, Entry, Leased, Line, Transacted
+from raftkv_client.values import Change, Data, Entry, Leased, Line, Seconds, Transacted
 
 __all__ = ["AsyncClient", "AsyncFlag", "AsyncLease", "AsyncLock", "AsyncStream"]
 
@@ -89,12 +89,21 @@ class AsyncClient:
             self._operations.get(key, level=level, revision=revision, min_revision=min_revision, timeout=timeout)
         )
 
+    async def get_many(self, keys: Iterable[Data], *, timeout: float | None = None) -> list[Entry | None]:
+        """Read up to 1,024 keys as of one revision. See `Client.get_many`."""
+        return await self._pool.run(self._operations.get_many(keys, timeout=timeout))
+
+    async def ttl(self, key: Data, *, level: Level | None = None, timeout: float | None = None) -> float | None:
+        """Return the seconds until a key expires. See `Client.ttl`."""
+        return await self._pool.run(self._operations.ttl(key, level=level, timeout=timeout))
+
     async def put(
         self,
         key: Data,
-        value: Data,
+        value: Data | None = None,
         *,
-        ttl: float | None = None,
+        json: Any = ...,
+        ttl: Seconds | None = None,
         lease: str | Leased | None = None,
         if_revision: int | None = None,
         content_type: str | None = None,
@@ -103,13 +112,49 @@ class AsyncClient:
         """Set a key. See `Client.put`."""
         return await self._pool.run(
             self._operations.put(
-                key, value, ttl=ttl, lease=lease, if_revision=if_revision, content_type=content_type, timeout=timeout
+                key,
+                value,
+                json=json,
+                ttl=ttl,
+                lease=lease,
+                if_revision=if_revision,
+                content_type=content_type,
+                timeout=timeout,
             )
         )
 
-    async def delete(self, key: Data, *, if_revision: int | None = None, timeout: float | None = None) -> bool:
+    @overload
+    async def delete(
+        self,
+        key: Data,
+        *,
+        if_revision: int | None = None,
+        return_revision: Literal[False] = False,
+        timeout: float | None = None,
+    ) -> bool: ...
+
+    @overload
+    async def delete(
+        self,
+        key: Data,
+        *,
+        if_revision: int | None = None,
+        return_revision: Literal[True],
+        timeout: float | None = None,
+    ) -> int: ...
+
+    async def delete(
+        self,
+        key: Data,
+        *,
+        if_revision: int | None = None,
+        return_revision: bool = False,
+        timeout: float | None = None,
+    ) -> int:
         """Remove a key. See `Client.delete`."""
-        return await self._pool.run(self._operations.delete(key, if_revision=if_revision, timeout=timeout))
+        return await self._pool.run(
+            self._operations.delete(key, if_revision=if_revision, return_revision=return_revision, timeout=timeout)
+        )
 
     async def add(self, key: Data, delta: int = 1, *, timeout: float | None = None) -> int:
         """Add to the number in a key, 0 if the key does not exist. See `Client.add`."""
@@ -208,8 +253,8 @@ class AsyncClient:
         self,
         name: str,
         *,
-        ttl: float = 10.0,
-        wait: float | None = None,
+        ttl: Seconds = 10.0,
+        wait: Seconds | None = None,
         holder: str | None = None,
         shared: bool = False,
     ) -> AsyncLock:
@@ -217,19 +262,19 @@ class AsyncClient:
         hold = Claim(self._operations, "locks", name, ttl=ttl, wait=wait, holder=holder, shared=shared)
         return AsyncLock(self._waiting, self._renewers, hold)
 
-    def elect(self, name: str, holder: str, *, ttl: float = 10.0, wait: float | None = None) -> AsyncLock:
+    def elect(self, name: str, holder: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None) -> AsyncLock:
         """Join an election: the program inside the `async with` block is the leader. See `Client.elect`."""
         hold = Claim(self._operations, "elections", name, holder=holder, ttl=ttl, wait=wait)
         return AsyncLock(self._waiting, self._renewers, hold)
 
     def semaphore(
-        self, name: str, holders: int, *, ttl: float = 10.0, wait: float | None = None, holder: str | None = None
+        self, name: str, holders: int, *, ttl: Seconds = 10.0, wait: Seconds | None = None, holder: str | None = None
     ) -> AsyncLease:
         """Make a semaphore: up to `holders` programs at a time are inside its block. See `Client.semaphore`."""
         hold = Claim(self._operations, "semaphores", name, ttl=ttl, wait=wait, holder=holder, holders=holders)
         return AsyncLease(self._waiting, self._renewers, hold)
 
-    def lease(self, ttl: float = 10.0) -> AsyncLease:
+    def lease(self, ttl: Seconds = 10.0) -> AsyncLease:
         """A lease for keys: those set with `put(key, value, lease=lease)` exist while the `async with` block runs.
 
         See `Client.lease`.

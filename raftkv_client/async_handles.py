@@ -7,10 +7,11 @@ import os
 from collections import deque
 from collections.abc import AsyncIterator
 from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Literal, TypeVar, overload
 
 from raftkv_client.async_pool import AsyncPool
 from raftkv_client.batches import Batches
+from raftkv_client.errors import Held
 from raftkv_client.holding import FencedHandle, Handle, Hold, LostFlag
 from raftkv_client.keeping import Renewer, Renewers
 
@@ -73,16 +74,19 @@ class AsyncLease(Handle):
 
     async def __aenter__(self: L) -> L:
         """Take the lease or lock. Raises RequestError."""
-        self._begin()
+        await self._take(blocking=True)
+        return self
+
+    async def _take(self, *, blocking: bool) -> None:
+        self._begin(blocking=blocking)
         try:
-            await self._pool.run(self._hold.acquire())
+            await self._pool.run(self._hold.acquire(blocking=blocking))
             self.lost = AsyncFlag(self._hold, asyncio.Event())
             home = (os.getpid(), asyncio.get_running_loop())
             self._renewer = self._renewers.keep(home, self._hold, self.lost)
         except BaseException:
             await self._release()
             raise
-        return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -93,9 +97,24 @@ class AsyncLease(Handle):
         if kind is None and (was_lost or not was_there):
             raise self._lost_error()
 
-    async def acquire(self: L) -> L:
-        """Do what `async with` does on entry. Raises RequestError."""
-        return await self.__aenter__()
+    @overload
+    async def acquire(self: L, blocking: Literal[True] = True) -> L: ...
+
+    @overload
+    async def acquire(self: L, blocking: bool) -> L | bool: ...
+
+    async def acquire(self: L, blocking: bool = True) -> L | bool:
+        """Do what `async with` does on entry, for programs that cannot use a block. Raises RequestError.
+
+        blocking: if False, do not wait for another holder, and return True or False: whether it is now held.
+        """
+        if blocking:
+            return await self.__aenter__()
+        try:
+            await self._take(blocking=False)
+        except Held:
+            return False
+        return True
 
     async def release(self) -> None:
         """Do what `async with` does on exit. Raises Lost if it was lost meanwhile."""
@@ -114,3 +133,7 @@ class AsyncLease(Handle):
 
 class AsyncLock(FencedHandle, AsyncLease):
     """A lock or the leadership of an election, with one holder at a time."""
+
+    async def locked(self) -> bool:
+        """Ask the store whether anybody holds it, this program included. Raises RequestError."""
+        return await self._pool.run(self._hold.is_locked())

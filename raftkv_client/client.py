@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, overload
 
 from raftkv_client import batches, bulk
 from raftkv_client.handles import Flag, Lease, Lock, Stream, Watch
@@ -18,7 +18,7 @@ from raftkv_client.nodes import Nodes
 from raftkv_client.operations import Level, Operations
 from raftkv_client.sockets import BlockingPool
 from raftkv_client.transactions import Compare, Operation
-from raftkv_client.values import Change, Data, Entry, Leased, Line, Transacted
+from raftkv_client.values import Change, Data, Entry, Leased, Line, Seconds, Transacted
 
 __all__ = ["Client", "Flag", "Lease", "Lock", "Stream", "Watch"]
 
@@ -65,6 +65,7 @@ class Client:
         """Connects on first use. Raises ValueError for an invalid URL or token, and OSError for an unreadable file.
 
         urls: node URLs, as a list or separated by commas. Default: RAFTKV_URL, then http://127.0.0.1:8080.
+            `host:port` means http, or https if there is a `ca_file` or a client certificate.
         token, token_file: the access token, or a file that holds it. Default: the file named by RAFTKV_TOKEN_FILE.
         ca_file: CA certificates to trust instead of the system's. Default: the file named by RAFTKV_CA_FILE.
         timeout: seconds for each call, including its retries.
@@ -112,12 +113,21 @@ class Client:
             self._operations.get(key, level=level, revision=revision, min_revision=min_revision, timeout=timeout)
         )
 
+    def get_many(self, keys: Iterable[Data], *, timeout: float | None = None) -> list[Entry | None]:
+        """Read up to 1,024 keys as of one revision. Returns their entries in order, with None for missing keys."""
+        return self._pool.run(self._operations.get_many(keys, timeout=timeout))
+
+    def ttl(self, key: Data, *, level: Level | None = None, timeout: float | None = None) -> float | None:
+        """Return the seconds until a key expires: `math.inf` if it has no lease, None if it does not exist."""
+        return self._pool.run(self._operations.ttl(key, level=level, timeout=timeout))
+
     def put(
         self,
         key: Data,
-        value: Data,
+        value: Data | None = None,
         *,
-        ttl: float | None = None,
+        json: Any = ...,
+        ttl: Seconds | None = None,
         lease: str | Leased | None = None,
         if_revision: int | None = None,
         content_type: str | None = None,
@@ -125,20 +135,60 @@ class Client:
     ) -> int:
         """Set a key. Returns the new revision.
 
-        ttl: seconds until the key is removed, unless it is put again.
+        json: an object to store as JSON, instead of `value`. `Entry.json()` reads it back.
+        ttl: seconds, or a `timedelta`, until the key is removed, unless it is put again.
         lease: a lease that the key ends with, instead of `ttl`.
         if_revision: set the key only if this is the revision of its last change; 0: only if it does not exist. Raises
             PreconditionFailed otherwise.
         """
         return self._pool.run(
             self._operations.put(
-                key, value, ttl=ttl, lease=lease, if_revision=if_revision, content_type=content_type, timeout=timeout
+                key,
+                value,
+                json=json,
+                ttl=ttl,
+                lease=lease,
+                if_revision=if_revision,
+                content_type=content_type,
+                timeout=timeout,
             )
         )
 
-    def delete(self, key: Data, *, if_revision: int | None = None, timeout: float | None = None) -> bool:
-        """Remove a key. Returns whether it existed. `if_revision` works as in `put`."""
-        return self._pool.run(self._operations.delete(key, if_revision=if_revision, timeout=timeout))
+    @overload
+    def delete(
+        self,
+        key: Data,
+        *,
+        if_revision: int | None = None,
+        return_revision: Literal[False] = False,
+        timeout: float | None = None,
+    ) -> bool: ...
+
+    @overload
+    def delete(
+        self,
+        key: Data,
+        *,
+        if_revision: int | None = None,
+        return_revision: Literal[True],
+        timeout: float | None = None,
+    ) -> int: ...
+
+    def delete(
+        self,
+        key: Data,
+        *,
+        if_revision: int | None = None,
+        return_revision: bool = False,
+        timeout: float | None = None,
+    ) -> int:
+        """Remove a key. Returns whether it existed. `if_revision` works as in `put`.
+
+        return_revision: return the revision of the delete instead; if there was no such key, that of the store.
+        """
+        return self._pool.run(
+            self._operations.delete(key, if_revision=if_revision, return_revision=return_revision, timeout=timeout)
+        )
 
     def add(self, key: Data, delta: int = 1, *, timeout: float | None = None) -> int:
         """Add to the number in a key, 0 if the key does not exist. Returns the sum; raises Conflict for other
@@ -249,8 +299,8 @@ class Client:
         self,
         name: str,
         *,
-        ttl: float = 10.0,
-        wait: float | None = None,
+        ttl: Seconds = 10.0,
+        wait: Seconds | None = None,
         holder: str | None = None,
         shared: bool = False,
     ) -> Lock:
@@ -265,19 +315,19 @@ class Client:
         hold = Claim(self._operations, "locks", name, ttl=ttl, wait=wait, holder=holder, shared=shared)
         return Lock(self._pool, self._renewers, hold)
 
-    def elect(self, name: str, holder: str, *, ttl: float = 10.0, wait: float | None = None) -> Lock:
+    def elect(self, name: str, holder: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None) -> Lock:
         """Join an election: the program inside the `with` block is the leader, and `leader` returns its `holder`."""
         hold = Claim(self._operations, "elections", name, holder=holder, ttl=ttl, wait=wait)
         return Lock(self._pool, self._renewers, hold)
 
     def semaphore(
-        self, name: str, holders: int, *, ttl: float = 10.0, wait: float | None = None, holder: str | None = None
+        self, name: str, holders: int, *, ttl: Seconds = 10.0, wait: Seconds | None = None, holder: str | None = None
     ) -> Lease:
         """Make a semaphore: up to `holders` programs at a time are inside. All must give the same number."""
         hold = Claim(self._operations, "semaphores", name, ttl=ttl, wait=wait, holder=holder, holders=holders)
         return Lease(self._pool, self._renewers, hold)
 
-    def lease(self, ttl: float = 10.0) -> Lease:
+    def lease(self, ttl: Seconds = 10.0) -> Lease:
         """A lease for keys: those set with `put(key, value, lease=lease)` exist while the `with` block runs.
 
         ttl: seconds until they are removed if the program dies.

@@ -7,10 +7,11 @@ import threading
 from collections import deque
 from collections.abc import Iterator
 from types import TracebackType
-from typing import Generic, TypeVar
+from typing import Generic, Literal, TypeVar, overload
 
 from raftkv_client.attempts import clock
 from raftkv_client.batches import Batches
+from raftkv_client.errors import Held
 from raftkv_client.holding import FencedHandle, Handle, Hold, LostFlag
 from raftkv_client.keeping import Renewer, Renewers
 from raftkv_client.sockets import BlockingPool, Stopped
@@ -113,16 +114,19 @@ class Lease(Handle):
 
     def __enter__(self: L) -> L:
         """Take the lease or lock. Raises RequestError."""
-        self._begin()
+        self._take(blocking=True)
+        return self
+
+    def _take(self, *, blocking: bool) -> None:
+        self._begin(blocking=blocking)
         self._process = os.getpid()
         try:
-            self._pool.run(self._hold.acquire())
+            self._pool.run(self._hold.acquire(blocking=blocking))
             self.lost = Flag(self._hold, threading.Event())
             self._renewer = self._renewers.keep(self._process, self._hold, self.lost)
         except BaseException:
             self._release()
             raise
-        return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -135,9 +139,24 @@ class Lease(Handle):
         if kind is None and (was_lost or not was_there):
             raise self._lost_error()
 
-    def acquire(self: L) -> L:
-        """Do what `with` does on entry, for programs that cannot use a block. Raises RequestError."""
-        return self.__enter__()
+    @overload
+    def acquire(self: L, blocking: Literal[True] = True) -> L: ...
+
+    @overload
+    def acquire(self: L, blocking: bool) -> L | bool: ...
+
+    def acquire(self: L, blocking: bool = True) -> L | bool:
+        """Do what `with` does on entry, for programs that cannot use a block. Raises RequestError.
+
+        blocking: if False, do not wait for another holder, and return True or False: whether it is now held.
+        """
+        if blocking:
+            return self.__enter__()
+        try:
+            self._take(blocking=False)
+        except Held:
+            return False
+        return True
 
     def release(self) -> None:
         """Do what `with` does on exit. Raises Lost if it was lost meanwhile."""
@@ -155,3 +174,7 @@ class Lease(Handle):
 
 class Lock(FencedHandle, Lease):
     """A lock or the leadership of an election, with one holder at a time."""
+
+    def locked(self) -> bool:
+        """Ask the store whether anybody holds it, this program included. Raises RequestError."""
+        return self._pool.run(self._hold.is_locked())

@@ -17,9 +17,10 @@ from socket import gethostname
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from raftkv_client.attempts import Call, Pause, Steps, attempts, clock
-from raftkv_client.errors import Lost, RequestError, Unavailable
+from raftkv_client.errors import Held, Lost, RequestError, Unavailable
 from raftkv_client.operations import Operations, query, quoted
 from raftkv_client.transactions import Compare, compare
+from raftkv_client.values import Seconds, seconds
 from raftkv_client.wire import Request, Response, document
 
 __all__ = ["Claim", "FencedHandle", "Handle", "Hold", "LostFlag", "clock", "renew"]
@@ -32,9 +33,9 @@ GIVE_UP_S: Final = 1.0
 class Hold:
     """A lease, from its grant until it is released or lost."""
 
-    def __init__(self, operations: Operations, ttl: float) -> None:
+    def __init__(self, operations: Operations, ttl: Seconds) -> None:
         self._operations = operations
-        self.ttl = float(ttl)
+        self.ttl = seconds(ttl)
         self.until = -math.inf
         """When it expires and others may take it, by `clock`."""
         self.lease = ""
@@ -45,7 +46,7 @@ class Hold:
     def has_ended(self) -> bool:
         return clock() >= self.until
 
-    def acquire(self) -> Steps[None]:
+    def acquire(self, *, blocking: bool = True) -> Steps[None]:  # noqa: ARG002 - nobody waits for a lease
         """Return once the lease is held. Raises RequestError."""
         request = Request("POST", f"/v1/leases{query(ttl_s=self.ttl)}")
         yield from self._claim(Call(request, self._read_grant, timeout=None))
@@ -143,8 +144,8 @@ class Claim(Hold):
         name: str,
         *,
         holder: str | None,
-        ttl: float,
-        wait: float | None,
+        ttl: Seconds,
+        wait: Seconds | None,
         holders: int | None = None,
         shared: bool = False,
     ) -> None:
@@ -155,7 +156,7 @@ class Claim(Hold):
         self._prefix = f"{kind}/{name.replace('%', '%25').replace('/', '%2F')}/"
         self._holder = holder or f"{gethostname()}:{os.getpid()}"
         self._terms = {"holders": holders, "shared": "true" if shared else None}
-        self._wait = math.inf if wait is None else float(wait)
+        self._wait = math.inf if wait is None else seconds(wait)
         self._pending_key = ""
         """The idempotency key of a request that is not answered yet."""
         self.token = 0
@@ -167,10 +168,15 @@ class Claim(Hold):
         """Return a transaction condition that is true only while this claim is held."""
         return compare(f"{self._prefix}{self.lease}", "create_revision", "=", self.token)
 
-    def acquire(self) -> Steps[None]:
-        """Return once the claim is held. Raises Held if it was not granted in time."""
+    def is_locked(self) -> Steps[bool]:
+        """Ask the store whether anybody holds it."""
+        call = Call(Request("GET", self._path), lambda answer: bool(document(answer)["holders"]), timeout=None)
+        return attempts(self._operations.nodes, call, self._operations.timeout)
+
+    def acquire(self, *, blocking: bool = True) -> Steps[None]:
+        """Return once the claim is held. Raises Held after its time to wait, or without `blocking` at once."""
         nodes = self._operations.nodes
-        until = clock() + self._wait
+        until = clock() + (self._wait if blocking else 0.0)
         while True:
             # As long as no node has answered, the URL may be wrong.
             left = max(0.0, until - clock()) if nodes.have_answered else 0.0
@@ -237,10 +243,14 @@ class Handle:
         """The lease id; empty outside the `with` block."""
         return self._hold.lease
 
-    def _begin(self) -> None:
-        """Raises RuntimeError in a second, concurrent `with`, which would release the first one's lease."""
-        if not self._hold.in_use.acquire(blocking=False):
+    def _begin(self, *, blocking: bool) -> None:
+        """Refuse a second, concurrent use, which would release the first one's lease. Raises RuntimeError, or without
+        `blocking`, Held."""
+        if self._hold.in_use.acquire(blocking=False):
+            return
+        if blocking:
             raise RuntimeError("already in use; create a new one from the client for each `with` block")
+        raise Held(f"{self._hold.what} is in use in this program", code="held")
 
     def _lost_error(self) -> Lost:
         """Return the error for a block that lost its lease or lock before the end."""

@@ -101,7 +101,11 @@ class Nodes:
         for node in self.all:
             node.head = f"host: {node.url.partition('://')[2]}\r\n{authorization}"
 
-    def _node(self, url: str) -> Node:
+    def _node(self, given: str) -> Node:
+        url = given
+        if "://" not in given and given.rpartition(":")[2].isdigit():
+            # A client that is set up for TLS must not send its token in the clear.
+            url = f"{'https' if self._ca_file or os.environ.get(CERTIFICATE_FILE) else 'http'}://{given}"
         parts = urlsplit(url)
         try:
             port = parts.port
@@ -109,7 +113,7 @@ class Nodes:
             port = 0
         is_odd = port == 0 or parts.path or parts.query or parts.username
         if parts.scheme not in ("http", "https") or not parts.hostname or is_odd:
-            raise ValueError(f"expected a URL like {DEFAULT_URL}, not {url!r}")
+            raise ValueError(f"expected a URL like {DEFAULT_URL}, or host:port, not {given!r}")
         is_safe = parts.scheme == "https"
         return Node(url, parts.hostname, port or (443 if is_safe else 80), self._context() if is_safe else None)
 

@@ -10,23 +10,26 @@ arrive after the second one, and would then undo other clients' writes in betwee
 
 from __future__ import annotations
 
-import json
+import math
 from collections.abc import Iterable
+from json import dumps
 from operator import index
-from typing import Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 from urllib.parse import quote_from_bytes, urlencode
 
 from raftkv_client import transactions
 from raftkv_client.attempts import Call, Steps, attempts
 from raftkv_client.nodes import Nodes
 from raftkv_client.transactions import Compare, Operation
-from raftkv_client.values import Data, Entry, Leased, Line, Transacted, lease_id, octets
+from raftkv_client.values import Data, Entry, Leased, Line, Seconds, Transacted, lease_id, octets, seconds, value_of
 from raftkv_client.wire import Request, Response, document
 
 __all__ = ["Level", "Operations", "conditions", "query", "quoted"]
 
 T = TypeVar("T")
 Level = Literal["linearizable", "lease", "stale"]
+GET_MANY_MAX: Final = 1_024
+"""The number of operations that a transaction may have."""
 
 
 class Operations:
@@ -57,17 +60,40 @@ class Operations:
                 content_type = ""
             text = name.decode("utf-8", "surrogateescape")
             changed = int(headers["etag"].strip('"'))
-            return Entry(text, bytes(answer.body), changed, content_type, writer=headers.get("raftkv-writer", ""))
+            lease, writer = headers.get("raftkv-lease"), headers.get("raftkv-writer", "")
+            return Entry(text, bytes(answer.body), changed, content_type, None, None, lease, writer)
 
         call = Call(Request("GET", target), read, timeout=timeout, absent={"key_not_found": None})
+        return attempts(self.nodes, call, self.timeout)
+
+    def get_many(self, keys: Iterable[Data], *, timeout: float | None = None) -> Steps[list[Entry | None]]:
+        if isinstance(keys, str | bytes):
+            raise TypeError("get_many takes a list of keys; to read all keys with a prefix, use range()")
+        reads = [transactions.get(key) for key in keys]
+        if len(reads) > GET_MANY_MAX:
+            raise ValueError(
+                f"get_many takes up to {GET_MANY_MAX} keys, not {len(reads)}; split them, or use range()"
+            )
+        if not reads:
+            return []
+        done = yield from self.txn(then=reads, timeout=timeout)
+        return [entries[0] if entries else None for entries in done.results]
+
+    def ttl(self, key: Data, *, level: Level | None = None, timeout: float | None = None) -> Steps[float | None]:
+        def read(answer: Response) -> float:
+            return float(answer.headers.get("raftkv-left", math.inf))
+
+        request = Request("GET", f"/v1/kv/{quoted(key)}{query(left='true', level=level)}")
+        call = Call(request, read, timeout=timeout, absent={"key_not_found": None})
         return attempts(self.nodes, call, self.timeout)
 
     def put(
         self,
         key: Data,
-        value: Data,
+        value: Data | None = None,
         *,
-        ttl: float | None = None,
+        json: Any = ...,
+        ttl: Seconds | None = None,
         lease: str | Leased | None = None,
         if_revision: int | None = None,
         content_type: str | None = None,
@@ -78,20 +104,30 @@ class Operations:
             if not (content_type.isascii() and content_type.isprintable()):
                 raise ValueError(f"content_type must be printable ASCII, not {content_type!r}")
             headers["content-type"] = content_type
+        elif json is not ...:
+            headers["content-type"] = "application/json"
         target = f"/v1/kv/{quoted(key)}"
         if ttl is not None or lease is not None:
-            target += query(ttl_s=ttl, lease=lease_id(lease))
-        call = Call(Request("PUT", target, headers, octets(value)), _revision, timeout=timeout, is_sequenced=True)
+            target += query(ttl_s=None if ttl is None else seconds(ttl), lease=lease_id(lease))
+        request = Request("PUT", target, headers, value_of(value, json))
+        call = Call(request, _revision, timeout=timeout, is_sequenced=True)
         return attempts(self.nodes, call, self.timeout)
 
-    def delete(self, key: Data, *, if_revision: int | None = None, timeout: float | None = None) -> Steps[bool]:
+    def delete(
+        self,
+        key: Data,
+        *,
+        if_revision: int | None = None,
+        return_revision: bool = False,
+        timeout: float | None = None,
+    ) -> Steps[int]:
         headers = {} if if_revision is None else conditions(if_revision)
 
         def was_there(answer: Response) -> bool:
             return answer.headers.get("raftkv-deleted") != "0"
 
         request = Request("DELETE", f"/v1/kv/{quoted(key)}", headers)
-        call = Call(request, was_there, timeout=timeout, is_sequenced=True)
+        call = Call(request, _revision if return_revision else was_there, timeout=timeout, is_sequenced=True)
         return attempts(self.nodes, call, self.timeout)
 
     def add(self, key: Data, delta: int = 1, *, timeout: float | None = None) -> Steps[int]:
@@ -109,7 +145,7 @@ class Operations:
     ) -> Steps[Transacted]:
         headers = {"content-type": "application/json"}
         transaction = {"compare": list(when), "then": list(then), "else": list(otherwise)}
-        request = Request("POST", "/v1/txn", headers, json.dumps(transaction).encode())
+        request = Request("POST", "/v1/txn", headers, dumps(transaction).encode())
         only_reads = transactions.only_reads(transaction)
         call = Call(request, transactions.decode, timeout=timeout, is_sequenced=not only_reads, only_reads=only_reads)
         return attempts(self.nodes, call, self.timeout)

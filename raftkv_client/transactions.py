@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import Any, Literal
 
 from raftkv_client.errors import OutcomeUnknown
-from raftkv_client.values import Data, Leased, Transacted, entry_of, lease_id, octets, put_octets
+from raftkv_client.values import Data, Leased, Seconds, Transacted, entry_of, lease_id, put_octets, seconds, value_of
 from raftkv_client.wire import Response, document
 
 __all__ = ["Compare", "Operation", "add", "compare", "delete", "get", "put"]
@@ -32,9 +32,23 @@ def compare(
     return _row(key, target=target, operator=operator, value=value)
 
 
-def put(key: Data, value: Data, *, ttl: float | None = None, lease: str | Leased | None = None) -> Operation:
-    """Set a key."""
-    return _row(key, op="put", value=octets(value), ttl_s=ttl, lease=lease_id(lease))
+def put(
+    key: Data,
+    value: Data | None = None,
+    *,
+    json: Any = ...,
+    ttl: Seconds | None = None,
+    lease: str | Leased | None = None,
+) -> Operation:
+    """Set a key. See `Client.put`."""
+    return _row(
+        key,
+        op="put",
+        value=value_of(value, json),
+        content_type=None if json is ... else "application/json",
+        ttl_s=None if ttl is None else seconds(ttl),
+        lease=lease_id(lease),
+    )
 
 
 def add(key: Data, delta: int = 1) -> Operation:

@@ -7,25 +7,39 @@ name the same key when passed back.
 
 from __future__ import annotations
 
+import json
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol, cast
 
 __all__ = [
     "Change",
     "Data",
+    "Duration",
     "Entry",
     "Leased",
     "Line",
+    "Seconds",
     "Transacted",
     "entry_of",
     "field_of",
     "lease_id",
     "octets",
     "put_octets",
+    "seconds",
+    "value_of",
 ]
 
 Data = str | bytes
+
+
+class Duration(Protocol):
+    """A `datetime.timedelta`. Naming that class would slow down the start of every command."""
+
+    def total_seconds(self) -> float: ...
+
+
+Seconds = float | Duration
 
 
 class Leased(Protocol):
@@ -44,17 +58,22 @@ class Entry(NamedTuple):
     """The revision of its last change."""
     content_type: str = ""
     created: int | None = None
-    """The revision that created it. Ranges and transactions set this field and the next two; `get` does not."""
+    """The revision that created it. Ranges and transactions set this field and the next; `get` does not."""
     version: int | None = None
     """The number of times it was written since then, counting its creation."""
     lease: str | None = None
+    """The id of the lease that it ends with. A key with a `ttl` has one too."""
     writer: str = ""
-    """The user who wrote it last; empty if the writer was no user. `get` also sets this."""
+    """The user who wrote it last; empty if the writer was no user."""
 
     @property
     def text(self) -> str:
         """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
         return self.value.decode()
+
+    def json(self) -> Any:
+        """Parse the value as JSON. Raises ValueError if it is not JSON."""
+        return json.loads(self.value)
 
 
 class Change(NamedTuple):
@@ -72,6 +91,10 @@ class Change(NamedTuple):
     def text(self) -> str:
         """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
         return self.value.decode()
+
+    def json(self) -> Any:
+        """Parse the value as JSON. Raises ValueError if it is not JSON."""
+        return json.loads(self.value)
 
 
 class Line(NamedTuple):
@@ -109,6 +132,21 @@ def octets(data: Data) -> bytes:
             f"keys and values must be text or bytes, not {type(data).__name__}: use str() or json.dumps()"
         )
     return data
+
+
+def value_of(value: Data | None, document: Any) -> bytes:
+    """Encode the `value` or the `json` of a put; `...` stands for no `json`. Raises TypeError or ValueError."""
+    if (value is None) == (document is ...):
+        raise TypeError("pass either a value as text or bytes, or json=")
+    if value is not None:
+        return octets(value)
+    return json.dumps(document, ensure_ascii=False, allow_nan=False).encode("utf-8", "backslashreplace")
+
+
+def seconds(time: Seconds) -> float:
+    """Convert a number or a `timedelta` to seconds."""
+    total_seconds = getattr(time, "total_seconds", None)
+    return float(total_seconds() if total_seconds else cast("float", time))
 
 
 def put_octets(row: dict[str, Any], name: str, data: Data) -> None:

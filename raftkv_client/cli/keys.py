@@ -7,6 +7,7 @@ get exactly the stored bytes. `failures.py` defines the exit codes; that of a ke
 from __future__ import annotations
 
 import json
+import math
 import os
 import sys
 from codecs import BOM_UTF8
@@ -69,20 +70,28 @@ def get(
 ) -> None:
     """Print the value of a key.
 
-    Exit code 1 if it does not exist.
+    Exit code 1 if it does not exist. On a terminal and with --json, a key that
+    expires also shows its lease and the time left.
     """
     with connect() as db:
         entry = db.get(os.fsencode(key), level=cast("Level", level), revision=revision)
-    if entry is None:
-        raise ClientError(f"{key!r}: the key does not exist")
+        if entry is None:
+            raise ClientError(f"{key!r}: the key does not exist")
+        left_s = None
+        if entry.lease and revision is None and (as_json or sys.stdout.isatty()):
+            left_s = db.ttl(entry.key, level=cast("Level", level)) or 0.0
+    expiry = {} if left_s in (None, math.inf) else {"left_s": left_s}  # infinite: it has just been put again
     if as_json:
         row: dict[str, object] = {}
         put_octets(row, "key", entry.key)
         put_octets(row, "value", entry.value)
         about = {"mod_revision": entry.revision, "content_type": entry.content_type, "writer": entry.writer}
-        typer.echo(json.dumps(row | {name: fact for name, fact in about.items() if fact}))
+        about["lease"] = entry.lease
+        typer.echo(json.dumps(row | {name: fact for name, fact in about.items() if fact} | expiry))
     elif sys.stdout.isatty():
         typer.echo(shown(entry.value, f"({len(entry.value)} bytes of binary data; redirect the output to a file)"))
+        if expiry:
+            typer.echo(f"expires in {left_s:.0f} s (lease {entry.lease})", err=True)
     else:
         write(entry.value)
 

@@ -210,7 +210,7 @@ def test_a_token_is_one_line(token: str) -> None:
     assert "one\n" not in str(raised.value)
 
 
-@pytest.mark.parametrize("url", ["", ",", "127.0.0.1:8080", "ftp://a", "http://a:x", "http://a/v1"])
+@pytest.mark.parametrize("url", ["", ",", "127.0.0.1", "a:0", "a/b:80", "ftp://a", "http://a:x", "http://a/v1"])
 def test_a_wrong_url_is_named(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error comes before the first request."""
     monkeypatch.setenv("RAFTKV_URL", "http://elsewhere:8080")

@@ -116,6 +116,8 @@ class Api:
             raise Refusal(412, "precondition_failed", seen)
         if headers.get("If-None-Match") in ("*", etag):
             return Answer(304, seen)
+        if "lease" in record:
+            seen["raftkv-lease"] = record["lease"]
         return Answer(200, seen, (record.get("content_type", "application/octet-stream"), record["value"]))
 
     def put(self, key, query, headers, value, said):

@@ -334,7 +334,7 @@ def test_something_else_answers(answer: bytes) -> None:
     assert b"does not answer like a RaftKV node" in result.stderr
 
 
-@pytest.mark.parametrize("url", ["127.0.0.1:8080", "ftp://127.0.0.1", "http://", "http://a:b", "http://a/x"])
+@pytest.mark.parametrize("url", ["127.0.0.1", "ftp://127.0.0.1", "http://", "http://a:b", "http://a/x"])
 def test_urls_that_are_none(url: str) -> None:
     """Invalid URLs are exit code 2."""
     result = run_at(url, "status")

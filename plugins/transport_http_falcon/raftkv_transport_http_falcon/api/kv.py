@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import Any, Final
 
 from raftkv_core import commands
@@ -20,8 +21,8 @@ from raftkv_transport_http_falcon.api.answers import (
 )
 from raftkv_transport_http_falcon.api.description import CONDITIONS, READ_HEADERS, Answer, reads, writes
 from raftkv_transport_http_falcon.api.leases import lease_id, read_lease, read_ttl_ms
-from raftkv_transport_http_falcon.api.parameters import READ
-from raftkv_transport_http_falcon.api.requests import Request, key_options
+from raftkv_transport_http_falcon.api.parameters import READ, limits_of
+from raftkv_transport_http_falcon.api.requests import Query, Request, read_options
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem
 
@@ -45,16 +46,17 @@ class KeyResource(Resource):
     @reads(
         "[read a key](#one-key)",
         [
-            Answer(200, {"*/*": None}, ("ETag", *READ_HEADERS, "Raftkv-Writer")),
+            Answer(200, {"*/*": None}, ("ETag", *READ_HEADERS, "Raftkv-Writer", "Raftkv-Lease", "Raftkv-Left")),
             Answer(304, {}, ("ETag", *READ_HEADERS)),
         ],
         *READ,
+        "left",
         *CONDITIONS,
         errors={404, 412},
     )
     async def on_get(self, req: Request, resp: Response, key: bytes) -> None:
         query = req.scope["query_string"]
-        options = key_options(query) if query else _NO_OPTIONS
+        options, wants_left = _get_options(query) if query else (_NO_OPTIONS, False)
         record, info = await req.store.get(key, **options)
         revision = str(info.revision)
         if record is None:
@@ -72,9 +74,20 @@ class KeyResource(Resource):
         resp.fields["content-type"] = content_type_of(record.attributes) if record.attributes else OCTETS
         if record.attributes and is_header_text(record.writer):
             resp.fields["raftkv-writer"] = record.writer
+        if record.lease:
+            resp.fields["raftkv-lease"] = lease_id(record.lease)
+            if wants_left:
+                resp.fields["raftkv-left"] = str(await self._read_left_ms(record.lease, options) / 1_000)
         resp.data = record.value
 
     on_head = on_get
+
+    async def _read_left_ms(self, lease: int, options: Mapping[str, Any]) -> int:
+        """Read the time left of a key's lease; 0 if it has just ended. Readers of the key need not own the lease."""
+        found, _info = await self._service.node.leases(
+            lease, limit=1, level=options.get("level", "linearizable"), timeout_s=options.get("timeout_s")
+        )
+        return found[0].left_ms if found and found[0].lease == lease else 0
 
     @writes(
         "set a key",
@@ -161,6 +174,15 @@ async def _read_current(req: Request, key: bytes, **options: Any) -> Record | Re
     except RequestError as error:
         return error
     return record
+
+
+@lru_cache(maxsize=256)
+def _get_options(text: bytes) -> tuple[Mapping[str, Any], bool]:
+    """Read the arguments of `Store.get`, and the parameter `left`. Cached, because clients repeat the same few."""
+    query = Query(text, limits_of((*READ, "left")))
+    if query.flag("left") and "revision" in query:
+        raise Problem(400, "bad_parameter", "older revisions have no time left; give either left or revision")
+    return read_options(query), query.flag("left")
 
 
 def _put_options(req: Request) -> tuple[float | None, dict[str, Any]]:

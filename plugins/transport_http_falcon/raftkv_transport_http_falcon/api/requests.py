@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
@@ -20,11 +19,11 @@ from raftkv_core.commands import LeaseIdGenerator
 from raftkv_core.errors import OutcomeUnknown, RequestError
 from raftkv_core.values import Outcome, raise_for_status
 from raftkv_server.auth import LimitedStore
-from raftkv_transport_http_falcon.api.parameters import READ, Limits, limits_of
+from raftkv_transport_http_falcon.api.parameters import Limits
 from raftkv_transport_http_falcon.connections.exchange import BODY
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
-__all__ = ["REVISION_MAX", "Query", "Request", "decode_key", "key_options", "read_options"]
+__all__ = ["REVISION_MAX", "Query", "Request", "decode_key", "read_options"]
 
 _BAD_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 REVISION_MAX: Final = (1 << 63) - 1
@@ -199,12 +198,6 @@ class Query:
 
     def _wrong(self, name: str, expected: str) -> Problem:
         return Problem(400, "bad_parameter", f"{name} must be {expected}, not {self.text(name)!r}")
-
-
-@lru_cache(maxsize=256)
-def key_options(query: bytes) -> Mapping[str, Any]:
-    """The `read_options` of a query without other parameters. Cached, because clients repeat the same few."""
-    return read_options(Query(query, limits_of(READ)))
 
 
 def read_options(query: Query) -> dict[str, Any]:
