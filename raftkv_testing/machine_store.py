@@ -298,6 +298,7 @@ class MachineStore:
         keys_only: bool = False,
         count: bool = False,
         reverse: bool = False,
+        bytes_max: int | None = None,
         timeout_s: float | None = None,  # noqa: ARG002 - part of the protocol
     ) -> Range:
         await self._enter(
@@ -306,7 +307,15 @@ class MachineStore:
         with self._storage.read() as txn:
             state = read_state(txn)
             rows, more, total = reads.range_rows(
-                txn, start, end, revision=revision, limit=limit, keys_only=keys_only, count=count, reverse=reverse
+                txn,
+                start,
+                end,
+                revision=revision,
+                limit=limit,
+                keys_only=keys_only,
+                count=count,
+                reverse=reverse,
+                bytes_max=bytes_max,
             )
             return Range(rows, more, total, self._info(level, state.revision, state.index))
 

@@ -108,6 +108,11 @@ class ReadTransaction(ABC):
         only until the next write.
         """
 
+    def scan_keys(self, table: str, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        """Return the keys that an ascending `scan` would yield. Counts of ranges call this with limits of up to a few
+        thousand; override it if the engine can leave the values unread."""
+        return [key for key, _row in self.scan(table, start, end, limit=limit)]
+
     def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
         """Return the rows that exist, by key. Override this if the engine has a faster way."""
         rows = ((key, self.get(table, key)) for key in keys)

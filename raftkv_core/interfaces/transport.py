@@ -54,7 +54,7 @@ class ReadInfo(NamedTuple):
 
 
 class Range(NamedTuple):
-    """A page of a range. `more`: there are rows beyond the limit. `count`: number of rows in the whole range; None
+    """A page of a range. `more`: there are rows beyond the page. `count`: number of rows in the whole range; None
     unless requested."""
 
     rows: list[tuple[bytes, Record]]
@@ -116,9 +116,13 @@ class Store(Protocol):
         keys_only: bool = False,
         count: bool = False,
         reverse: bool = False,
+        bytes_max: int | None = None,
         timeout_s: float | None = None,
     ) -> Range:
-        """Return rows with start <= key < end. `start` b"" means the first key; `end` None means no upper bound."""
+        """Return rows with start <= key < end. `start` b"" means the first key; `end` None means no upper bound.
+
+        The page ends after `limit` rows, or with the row at which its keys and values reach `bytes_max` bytes.
+        """
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         """Answer a transaction without a write in any branch, as a linearizable read of one revision.

@@ -8,10 +8,11 @@ While that thread is busy, such a read first runs as a page, and joins the queue
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, suppress
 from functools import partial
+from itertools import chain, islice
 from math import inf
 from typing import Any, Final, TypeVar
 
@@ -158,10 +159,19 @@ class _CancellableTransaction(ReadTransaction):
 
     def scan(self, *table_and_range: Any, **options: Any) -> Iterator[tuple[bytes, bytes]]:
         self._work.check(1)
-        for number, row in enumerate(self._txn.scan(*table_and_range, **options), 1):
-            if number % CHECK_EVERY_ROWS == 0:
-                self._work.check(CHECK_EVERY_ROWS)
-            yield row
+        return chain.from_iterable(self._batches(self._txn.scan(*table_and_range, **options)))
+
+    def _batches(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[Iterable[tuple[bytes, bytes]]]:
+        """Split a scan, and check between the parts. No Python code runs for the rows within one."""
+        yield islice(rows, CHECK_EVERY_ROWS)
+        for first in rows:
+            self._work.check(CHECK_EVERY_ROWS)
+            yield chain((first,), islice(rows, CHECK_EVERY_ROWS - 1))
+
+    def scan_keys(self, table: str, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        keys = self._txn.scan_keys(table, start, end, limit)
+        self._work.check(len(keys))
+        return keys
 
     def close(self) -> None:
         self._txn.close()

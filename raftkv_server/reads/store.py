@@ -19,6 +19,7 @@ from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo
 from raftkv_core.values import Outcome
 from raftkv_server.fsm.keys.query import Query
 from raftkv_server.fsm.storage import reads
+from raftkv_server.fsm.storage.counts import RangeCounter
 from raftkv_server.reads.feed import Feed
 from raftkv_server.reads.scheduler import ReadScheduler
 
@@ -39,6 +40,7 @@ class ReadingStore:
         self.progress = feed.progress
         self.quiet_until = feed.quiet_until
         self._timeout_s = timeout_s
+        self._counter = RangeCounter()
 
     async def get(
         self,
@@ -95,6 +97,7 @@ class ReadingStore:
         keys_only: bool = False,
         count: bool = False,
         reverse: bool = False,
+        bytes_max: int | None = None,
         timeout_s: float | None = None,
     ) -> Range:
         _check_bounds(start, end)
@@ -102,7 +105,16 @@ class ReadingStore:
         counts = count and (revision is not None or start != b"" or end is not None)  # for all keys it is stored
         (rows, more, total), info = await self._reading.run(
             lambda txn: reads.range_rows(
-                txn, start, end, revision=revision, limit=limit, keys_only=keys_only, count=count, reverse=reverse
+                txn,
+                start,
+                end,
+                revision=revision,
+                limit=limit,
+                keys_only=keys_only,
+                count=count,
+                reverse=reverse,
+                bytes_max=bytes_max,
+                counter=self._counter,
             ),
             level=level,
             min_revision=min_revision,

@@ -156,6 +156,16 @@ class BasicsContract(StorageKit):
                     f" {len(wanted[:limit])} rows ({reverse=}), found {len(got)}"
                 )
 
+    def test_scan_keys_gives_the_keys_of_a_scan(self, storage: Storage) -> None:
+        """`scan_keys` returns the first keys of any range, with any limit."""
+        fill(storage, {"kv": dict.fromkeys(KEYS, b"row"), "meta": {b"aa": b"of another table"}})
+        with storage.read() as txn, storage.write() as writing:
+            for calls, start, end, limit in itertools.product((txn, writing), BOUNDS, BOUNDS, (0, 2, 5_000)):
+                wanted = [key for key in KEYS if start <= key < end][:limit]
+                assert calls.scan_keys("kv", start, end, limit) == wanted, (
+                    f"scan_keys must give the first {limit} keys with {_short(start)} <= key < {_short(end)}"
+                )
+
     def test_long_reads_miss_no_row(self, storage: Storage) -> None:
         """Engines read in batches, and may lose or repeat a row between two. Scans and `get_many` of more rows than
         any usual batch return each once."""
@@ -171,6 +181,9 @@ class BasicsContract(StorageKit):
                     f"scan must give each row once, however many there are ({reverse=}), but after {fault[0]} rows"
                     f" comes {fault[1]!r} instead of {fault[2]!r}"
                 )
+            assert txn.scan_keys("kv", b"", b"z", GET_MANY_ROWS) == keys[:GET_MANY_ROWS], (
+                "scan_keys must give as many keys as its limit allows: fewer mean that the range has ended"
+            )
             found = len(txn.get_many("kv", keys[:GET_MANY_ROWS]))
             assert found == GET_MANY_ROWS, f"get_many must give all {GET_MANY_ROWS} rows asked for, not {found}"
 

@@ -79,6 +79,7 @@ class SnapshotsContract(StorageKit):
             assert old.get_many("kv", [b"000", b"001", b"001+"]) == {b"000": b"old", b"001": b"old"}, (
                 "get_many belongs to the snapshot too: it must never see a commit made after that began"
             )
+            assert old.scan_keys("kv", b"", b"z", 1_000) == [*wanted["kv"]], "scan_keys belongs to the snapshot too"
             assert dict([*begun, *running]) == wanted["kv"], "a scan that had begun must go on in its snapshot"
             assert contents(old) == wanted, "a snapshot must never see a commit made after it began, not in part"
             assert dict(old.scan("kv", reverse=True)) == wanted["kv"], "a descending scan belongs to the snapshot too"
@@ -128,6 +129,7 @@ class SnapshotsContract(StorageKit):
         next(running)
         read.close()
         _assert_ended(lambda: read.get("kv", b"000"), lambda: read.get_many("kv", [b"000"]))
+        _assert_ended(lambda: read.scan_keys("kv", b"", b"z", 1))
         _assert_ended(lambda: list(read.scan("kv")), lambda: list(running))
         for committed in (True, False):
             write = storage.write()

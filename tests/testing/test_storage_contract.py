@@ -75,6 +75,10 @@ def end_included(self: Any, table: str, start: bytes = b"", end: bytes | None = 
     return scan(self, table, start, None if end is None else end + b"\0", **options)
 
 
+def keys_past_the_end(self: Any, table: str, start: bytes, _end: bytes, limit: int) -> list[bytes]:
+    return [key for key, _row in scan(self, table, start, limit=limit)]
+
+
 def no_limit_of_zero(self: Any, *bounds: Any, limit: int | None = None, **options: Any) -> Any:
     return scan(self, *bounds, limit=limit or None, **options)
 
@@ -196,6 +200,14 @@ METHODS = [
         many_see_later_commits,
         "test_a_commit_is_for_those_who_begin_later",
         "get_many belongs",
+        machine=False,
+    ),
+    Wrong(
+        READ,
+        "scan_keys",
+        keys_past_the_end,
+        "test_scan_keys_gives_the_keys_of_a_scan",
+        "scan_keys must give the first",
         machine=False,
     ),
     Wrong(READ, "scan", skips_between_batches, "test_long_reads_miss_no_row", "after 4096 rows", machine=False),

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import weakref
 from abc import abstractmethod
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import islice, takewhile
+from itertools import islice
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -31,6 +32,7 @@ __all__ = ["LmdbRead", "LmdbWrite", "Owner"]
 
 _ROW_COST_BYTES: Final = 16
 """Size of a node header and its slot in the page."""
+_ABOVE_ALL_KEYS: Final = b"\xff" * (TABLE_KEY_BYTES_MAX + 1)
 
 _Rows = Iterator[tuple[bytes, bytes]]
 
@@ -106,6 +108,17 @@ class LmdbRead(_Scanned):
         except lmdb.Error as error:
             self._check(txn, error)
             return self.get_many(table, keys)
+
+    def scan_keys(self, table: str, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        txn = self.txn
+        try:
+            with txn.cursor(self._tables[table]) as cursor:
+                keys = [*islice(cursor.iternext(values=False), limit)] if _seek(cursor, start) else []
+        except lmdb.Error as error:
+            self._check(txn, error)
+            return self.scan_keys(table, start, end, limit)
+        del keys[bisect_left(keys, end) :]  # quicker than comparing each key
+        return keys
 
     def _scan(self, db: _Database, start: bytes, end: bytes | None, reverse: bool) -> _Rows:
         row = None
@@ -323,19 +336,21 @@ class LmdbWrite(_Scanned, WriteTransaction):
 
 
 def _walk(txn: Transaction[bytes], db: _Database, start: bytes, end: bytes | None, reverse: bool) -> _Rows:
+    if end is None:
+        end = _ABOVE_ALL_KEYS
     with txn.cursor(db) as cursor:
         for row in _steps(cursor, start, end, reverse):
+            if not start <= row[0] < end:
+                return
             yield row if len(row[1]) != NOTE_BYTES else (row[0], whole(txn, row[1]))
 
 
-def _steps(cursor: Cursor[bytes], start: bytes, end: bytes | None, reverse: bool) -> _Rows:
-    if end is not None and end <= start:
-        return iter(())
+def _steps(cursor: Cursor[bytes], start: bytes, end: bytes, reverse: bool) -> _Rows:
+    """Iterate from one bound to the end of the table."""
     if not reverse:
-        rows = cursor.iternext() if _seek(cursor, start) else iter(())
-        return rows if end is None else takewhile(lambda row: row[0] < end, rows)
-    there = cursor.prev() if end is not None and _seek(cursor, end) else cursor.last()
-    return takewhile(lambda row: row[0] >= start, cursor.iterprev()) if there else iter(())
+        return cursor.iternext() if _seek(cursor, start) else iter(())
+    there = cursor.prev() if _seek(cursor, end) else cursor.last()
+    return cursor.iterprev() if there else iter(())
 
 
 def _seek(cursor: Cursor[bytes], bound: bytes) -> bool:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import islice
+from math import inf
 from typing import Final
 
 from raftkv_core.commands.principal import user_of
@@ -28,15 +29,15 @@ from raftkv_core.commands.records import (
     decode_pointer,
     decode_record,
     table_key,
-    user_key,
 )
 from raftkv_core.errors import Compacted, InvalidRequest, StorageError
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import COMMAND_KEYS_MAX
-from raftkv_core.values import Change, ChangesPage, Lease, Record
+from raftkv_core.values import Change, ChangesPage, Lease, Record, new
 from raftkv_server.fsm.leases import ID_BYTES, decode_lease, lease_key
 from raftkv_server.fsm.storage.compaction import Get
-from raftkv_server.fsm.storage.meta import read_meta, read_state
+from raftkv_server.fsm.storage.counts import RangeCounter, keys_added
+from raftkv_server.fsm.storage.meta import State, read_meta, read_state
 
 __all__ = ["change_of", "changes", "get", "has_few_changes", "leases", "newest_rows", "range_rows"]
 
@@ -44,6 +45,8 @@ _EXAMINED_MAX: Final = 1_000
 """Limit on changes examined for one page, unless `limit` is higher."""
 _PAGE_BYTES: Final = 4 << 20
 """Size of the records after which a page ends."""
+_MOD_REVISION: Final = slice(10, 18)
+"""Its place in `RECORD_HEAD`."""
 
 
 def get(txn: ReadTransaction, key: bytes, revision: int | None = None) -> Record | None:
@@ -52,8 +55,7 @@ def get(txn: ReadTransaction, key: bytes, revision: int | None = None) -> Record
     tkey = KEY_PREFIX + key
     row = txn.get("kv", tkey)
     if revision is not None:
-        compacted = _check_revision(txn, revision)
-        row = _row_at(txn, tkey, row, revision, compacted)
+        row = _row_at(txn, tkey, row, revision, _check_revision(txn, revision).compacted)
     return None if row is None else decode_record(row)
 
 
@@ -98,30 +100,42 @@ def range_rows(
     keys_only: bool = False,
     count: bool = False,
     reverse: bool = False,
+    bytes_max: int | None = None,
+    counter: RangeCounter | None = None,
 ) -> tuple[list[tuple[bytes, Record]], bool, int | None]:
     """Return the rows with start <= key < end (None: to the last key), whether there are more, and the number of all
     rows if `count` is set.
 
-    With `keys_only` the values are b"". Raises the same errors as `get`.
+    With `keys_only` the values are b"". `Store.range` explains `bytes_max`. A `counter` that is kept between calls
+    makes counts quicker. Raises the same errors as `get`.
     """
     bounds = table_key(start), KEYS_END if end is None else table_key(end)
-    known: int | None = None
-    if revision is None:
-        rows = txn.scan("kv", *bounds, reverse=reverse)
-        if count and not start and end is None:
-            known = read_state(txn).keys
-    else:
-        rows = _rows_at(txn, bounds, revision, _check_revision(txn, revision), reverse)
-    result: list[tuple[bytes, Record]] = []
-    total = 0
+    if revision is not None and revision == _check_revision(txn, revision).revision:
+        revision = None
+    rows = txn.scan("kv", *bounds, reverse=reverse) if revision is None else _rows_at(txn, bounds, revision, reverse)
+    page = _decode_page(islice(rows, limit), keys_only, inf if bytes_max is None else bytes_max)
+    more = next(rows, None) is not None
+    if not count or not more:
+        return page, more, len(page) if count else None
+    total = (counter or RangeCounter()).count(txn, *bounds)
+    added = 0 if revision is None else keys_added(txn, revision, *bounds, changes_max=total)
+    return page, more, len(page) + 1 + sum(1 for _row in rows) if added is None else total - added
+
+
+def _decode_page(
+    rows: Iterable[tuple[bytes, bytes]], keys_only: bool, bytes_left: float
+) -> list[tuple[bytes, Record]]:
+    """Decode rows, up to the one that uses up `bytes_left`."""
+    page = []
     for tkey, row in rows:
-        total += 1
-        if total <= limit:
-            record = decode_record(row)
-            result.append((user_key(tkey), record._replace(value=b"") if keys_only else record))
-        elif not count or known is not None:
+        key, record = tkey[1:], decode_record(row)
+        if keys_only:
+            record = new(Record, (*record[:4], b"", record.attributes))
+        page.append((key, record))
+        bytes_left -= len(key) + len(record.value)
+        if bytes_left <= 0:
             break
-    return result, total > limit, total if count and known is None else known
+    return page
 
 
 def changes(
@@ -195,8 +209,8 @@ def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: 
 def change_of(get_row: Get, revision: int, sub: int, change: ChangeRow) -> Change:
     """Return the change with its records, given its row in the history."""
     previous = None if change.preimage is None else decode_record(change.preimage)
-    new = None if change.op == CHANGE_DELETE else _record_made(get_row, change.key, revision, sub)
-    return Change(revision, sub, change.key, new, previous)
+    made = None if change.op == CHANGE_DELETE else _record_made(get_row, change.key, revision, sub)
+    return Change(revision, sub, change.key, made, previous)
 
 
 def _record_made(get_row: Get, key: bytes, revision: int, sub: int) -> Record:
@@ -231,8 +245,8 @@ def _change_that_made(row: bytes) -> tuple[int, int]:
     return head[3], head[6]
 
 
-def _check_revision(txn: ReadTransaction, revision: int) -> int:
-    """Return the compacted revision, after checking that `revision` can be read."""
+def _check_revision(txn: ReadTransaction, revision: int) -> State:
+    """Return the view's state, after checking that `revision` can be read."""
     state = read_state(txn)
     if revision > state.revision:
         raise InvalidRequest(
@@ -240,7 +254,7 @@ def _check_revision(txn: ReadTransaction, revision: int) -> int:
         )
     if revision < state.compacted:
         raise _compacted(revision, state.compacted)
-    return state.compacted
+    return state
 
 
 def _compacted(revision: int, compacted: int) -> Compacted:
@@ -268,14 +282,16 @@ def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: i
 
 
 def _rows_at(
-    txn: ReadTransaction, bounds: tuple[bytes, bytes], revision: int, compacted: int, reverse: bool
+    txn: ReadTransaction, bounds: tuple[bytes, bytes], revision: int, reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
     """Iterate over the rows of a range at `revision`, in order. This includes keys that have been deleted since."""
+    compacted, as_stored = read_state(txn).compacted, revision.to_bytes(8, "big")
     for tkey, newest in _merge(
         txn.scan("kv", *bounds, reverse=reverse), txn.scan("tombstones", *bounds, reverse=reverse), reverse
     ):
-        row = _row_at(txn, tkey, newest, revision, compacted)
-        if row is not None:
+        if newest is not None and newest[_MOD_REVISION] <= as_stored:
+            yield tkey, newest
+        elif (row := _row_at(txn, tkey, newest, revision, compacted)) is not None:
             yield tkey, row
 
 
@@ -283,12 +299,12 @@ def _merge(
     live: Iterator[tuple[bytes, bytes]], dead: Iterator[tuple[bytes, bytes]], reverse: bool
 ) -> Iterator[tuple[bytes, bytes | None]]:
     """Merge two ordered sequences without common keys. Deleted keys have no newest row."""
-    one, other = next(live, None), next(dead, None)
-    while one is not None or other is not None:
-        if other is None or (one is not None and (one[0] < other[0]) is not reverse):
-            assert one is not None
+    one = next(live, None)
+    for tkey, _pointer in dead:
+        while one is not None and (one[0] < tkey) is not reverse:
             yield one
             one = next(live, None)
-        else:
-            yield other[0], None
-            other = next(dead, None)
+        yield tkey, None
+    if one is not None:
+        yield one
+        yield from live

@@ -202,3 +202,17 @@ def test_one_wide_revision_is_not_quick_to_read(begun: Node) -> None:
     keys = [b"%d" % number for number in range(1_010)]
     begun.do(commands.txn([], commands.op_puts(keys, keys)), commands.put(b"a", b""))
     assert [reads.has_few_changes(Pending(begun.machine), after, 5) for after in range(3)] == [False, True, True]
+
+
+def test_a_page_ends_with_the_row_that_reaches_its_bytes(begun: Node) -> None:
+    """Keys and returned values count, and the count of the range is not affected."""
+    begun.do(*(commands.put(key, bytes(9)) for key in (b"a", b"b", b"c")))
+    for options, length in (
+        ({"bytes_max": 0}, 1),
+        ({"bytes_max": 10}, 1),
+        ({"bytes_max": 11, "revision": 3}, 2),
+        ({"bytes_max": 30}, 3),
+        ({"bytes_max": 3, "keys_only": True}, 3),
+    ):
+        rows, more, count = reads.range_rows(Pending(begun.machine), b"a", b"z", count=True, **options)
+        assert (len(rows), more, count) == (length, length < 3, 3), options

@@ -1,0 +1,98 @@
+"""Counts the keys of ranges, and remembers large counts so that the next one costs little.
+
+    counter = RangeCounter()
+    counter.count(txn, b"k/pods/", b"k/pods0")      # scans the keys
+    counter.count(txn, b"k/pods/m", b"k/pods0")     # scans up to "m", and the changes since the first count
+
+A remembered count is a fact about one revision, so no write invalidates it: the history says which keys were created
+and deleted since. Counts are found by the end of their range, which the pages of a list have in common. All bounds
+here are table keys.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final, NamedTuple
+
+from raftkv_core.commands.records import CHANGE_DELETE, KEY_PREFIX, KEYS_END, change_key, decode_change
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server.fsm.storage.meta import State, read_state
+
+__all__ = ["RangeCounter", "keys_added"]
+
+BATCH_KEYS_MIN: Final = 64
+BATCH_KEYS_MAX: Final = 2_048
+"""Batches double, because an engine may read a whole one before it looks where the range ends."""
+REMEMBERED_KEYS_MIN: Final = 1_000
+REMEMBERED_RANGES_MAX: Final = 256
+CHANGE_COST_KEYS: Final = 8
+"""Examining a change takes about as long as counting this many keys."""
+
+
+class _Count(NamedTuple):
+    start: bytes
+    revision: int
+    keys: int
+
+
+class RangeCounter:
+    """Counts in the views of one store. Threads may share it, and their views may be of any age."""
+
+    def __init__(self) -> None:
+        self._by_end: dict[bytes, _Count] = {}
+
+    def count(self, txn: ReadTransaction, start: bytes, end: bytes) -> int:
+        """Return the number of keys with start <= key < end at the view's revision."""
+        state = read_state(txn)
+        if (start, end) == (KEY_PREFIX, KEYS_END):
+            return state.keys
+        if start >= end:
+            return 0
+        keys = self._derive(txn, state, start, end)
+        if keys is None:
+            keys = _scan_count(txn, start, end)
+        if keys >= REMEMBERED_KEYS_MIN:
+            if len(self._by_end) >= REMEMBERED_RANGES_MAX:
+                self._by_end.clear()
+            self._by_end[end] = _Count(start, state.revision, keys)
+        return keys
+
+    def _derive(self, txn: ReadTransaction, state: State, start: bytes, end: bytes) -> int | None:
+        """Compute the count from a remembered one. Returns None if there is none, or if a scan is likely quicker."""
+        known = self._by_end.get(end)
+        if known is None or not state.compacted <= known.revision <= state.revision:
+            return None
+        added = keys_added(txn, known.revision, known.start, end, changes_max=known.keys // CHANGE_COST_KEYS)
+        if added is None:
+            return None
+        if start <= known.start:
+            return known.keys + added + _scan_count(txn, start, known.start)
+        passed = _scan_count(txn, known.start, start, enough=known.keys / 2)
+        return known.keys + added - passed if passed < known.keys / 2 else None
+
+
+def keys_added(txn: ReadTransaction, after: int, start: bytes, end: bytes, *, changes_max: int) -> int | None:
+    """Return by how many keys the range has grown since revision `after`, which must not be below the compacted one.
+    Returns None if the store has had more than `changes_max` changes since."""
+    if read_state(txn).revision - after > changes_max:
+        return None
+    added = 0
+    for examined, (_ckey, row) in enumerate(txn.scan("changes", change_key(after + 1, 0))):
+        if examined == changes_max:
+            return None
+        change = decode_change(row)
+        if start <= KEY_PREFIX + change.key < end:
+            added += -1 if change.op == CHANGE_DELETE else change.preimage is None
+    return added
+
+
+def _scan_count(txn: ReadTransaction, start: bytes, end: bytes, enough: float = inf) -> int:
+    """Count the keys of a range, but stop once there are `enough`."""
+    total, limit = 0, BATCH_KEYS_MIN
+    while total < enough:
+        keys = txn.scan_keys("kv", start, end, limit)
+        total += len(keys)
+        if len(keys) < limit:
+            break
+        start, limit = keys[-1] + b"\0", min(2 * limit, BATCH_KEYS_MAX)
+    return total

@@ -1,0 +1,69 @@
+"""Counts of ranges are exact whatever is remembered, and later ones scan little."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from random import Random
+from typing import Any
+
+import pytest
+
+from raftkv_core import commands
+from raftkv_server.fsm.storage import counts, reads
+from tests.server.fsm.checks import Pending
+from tests.server.fsm.harness import Node
+
+KEYS = [b"%02d" % number for number in range(40)]
+
+
+def test_counts_agree_with_a_model(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One counter serves old and new views, at any kept revision, between puts, deletes and compactions."""
+    for name, value in {"REMEMBERED_KEYS_MIN": 1, "CHANGE_COST_KEYS": 1, "BATCH_KEYS_MIN": 2}.items():
+        monkeypatch.setattr(counts, name, value)
+    random, counter = Random(1), counts.RangeCounter()
+    states: list[set[bytes]] = [set()]
+    compacted = 0
+    with ExitStack() as stack:
+        views = []
+        for _ in range(80):
+            put, deleted = random.sample(KEYS, random.randint(1, 4)), random.sample(KEYS, random.randint(0, 2))
+            begun.do(commands.txn([], [*commands.op_puts(put, put), *map(commands.op_delete, deleted)]))
+            states.append((states[-1] | {*put}) - {*deleted})
+            if random.random() < 0.2:
+                compacted = random.randint(max(compacted, len(states) - 3), len(states) - 1)
+                begun.do(commands.compact(compacted))
+            begun.commit()
+            views = [*views[-3:], (stack.enter_context(begun.storage.read()), compacted, len(states) - 1)]
+            for _ in range(random.choice([0, 0, 8])):
+                txn, oldest, newest = random.choice(views)
+                start, end = random.choice([b"", *KEYS]), random.choice([b"30", None])
+                revision = random.choice([None, random.randint(oldest, newest)])
+                keys = states[newest if revision is None else revision]
+                found = reads.range_rows(txn, start, end, revision=revision, limit=1, count=True, counter=counter)
+                assert found[2] == sum(start <= key < (end or b"z") for key in keys), (start, end, revision)
+
+
+class Measured(Pending):
+    """Counts the rows that scans yield."""
+
+    rows = 0
+
+    def scan(self, *table_and_range: Any, **options: Any) -> Iterator[tuple[bytes, bytes]]:
+        for row in super().scan(*table_and_range, **options):
+            self.rows += 1
+            yield row
+
+
+def test_later_pages_do_not_count_again(begun: Node) -> None:
+    """After the first page of a list, a page and its count cost about two pages, even while others write."""
+    keys = [b"a%04d" % number for number in range(2_000)]
+    for part in (keys[:1_000], keys[1_000:]):
+        begun.do(commands.txn([], commands.op_puts(part, part)))
+    counter = counts.RangeCounter()
+    for first in range(0, 500, 100):
+        view = Measured(begun.machine)
+        page, more, count = reads.range_rows(view, keys[first], b"b", revision=2, count=True, counter=counter)
+        assert ([key for key, _record in page], more, count) == (keys[first : first + 100], True, 2_000 - first)
+        assert view.rows > 2_000 if first == 0 else view.rows < 250
+        begun.do(commands.delete(keys[first + 150]))
