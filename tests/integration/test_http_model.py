@@ -238,7 +238,7 @@ def ask(node: Node, request: Request) -> Answer:
     kept = {
         name: each
         for name, each in said.headers.items()
-        if name == "etag" or (name.startswith("raftkv-") and name != "raftkv-node")
+        if name == "etag" or (name.startswith("raftkv-") and name not in ("raftkv-node", "raftkv-epoch"))
     }
     document = document_of(request.route, said.headers.get("content-type", ""), said.body)
     return Answer(said.status, kept, undrawn(document))

@@ -90,6 +90,7 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
 HEADERS: Final[Mapping[str, tuple[Any, str]]] = {
     "ETag": (str, "the revision at which the key was last changed"),
     "Raftkv-Revision": (Number, "the store's revision: the one that a write made, or that a read saw"),
+    "Raftkv-Epoch": (str, "revisions are comparable only while this stays the same; empty if not known yet"),
     "Raftkv-Level": (schemas.Level, "how fresh the read was"),
     "Raftkv-Lease": (schemas.LeaseId, "the key's lease"),
     "Raftkv-Left": (float, "with `left`: the seconds until the key's lease ends, unless it is renewed"),
