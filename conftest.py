@@ -43,7 +43,7 @@ ROOT = Path(__file__).parent
 PARTS = {"kit": ("testing", "tools/test_policy.py"), "robustness": ("robustness",)}
 """Markers of tests that take long and run in fewer environments (tox.ini), with their folders and files. `kit` marks
 the tests of the test kit itself."""
-WORKERS_MOST = 4
+WORKERS_MAX = 4
 SESSION_VARIABLE = "TEST_SESSION"
 """Set in the environment of every process that a test starts, so that forgotten ones are found."""
 LEAK_GRACE_S = float(os.environ.get("TEST_LEAK_GRACE_S", "20"))
@@ -99,7 +99,7 @@ def pytest_collection_finish() -> None:
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
     """Use two workers per core, as many tests wait for processes."""
-    return min(WORKERS_MOST, 2 * len(os.sched_getaffinity(0)))
+    return min(WORKERS_MAX, 2 * len(os.sched_getaffinity(0)))
 
 
 @pytest.hookimpl(wrapper=True)

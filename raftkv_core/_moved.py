@@ -293,8 +293,11 @@ MOVED = {
 RENAMED: dict[str, dict[str, str]] = {
     "raftkv_core.testing.store": {"Store": "LocalCluster"},
     "raftkv_core.claims": {"Who": "HolderInfo"},
+    "raftkv_core.claims.layout": {"Who": "HolderInfo"},
     "raftkv_core.rights": {"Door": "Authenticator"},
+    "raftkv_core.rights.access": {"Door": "Authenticator"},
     "raftkv_core.serving": {"carried_out": "raise_for_status", "told": "to_request_error"},
+    "raftkv_core.serving.failures": {"told": "to_request_error"},
 }
 """By old path: the new name of each public name that changed with its module."""
 

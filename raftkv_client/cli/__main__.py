@@ -17,8 +17,9 @@ __all__ = ["main"]
 
 def main() -> int:
     """Run the command in the process's arguments, and return the exit code or exit with it."""
-    if find_spec("raftkv_core"):
-        return int(import_module("raftkv_server.cli").main())
+    for server in ("raftkv_server", "raftkv_core"):  # up to release 0.1.2, the server was in the second
+        if find_spec(server):
+            return int(import_module(f"{server}.cli").main())
     try:
         import typer  # noqa: PLC0415 - an optional dependency
     except ModuleNotFoundError:

@@ -190,5 +190,5 @@ def _ask(connect: Connect, method: str, target: str, body: bytes = b"") -> Any:
 
 def _local(context: typer.Context) -> Local:
     if context.obj is None:
-        raise InvalidRequest("--config needs the server's `raftkv`, on the node's machine; use --url here")
+        raise InvalidRequest("--config needs the server, 0.1.3 or newer, on the node's machine; use --url here")
     return cast(Local, context.obj)

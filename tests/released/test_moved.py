@@ -10,6 +10,7 @@ from pathlib import Path
 import pluggy
 import pytest
 
+import raftkv_client
 import raftkv_core
 from raftkv_core._moved import MOVED, RENAMED
 from tests.released.test_offered import OFFERED
@@ -89,3 +90,25 @@ def test_pytest_loads_the_kit_by_its_old_name(pytester: pytest.Pytester, new_too
         """
     )
     pytester.runpytest_subprocess("-W", "error", "-p", "no:schemathesis").assert_outcomes(passed=1)
+
+
+@pytest.mark.parametrize(
+    ("package", "module", "name"),
+    [
+        ("raftkv_core.claims", "layout", "Who"),
+        ("raftkv_core.rights", "access", "Door"),
+        ("raftkv_core.serving", "failures", "told"),
+    ],
+)
+def test_a_renamed_name_is_still_where_it_was_defined(package: str, module: str, name: str) -> None:
+    """Pickles and the imports that editors write name that module, not the package."""
+    assert getattr(import_module(f"{package}.{module}"), name) is getattr(import_module(package), name)
+
+
+def test_a_newer_client_hands_over_to_a_released_server(tmp_path: Path) -> None:
+    """Upgrading only raftkv-client replaces the program `raftkv`, which must still run the server's commands."""
+    (tmp_path / "raftkv_client").symlink_to(Path(raftkv_client.__file__).parent)
+    (tmp_path / "raftkv_core").mkdir()
+    (tmp_path / "raftkv_core/__init__.py").touch()
+    (tmp_path / "raftkv_core/cli.py").write_text("def main():\n    print('the released server')\n    return 0\n")
+    assert python("-S", "-E", "-m", "raftkv_client.cli", "serve", cwd=tmp_path) == "the released server\n"
