@@ -323,8 +323,7 @@ class Finder:
         if old == _PYTEST_PLUGIN:  # pytest refuses one module under two names, so this one loads the other
             vars(module)["pytest_plugins"] = [MOVED[old]]
         elif len(homes) == 1 and not hasattr(module, "__path__") and not renamed:
-            sys.modules[old] = homes[0]
-            return
+            sys.modules[old] = homes[0]  # a thread that waits for this import still gets the stand-in
         elif len(homes) > 1:  # pluggy finds no hooks through `__getattr__`
             vars(module).update(item for home in homes for item in vars(home).items() if item[0][0] != "_")
         else:

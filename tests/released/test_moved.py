@@ -40,6 +40,18 @@ def test_an_old_path_may_be_the_first_import(tmp_path: Path, package: str) -> No
     python("-c", f"import {next(name for name in MOVED if name.startswith(package))}", cwd=tmp_path)
 
 
+def test_a_second_thread_gets_the_names_too(tmp_path: Path) -> None:
+    """It takes the module from `sys.modules` while the first thread still imports it."""
+    code = """
+import sys, raftkv_core._moved as moved
+seen, load = [], moved.import_module
+moved.import_module = lambda name: seen.append(sys.modules["raftkv_core.suggest"]) or load(name)
+import raftkv_core.suggest
+assert seen[0].did_you_mean is raftkv_core.suggest.did_you_mean
+"""
+    python("-c", code, cwd=tmp_path)
+
+
 def test_offered_names_are_the_same_objects_under_both_paths() -> None:
     """So `isinstance` and `except` work between old and new code."""
     checked = 0

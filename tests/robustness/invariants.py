@@ -77,7 +77,7 @@ def duplicate_leaders(logs: Iterable[str]) -> list[str]:
 @contextmanager
 def _transaction(node: Deployment) -> Iterator[ReadTransaction]:
     if node.storage == "lmdb":
-        from raftkv_storage_lmdb.engine import LmdbStorage
+        from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
         from raftkv_storage_lmdb.plugin import LmdbSettings
 
         reader = LmdbStorage.open_reader(node.data / "storage", LmdbSettings())
