@@ -302,7 +302,14 @@ class MachineStore:
         timeout_s: float | None = None,  # noqa: ARG002 - part of the protocol
     ) -> Range:
         await self._enter(
-            "range", start=start, end=end, level=level, revision=revision, min_revision=min_revision, limit=limit
+            "range",
+            start=start,
+            end=end,
+            level=level,
+            revision=revision,
+            min_revision=min_revision,
+            limit=limit,
+            bytes_max=bytes_max,
         )
         with self._storage.read() as txn:
             state = read_state(txn)

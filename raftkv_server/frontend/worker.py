@@ -335,9 +335,12 @@ class SocketStore(WorkerStore):
         keys_only: bool = False,
         count: bool = False,
         reverse: bool = False,
+        bytes_max: int | None = None,
         timeout_s: float | None = None,
     ) -> Range:
-        call = RangeCall(start, end, level, revision, min_revision, max_lag_s, limit, keys_only, count, reverse)
+        call = RangeCall(
+            start, end, level, revision, min_revision, max_lag_s, limit, keys_only, count, reverse, bytes_max
+        )
         return await self._call("range", call, _RANGE, timeout_s)
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:

@@ -88,7 +88,7 @@ class RangeCall(Struct, array_like=True, frozen=True):
     keys_only: bool
     count: bool
     reverse: bool
-    bytes_max: int | None = None
+    bytes_max: int | None
 
 
 class QueryCall(Struct, array_like=True, frozen=True):

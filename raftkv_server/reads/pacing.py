@@ -13,6 +13,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from raftkv_core.values import Record
+
 __all__ = ["Pacer", "build_from", "is_small"]
 
 STEP_COST: Final = 5_000
@@ -46,6 +48,8 @@ def is_small(data: object) -> bool:
     for each in found:
         if isinstance(each, bytes):
             left -= len(each)
+        elif isinstance(each, Record):  # quicker than a visit to each field
+            left -= _ELEMENT_BYTES * len(each) + len(each.value)
         elif isinstance(each, (tuple, list)):
             left -= _ELEMENT_BYTES * len(each)
             if left < 0:

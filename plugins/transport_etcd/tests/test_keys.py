@@ -2,7 +2,6 @@
 
 import random
 from itertools import product
-from types import SimpleNamespace
 
 import pytest
 from raftkv_transport_etcd.services import paging
@@ -10,7 +9,6 @@ from raftkv_transport_etcd.services.rows import span_of
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
-from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import KEY_BYTES_MAX
 
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -83,18 +81,12 @@ def test_the_pages_of_a_range_are_of_one_revision(server, etcd, monkeypatch):
     assert (keys(found.kvs), found.header.revision, server.store.revision) == ([b"a", b"b", b"c"], 3, 4)
 
 
-def test_a_page_that_the_node_cannot_send_is_read_in_smaller_ones(server):
+def test_large_values_are_read_in_small_pages(server, etcd, monkeypatch):
     """With memory storage, rows travel over the node's socket, whose frames are limited."""
-    server.put(b"a", b"b", b"c")
-    read = server.store.range
-
-    async def limited(*bounds, **options):
-        if options["limit"] > 2:
-            raise InvalidRequest("the page is too large", code="page_too_large")
-        return await read(*bounds, **options)
-
-    pages = paging.Pages(SimpleNamespace(range=limited), (b"", None))
-    assert [key for key, _record in server.host.loop.run(pages.rows(1 << 20))] == [b"a", b"b", b"c"]
+    monkeypatch.setattr(paging, "PAGE_BYTES", 150)
+    server.put(b"a", b"b", b"c", b"d", b"e", value=bytes(100))
+    assert keys(etcd("KV/Range", **ALL).kvs) == [b"a", b"b", b"c", b"d", b"e"]
+    assert [asked["start"] for what, asked in server.store.asked if what == "range"] == [b"", b"b\0", b"d\0"]
 
 
 def test_a_range_that_is_too_large_names_the_remedy(serve):

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from raftkv_transport_http_falcon.api import pages
 
 from plugins.transport_http_falcon.tests.bad_requests import BAD_RANGES
 from raftkv_core import commands
@@ -178,24 +179,26 @@ def test_large_values_make_short_pages(serve: Callable[..., Any]) -> None:
         document = served.get(document["next"]).json()
         seen += keys(document)
     assert seen == [f"k{number:02}" for number in range(60)]
-    assert max(options["limit"] for what, options in served.store.asked if what == "range") <= 33
+    assert {options["bytes_max"] for what, options in served.store.asked if what == "range"} == {1 << 20}
 
 
-def test_small_rows_say_nothing_of_those_behind(serve: Callable[..., Any]) -> None:
+def test_a_large_page_is_read_in_pieces(serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """Large values after many small ones are not all read at once. Only the first piece asks the cluster."""
+    monkeypatch.setattr(pages, "PIECE_BYTES", 400_000)
     served = serve(page_bytes_max=1 << 20)
     for number in range(200):
         served.request("PUT", f"/v1/kv/k{number:03}", b"v" * (1 if number < 100 else 100_000))
     served.store.asked.clear()
     assert len(served.get("/v1/kv?limit=1000").json()["rows"]) == 111
     pieces = [options for what, options in served.store.asked if what == "range"]
-    assert max(options["limit"] for options in pieces) <= 64
+    assert [options["start"] for options in pieces] == [b"", b"k103\0", b"k107\0"]
     assert [options["level"] for options in pieces] == ["linearizable", "stale", "stale"]
     assert {options["revision"] for options in pieces[1:]} == {200}
 
 
-def test_many_small_rows_come_in_one_page(serve: Callable[..., Any]) -> None:
+def test_many_small_rows_come_in_one_page(serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """The pieces that are read form a single page."""
+    monkeypatch.setattr(pages, "PIECE_BYTES", 1_000)
     served = serve()
     served.call(lambda: served.store.set_up(**{f"k{number:04}": b"v" for number in range(700)}))
     document = served.get("/v1/kv?limit=600&count").json()
@@ -206,6 +209,7 @@ def test_many_small_rows_come_in_one_page(serve: Callable[..., Any]) -> None:
 def test_history_that_goes_while_a_page_is_read(serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """A node low on space compacts all history. A client that wanted the newest page gets a newer one. Only a client
     that asked for a revision gets an error."""
+    monkeypatch.setattr(pages, "PIECE_BYTES", 200)
     served = serve()
     store = served.store
     served.call(lambda: store.set_up(**{f"k{number:03}": b"v" for number in range(100)}))

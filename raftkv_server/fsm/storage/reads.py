@@ -29,11 +29,12 @@ from raftkv_core.commands.records import (
     decode_pointer,
     decode_record,
     table_key,
+    without_value,
 )
 from raftkv_core.errors import Compacted, InvalidRequest, StorageError
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import COMMAND_KEYS_MAX
-from raftkv_core.values import Change, ChangesPage, Lease, Record, new
+from raftkv_core.values import Change, ChangesPage, Lease, Record
 from raftkv_server.fsm.leases import ID_BYTES, decode_lease, lease_key
 from raftkv_server.fsm.storage.compaction import Get
 from raftkv_server.fsm.storage.counts import RangeCounter, keys_added
@@ -45,8 +46,9 @@ _EXAMINED_MAX: Final = 1_000
 """Limit on changes examined for one page, unless `limit` is higher."""
 _PAGE_BYTES: Final = 4 << 20
 """Size of the records after which a page ends."""
+_FLAGS: Final = 1
 _MOD_REVISION: Final = slice(10, 18)
-"""Its place in `RECORD_HEAD`."""
+"""Places in `RECORD_HEAD`."""
 
 
 def get(txn: ReadTransaction, key: bytes, revision: int | None = None) -> Record | None:
@@ -128,9 +130,10 @@ def _decode_page(
     """Decode rows, up to the one that uses up `bytes_left`."""
     page = []
     for tkey, row in rows:
-        key, record = tkey[1:], decode_record(row)
+        key, wanted = tkey[1:], row
         if keys_only:
-            record = new(Record, (*record[:4], b"", record.attributes))
+            wanted = without_value(row) if row[_FLAGS] else row[: RECORD_HEAD.size]
+        record = decode_record(wanted)
         page.append((key, record))
         bytes_left -= len(key) + len(record.value)
         if bytes_left <= 0:

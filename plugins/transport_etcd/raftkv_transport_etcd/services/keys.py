@@ -44,26 +44,30 @@ class Keys:
         level: Level = "stale" if request.serializable else "linearizable"
         min_revision = node.newest_sent if level == "stale" else None
         at = request.revision if request.revision > 0 else None
+        response = pb.RangeResponse()
         if request.range_end:
-            rows, count, revision = await self._rows(store, request, level, at, min_revision)
+            revision = await self._fill_from_pages(response, store, request, level, at, min_revision)
         else:
             record, info = await store.get(key, level=level, revision=at, min_revision=min_revision)
-            rows = [] if record is None else [(key, record)]
-            count, revision = len(rows), info.revision
+            rows, revision = [] if record is None else [(key, record)], info.revision
+            fill(response, request, rows, len(rows))
         if not revision:
             node.header(await node.revision())
             return await self.range(store, request)
-        response = pb.RangeResponse(header=node.header(revision))
-        if len(rows) > 1:
-            await build_from(rows, partial(fill, response, request, rows, count))
-        else:
-            fill(response, request, rows, count)
+        response.header.CopyFrom(node.header(revision))
         return response
 
-    async def _rows(
-        self, store: Store, request: pb.RangeRequest, level: Level, at: int | None, min_revision: int | None
-    ) -> tuple[list[Row], int, int]:
-        """Return the rows that `fill` needs, the count and the store's revision."""
+    async def _fill_from_pages(  # noqa: PLR0917 - what `range` has worked out
+        self,
+        response: pb.RangeResponse,
+        store: Store,
+        request: pb.RangeRequest,
+        level: Level,
+        at: int | None,
+        min_revision: int | None,
+    ) -> int:
+        """Read a range into the response, and return the store's revision. Rows in key order are added page by page;
+        others are gathered first, to be filtered and sorted."""
         in_order = is_in_key_order(request)
         pages = Pages(
             store,
@@ -74,13 +78,24 @@ class Keys:
             limit=0 if request.count_only else request.limit if in_order and request.limit > 0 else None,
             keys_only=request.keys_only and request.sort_target != pb.RangeRequest.VALUE,
             reverse=in_order and request.sort_order == pb.RangeRequest.DESCEND,
+            bytes_max=self._range_bytes_max,
         )
+        gathered: list[Row] = []
         try:
-            return await pages.rows(self._range_bytes_max), pages.count, pages.revision
+            async for rows in pages:
+                if in_order:
+                    add_rows(response.kvs, rows)
+                else:
+                    gathered += rows
         except Compacted:
             if at is not None or not pages.revision:
                 raise
             raise Unavailable("history was compacted while the range was read; retry", code="overtaken") from None
+        if in_order:
+            response.count, response.more = pages.count, 0 < len(response.kvs) < pages.count
+        else:
+            await build_from(gathered, partial(fill, response, request, gathered, pages.count))
+        return pages.revision
 
     async def put(self, store: Store, request: pb.PutRequest) -> pb.PutResponse:
         if request.ignore_value or request.ignore_lease or request.lease < 0:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from math import inf
 from typing import Final
 
 from raftkv_core.errors import InvalidRequest
@@ -17,13 +18,13 @@ FIRST_ROWS: Final = 128
 """Most ranges fit into this page, which the store reads without a thread."""
 ROWS_MAX: Final = 2_000
 PAGE_BYTES: Final = 4 << 20
-"""The size that later pages aim at."""
+"""Size of the keys and values after which a page ends."""
 ROW_BYTES: Final = 200
 """Memory that a row takes besides its key and value."""
 
 
 class Pages:
-    """`revision` None means the newest. Iterate once, or call `rows`."""
+    """`revision` None means the newest. Iterate once; that raises InvalidRequest when the rows exceed `bytes_max`."""
 
     def __init__(
         self,
@@ -36,6 +37,7 @@ class Pages:
         limit: int | None = None,
         keys_only: bool = False,
         reverse: bool = False,
+        bytes_max: float = inf,
     ) -> None:
         self._store = store
         self._start, self._end = span
@@ -49,35 +51,22 @@ class Pages:
         """The store's revision when the first page was read."""
         self.count = 0
         """The rows of the whole range, also those beyond the limit. Known after the last page."""
-        self._bytes = 0
-
-    async def rows(self, bytes_max: int) -> list[Row]:
-        """Return all rows, up to the limit. Raises InvalidRequest if they have more than `bytes_max`."""
-        found: list[Row] = []
-        async for rows in self:
-            found += rows
-            if self._bytes > bytes_max:
-                raise InvalidRequest(
-                    f"the range has more than {bytes_max} bytes; read it in parts, with a limit and in key order",
-                    code="too_large",
-                )
-        return found
+        self._bytes_max = bytes_max
 
     async def __aiter__(self) -> AsyncIterator[list[Row]]:
         if self._limit == 0:
             self.count = await self._count_rest()
             return
-        size = FIRST_ROWS
+        size, total_bytes = FIRST_ROWS, 0
         while True:
-            try:
-                page = await self._read(size if self._limit is None else min(size, self._limit - self.count))
-            except InvalidRequest as error:
-                if error.code != "page_too_large" or size == 1:  # for the node's socket, if the node reads storage
-                    raise
-                size = max(1, size // 8)
-                continue
-            page_bytes = sum(ROW_BYTES + len(key) + len(record.value) for key, record in page.rows)
-            self._bytes += page_bytes
+            page = await self._read(size if self._limit is None else min(size, self._limit - self.count))
+            total_bytes += sum([ROW_BYTES + len(key) + len(record.value) for key, record in page.rows])
+            if total_bytes > self._bytes_max:
+                raise InvalidRequest(
+                    f"the range has more than {self._bytes_max} bytes; read it in parts, with a limit and in key "
+                    "order",
+                    code="too_large",
+                )
             self.count += len(page.rows)
             yield page.rows
             if not page.more:
@@ -86,7 +75,7 @@ class Pages:
             if self.count == self._limit:
                 self.count += await self._count_rest()
                 return
-            size = max(1, min(ROWS_MAX, PAGE_BYTES * len(page.rows) // page_bytes))
+            size = ROWS_MAX
 
     async def _count_rest(self) -> int:
         return (await self._read(0, count=True)).count or 0
@@ -102,6 +91,7 @@ class Pages:
             keys_only=self._keys_only,
             count=count,
             reverse=self._reverse,
+            bytes_max=PAGE_BYTES,
         )
         self.revision = self.revision or page.info.revision
         self._level, self._revision = "stale", self._revision or self.revision  # this node has that revision now

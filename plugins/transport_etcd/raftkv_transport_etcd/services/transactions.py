@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, Final
 
 from raftkv_core import commands
@@ -174,24 +174,33 @@ def _key(key: bytes) -> bytes:
 def _check_writes(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], list[tuple[bytes, bytes]]]:
     """Refuse a branch that may put a key twice, or put and delete it. Return the keys that it may put, and the ranges
     that it may delete."""
-    puts: set[bytes] = set()
-    deleting = (each.request_delete_range for each in branch if each.HasField("request_delete_range"))
-    deletes = [(each.key, each.range_end or each.key + b"\0") for each in deleting]
+    puts: list[bytes] = []
+    deletes: list[tuple[bytes, bytes]] = []
+    nested: list[pb.TxnRequest] = []
+    for each in branch:
+        match each.WhichOneof("request"):
+            case "request_put":
+                puts.append(each.request_put.key)
+            case "request_delete_range":
+                deleted = each.request_delete_range
+                deletes.append((deleted.key, deleted.range_end or deleted.key + b"\0"))
+            case "request_txn":
+                nested.append(each.request_txn)
+    claimed: set[bytes] = set()
 
-    def claim(keys: set[bytes]) -> None:
-        if keys & puts or any(start <= key < end for start, end in deletes for key in keys):
+    def claim(keys: Collection[bytes]) -> None:
+        expected = len(claimed) + len(keys)
+        claimed.update(keys)
+        if len(claimed) < expected or any(start <= key < end for start, end in deletes for key in keys):
             raise InvalidRequest("a transaction must not write a key twice", code="duplicate_key")
-        puts.update(keys)
 
-    for each in branch:
-        if each.HasField("request_txn"):
-            then, otherwise = _check_writes(each.request_txn.success), _check_writes(each.request_txn.failure)
-            claim(then[0] | otherwise[0])  # only one of them runs, so both may put the same key
-            deletes += then[1] + otherwise[1]
-    for each in branch:
-        if each.HasField("request_put"):
-            claim({each.request_put.key})
-    return puts, deletes
+    for inner in nested:
+        then, otherwise = _check_writes(inner.success), _check_writes(inner.failure)
+        claim(then[0] | otherwise[0])  # only one of them runs, so both may put the same key
+        deletes += then[1] + otherwise[1]
+    if puts:
+        claim(puts)
+    return claimed, deletes
 
 
 # ---------------------------------------------------------------- responses
@@ -199,6 +208,11 @@ def _check_writes(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], list[tupl
 
 def response_to(request: pb.TxnRequest, payload: Any, header: pb.ResponseHeader) -> pb.TxnResponse:
     """Operations before the first change report the revision before the transaction, as in etcd."""
+    succeeded, results = payload
+    if results.count(None) == len(results):  # only puts that return nothing, whose responses are all the same
+        same = pb.ResponseOp()
+        same.response_put.header.revision = header.revision
+        return pb.TxnResponse(header=header, succeeded=succeeded, responses=[same] * len(results))
     response = pb.TxnResponse(header=header)
     steps: list[tuple[pb.ResponseHeader, bool]] = []
     _answer(response, request, payload, steps)
