@@ -196,6 +196,8 @@ class TestLoad:
         ("bad", "status", "code", "detail"),
         [
             (b"{", 400, "malformed_body", "JSON"),
+            (b'{"key":"a","value":5}', 400, "malformed_body", "put it in quotes"),
+            (b'{"key":"YQ==","create_revision":2,"mod_revision":2,"version":1}', 400, "malformed_body", "etcd"),
             (b"[]", 400, "malformed_body", "map"),
             (b'{"key":"a"}', 400, "malformed_body", "value must be text, or value_base64"),
             (b'{"key":"a","key":"b","value":""}', 400, "malformed_body", "twice"),

@@ -11,9 +11,10 @@ imported unchanged.
 from __future__ import annotations
 
 import asyncio
+import re
 from codecs import BOM_UTF8
 from collections.abc import AsyncIterator
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from falcon.asgi import Response
@@ -42,6 +43,9 @@ _BYTES: Final = 256 << 10
 """Size of the lines at which a transaction is sent."""
 _IMPORTS_MAX: Final = 8
 """Concurrent imports in one worker; each takes a few MiB."""
+_ETCD_ORDER: Final = ("key", "create_revision", "mod_revision", "version")
+"""The first fields of etcd's rows. Ours have the same names, but the value comes second."""
+_BASE64: Final = re.compile(r"[A-Za-z0-9+/]+={0,2}")
 
 assert _PUTS <= TXN_OPERATIONS_MAX
 
@@ -191,10 +195,26 @@ def _put(line: bytes) -> Operation | _Leased | Problem | None:
             raise Problem(400, "malformed_body", "the export broke off here and is incomplete; export again")
         if "end" in fields:
             return None
+        _check_text(fields)
         return _Leased() if "lease" in fields else put_of_row(row, "the row")
     except Problem as problem:
         return problem
     except RequestError as error:
         return from_error(error)
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
-        return Problem(400, "malformed_body", f"the line is not valid JSON: {error}")
+        return Problem(400, "malformed_body", f"the line is not valid JSON: {error}; send one JSON object per line")
+
+
+def _check_text(fields: dict[str, Any]) -> None:
+    """Raise Problem for the usual mistakes of rows from elsewhere: etcd's base64, and a value without quotes."""
+    if tuple(fields)[:4] == _ETCD_ORDER:
+        key = fields["key"]
+        if isinstance(key, str) and len(key) % 4 == 0 and _BASE64.fullmatch(key):
+            detail = (
+                "this is a row of etcd, whose key and value are base64; use `raftkv import --format etcd`, or rename "
+                "them to key_base64 and value_base64"
+            )
+            raise Problem(400, "malformed_body", detail)
+    for name in ("key", "value"):
+        if not isinstance(fields.get(name), str | None):
+            raise Problem(400, "malformed_body", f'{name} must be text; put it in quotes, as in "{name}":"5"')
