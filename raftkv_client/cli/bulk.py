@@ -1,150 +1,206 @@
-"""`raftkv export` and `raftkv import`: many keys as NDJSON, in pipes and files of any length."""
+"""`raftkv export` and `raftkv import`: many keys, to and from files."""
 
 from __future__ import annotations
 
 import os
-import re
 import sys
-from collections.abc import Callable, Iterator
+from codecs import BOM_UTF8
+from collections.abc import Iterator
 from contextlib import ExitStack
 from io import BufferedReader
+from itertools import chain
 from pathlib import Path
-from typing import Annotated, Final, cast
+from typing import Annotated, Any, Final, cast
 
 import typer
 
-from raftkv_client.cli.asking import AlwaysJson, Connect, Json, client_command, document
-from raftkv_client.cli.printing import print_result, progress, write
-from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, RequestError, Unavailable
-from raftkv_client.operations import query
-from raftkv_client.transfers import Transfer
+from raftkv_client.cli import formats, syncing
+from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
+from raftkv_client.cli.difference import Difference, Yes, confirm, count_differences, print_differences
+from raftkv_client.cli.formats.contents import BadFile, Format, Row, Unfit, check_prefix, key_name
+from raftkv_client.cli.formats.detection import format_of_lines
+from raftkv_client.cli.printing import print_result, printable, progress, write
+from raftkv_client.cli.streaming import stream_export, stream_import
+from raftkv_client.errors import ClientError, InvalidRequest
+from raftkv_client.values import octets, put_octets
 
-__all__ = ["export_lines", "import_lines"]
+__all__ = ["export_keys", "import_keys"]
 
 _PART_BYTES: Final = 64 << 10
-_ROW: Final = re.compile(rb'"mod_revision":\d+,"version":\d+[,}]')
-"""Matches near the end of an exported key's line. Text cannot contain it, because quotation marks are escaped."""
-
-
-class _LastLine:
-    """Keeps the last line of an export, which shows whether it is complete: behind a proxy, a broken connection may
-    look like the end of the answer."""
-
-    def __init__(self) -> None:
-        self._end = b""
-
-    def add(self, part: bytes) -> None:
-        self._end = (self._end + part[-1_024:])[-1_024:]
-
-    def __bytes__(self) -> bytes:
-        return self._end.rstrip().rpartition(b"\n")[2]
 
 
 @client_command
-def export_lines(
+def export_keys(
     connect: Connect,
     prefix: Annotated[str, typer.Argument(help="Only keys that begin with this.")] = "",
     *,
-    _as_json: AlwaysJson = True,
+    chosen: Annotated[Format, typer.Option("--format", help="The format to write.")] = Format.ndjson,
+    as_json: Annotated[bool, typer.Option("--json", help="Print NDJSON; this is the default.")] = False,
 ) -> None:
-    """Print keys and values as of one revision, one JSON object per line.
+    """Print keys and values as NDJSON, or in another format.
 
-    The last line contains their number. Exit code 0 means that the export is
-    complete.
+    All are as of one revision. Exit code 0 means that the export is complete. NDJSON
+    has one JSON object per line, and the last contains the number of keys.
+
+    The formats env, json, yaml and toml leave the prefix out of the keys; give it
+    to `raftkv import --prefix`. Only NDJSON includes keys with a lease.
     """
-    lines, last = 0, _LastLine()
+    if as_json and chosen not in (Format.ndjson, Format.json):
+        raise InvalidRequest(f"--json contradicts --format {chosen.value}; leave one out")
+    with connect() as db:
+        revision = None
+        if chosen is Format.ndjson:
+            count = stream_export(db, os.fsencode(prefix), revision)
+        else:
+            count = _export_file(db, os.fsencode(prefix), revision, chosen)
+    if prefix and not count:
+        _note(f"no key begins with {prefix!r}; to export all keys to a file, use `raftkv export > FILE`")
 
-    def take(part: bytes) -> None:
-        nonlocal lines
-        write(part)
-        last.add(part)
-        lines += part.count(b"\n")
-        report(f"{lines:,} lines")
 
-    transfer = Transfer(sink=take)
-    try:
-        with (
-            progress("exporting", is_shown=not sys.stdout.isatty()) as report,
-            connect() as db,
-        ):
-            db.transfer(transfer, f"/v1/export{query(prefix=os.fsencode(prefix))}", {}, lambda _answer: None)
-            if not bytes(last).startswith(b'{"end":'):
-                raise Unavailable("the answer has no end line")
-    except Unavailable as error:
-        if not transfer.has_begun:
-            raise
-        raise Unavailable(
-            "the export broke off, so it is incomplete; its last line may say why. Try again"
-        ) from error
-    if prefix and lines == 1:  # only the end line
-        typer.echo(
-            f"no key begins with {prefix!r}; to export all keys to a file, use `raftkv export > FILE`", err=True
-        )
+def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: Format) -> int:
+    """Print all of the file or nothing. Returns the number of keys with the prefix."""
+    left_out = prefix if chosen.is_relative else b""
+    check_prefix(left_out)
+    with progress("exporting"):
+        entries = list(db.range(prefix, revision=revision))
+        rows = [Row(octets(entry.key)[len(left_out) :], entry.value) for entry in entries if not entry.lease]
+        try:
+            data = formats.write(rows, chosen)
+        except Unfit as error:
+            raise InvalidRequest(
+                f"the key {key_name(left_out + error.key)} does not fit into {chosen.value}: {error}. Export another "
+                "prefix, or use --format ndjson, which holds everything"
+            ) from error
+    if sys.stdout.isatty():
+        data = "".join(each if each in "\n\t" else printable(each) for each in data.decode()).encode()
+    write(data)
+    if leased := len(entries) - len(rows):
+        _note(f"keys with a time to live or a lease were left out: {leased:,}. --format ndjson includes them")
+    return len(entries)
 
 
 @client_command
-def import_lines(
+def import_keys(
     connect: Connect,
-    file: Annotated[str, typer.Argument(help="Output of `raftkv export`; - reads standard input.")] = "-",
+    file: Annotated[str, typer.Argument(help="The file; - reads standard input.")] = "-",
     *,
+    prefix: Annotated[
+        str | None, typer.Option("--prefix", help="Put this before each key, such as app/.", show_default=False)
+    ] = None,
+    given: Annotated[
+        Format | None,
+        typer.Option(
+            "--format", help="The file's format, if its name and content do not show it.", show_default=False
+        ),
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would change, and write nothing.")] = False,
+    prune: Annotated[bool, typer.Option("--prune", help="Remove the prefix's keys that the file lacks.")] = False,
+    yes: Yes = False,
     as_json: Json = False,
 ) -> None:
-    """Set many keys from lines of JSON, each with a key and a value.
+    """Set many keys from a file.
 
-    If the import fails, the error names the line to continue from. Starting over
-    is safe, too: the same lines set the same keys. An export without its end line
-    is imported, but with exit code 1: it broke off, so keys may be missing.
+    It may be .env, JSON, YAML, TOML, CSV, TSV, or an export of RaftKV, etcd or Consul.
+    The whole file is checked first. Only keys that differ are written, in one
+    transaction if they fit. Keys with a time to live or a lease are left alone.
 
-    Keys with a time to live or a lease are skipped and counted: their owners set
-    them again.
+    NDJSON without --prefix or --dry-run may have any length: all its lines are
+    written as they arrive. If that fails, the error names the line to continue
+    from; starting over is safe, too.
     """
+    if prune and not prefix:
+        raise InvalidRequest("--prune needs --prefix, which says where keys may be removed")
     with ExitStack() as stack:
-        lines, size = cast("BufferedReader", sys.stdin.buffer), 0
+        source, size = cast("BufferedReader", sys.stdin.buffer), 0
         if file != "-":
             try:
-                lines = stack.enter_context(Path(file).open("rb"))
-                size = os.fstat(lines.fileno()).st_size
+                source = stack.enter_context(Path(file).open("rb"))
+                size = os.fstat(source.fileno()).st_size
             except OSError as error:
                 raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
-        report = stack.enter_context(progress("importing"))
         db = stack.enter_context(connect())
-        last = _LastLine()
-        transfer = Transfer(parts=_parts(lines, size, last, report))
+        parts = _parts(source)
+        head = _first_line(parts)
+        if prefix is None and not dry_run and given in (None, Format.ndjson) and _is_ndjson(head):
+            stream_import(db, chain([head], parts), size, as_json=as_json)
+            return
+        under = os.fsencode(prefix or "")
         try:
-            answer = db.transfer(transfer, "/v1/import", {"content-type": "application/x-ndjson"}, document)
-        except RequestError as error:
-            if not (written := error.details.get("written")):
-                raise
-            kind = (
-                OutcomeUnknown if error.outcome == "unknown" else ClientError
-            )  # other error classes would promise that nothing changed
-            raise kind(f"{error}. The {written:,} keys before that line were written") from error
-    print_result(answer, f"{answer['written']:,} keys written, revision {answer['revision']}", as_json=as_json)
-    if skipped := answer.get("skipped"):
-        typer.echo(
-            f'{skipped:,} keys with a time to live or a lease were skipped; to import them anyway, remove "lease" '
-            "from their lines",
-            err=True,
-        )
-    if _ROW.search(bytes(last)):
-        raise ClientError(
-            "keys may be missing: the file is an export without its end line, so it broke off. Export again; or, if "
-            'you selected the lines yourself, add {"end":true} as the last line'
-        )
+            contents = formats.read(b"".join([head, *parts]), file, given)
+            rows = syncing.place(contents, under, prune=prune)
+        except BadFile as error:
+            raise InvalidRequest(f"{'standard input' if file == '-' else file}: {error}") from error
+        for note in contents.notes:
+            _note(note)
+        with progress("comparing"):
+            plan = syncing.compare(db, rows, prune_prefix=under if prune else None)
+        _execute(db, plan, dry_run=dry_run, prune=prune, yes=yes, as_json=as_json)
 
 
-def _parts(file: BufferedReader, size: int, last: _LastLine, report: Callable[[str], None]) -> Iterator[bytes]:
-    """Read the file in parts and report progress. `size`: of the whole file, or 0 if unknown."""
-    lines = sent = 0
+def _execute(db: CliClient, plan: syncing.Plan, *, dry_run: bool, prune: bool, yes: bool, as_json: bool) -> None:
+    """Show a plan or apply it, and print the result."""
+    differences = plan.differences
+    counts = {**count_differences(differences), "unchanged": plan.unchanged}
+    summary = ", ".join(f"{count:,} {what}" for what, count in counts.items() if prune or what != "removed")
+    result: dict[str, Any] = {**counts, "skipped": plan.leased, "written": 0, "revision": plan.revision}
+    if plan.leased:
+        _note(f"keys with a time to live or a lease are left alone: {plan.leased:,}")
+    if not plan.fits_one_transaction:
+        _note("the changes are too many for one transaction, so they are written in parts")
+    if dry_run:
+        if as_json:
+            result["differences"] = [_document(each) for each in differences]
+        else:
+            print_differences(differences)
+        print_result(result, f"{summary}; dry run, nothing was written", as_json=as_json)
+        return
+    if prune and differences:
+        print_differences(differences, err=True)
+        confirm(f"Go ahead ({summary})?", yes=yes)
+    with progress("importing") as report:
+        revision, transactions = syncing.apply(db, plan, is_guarded=prune, report=report)
+    result |= {"written": counts["added"] + counts["changed"], "revision": revision, "transactions": transactions}
+    parts = f" in {transactions:,} transactions" if transactions > 1 else ""
+    print_result(result, f"{summary}{parts}, revision {revision}", as_json=as_json)
+
+
+def _document(difference: Difference) -> dict[str, Any]:
+    row: dict[str, Any] = {}
+    for name, data in difference._asdict().items():
+        if data is not None:
+            put_octets(row, name, data)
+    return row
+
+
+def _note(text: str) -> None:
+    typer.echo(printable(text), err=True)
+
+
+def _parts(file: BufferedReader) -> Iterator[bytes]:
+    lines = 0
     while True:
         try:
             part = file.read1(_PART_BYTES)
-        except OSError as error:  # the transfer would take it for a broken connection
+        except OSError as error:  # a transfer would take it for a broken connection
             raise ClientError(f"the input cannot be read after line {lines:,}: {error.strerror}") from error
         if not part:
             return
-        last.add(part)
         yield part
         lines += part.count(b"\n")
-        sent += len(part)
-        report(f"{lines:,} lines sent{f', {100 * sent // size} %' if size else ''}")
+
+
+def _first_line(parts: Iterator[bytes]) -> bytes:
+    """Take parts until they contain a whole line that is not empty."""
+    head = bytearray()
+    for part in parts:
+        head += part
+        if b"\n" in part and b"\n" in head.lstrip(BOM_UTF8 + b" \t\r\n"):
+            break
+    return bytes(head)
+
+
+def _is_ndjson(head: bytes) -> bool:
+    try:
+        return format_of_lines(head.decode("utf-8-sig", "replace")) is Format.ndjson
+    except BadFile:  # --format may settle it; if not, reading the whole file reports it
+        return False

@@ -16,6 +16,7 @@ ELSEWHERE = {"docs/plugins.md": "tests/packaging/test_outside_plugin.py"}
 
 LONG = (
     "clustering.md",
+    "import-export.md",
     *("tutorial.md", "operations.md", "http-api.md"),
     *("coordination.md", "command-line.md", "client.md", "etcd.md", "security.md"),
 )

@@ -1,0 +1,37 @@
+"""The output of `consul kv export`: a JSON list of keys, with their values as base64."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64encode
+from collections.abc import Sequence
+
+from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row
+from raftkv_client.cli.formats.json_values import base64_field, json_values, row_object
+
+__all__ = ["read", "write"]
+
+
+def read(text: str) -> Contents:
+    contents = Contents(Format.consul, [])
+    flagged = 0
+    for start, value in json_values(text):
+        line = 0 if isinstance(value, list) else start
+        if line:
+            contents.maybe_cut = "rows alone do not show where they end. Import the whole output of Consul"
+        for each in [value] if line else value:
+            fields = row_object(each, line)
+            if not isinstance(fields.get("key"), str) or "value" not in fields:
+                raise BadFile(f'expected a "key" as text and a "value" in {json.dumps(fields)[:80]}', line)
+            contents.rows.append(Row(fields["key"].encode(), base64_field(fields, "value", line), line))
+            flagged += bool(fields.get("flags"))
+    if flagged:
+        contents.notes.append(f"RaftKV does not store Consul's flags; keys that have some: {flagged:,}")
+    return contents
+
+
+def write(rows: Sequence[Row]) -> str:
+    entries = [
+        {"key": Row(row.key, b"").texts()[0], "flags": 0, "value": b64encode(row.value).decode()} for row in rows
+    ]
+    return json.dumps(entries, indent="\t") + "\n"

@@ -1,0 +1,128 @@
+"""CSV and TSV with a column of keys and one of values, as spreadsheets save them.
+
+A spreadsheet runs a cell that begins with `=`, `+`, `-` or `@`. An export puts an apostrophe before it, and an import
+takes that away. A cell that looks guarded already gets one more, so that every value comes back unchanged.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Final, NamedTuple
+
+from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, Unfit, key_name
+
+__all__ = ["read", "write"]
+
+_FORMULA: Final = re.compile(r"'*(?:[\t\r]|\s*(?!-[0-9]+(?:\.[0-9]+)?\Z)[=+@\uff1d\uff0b\uff0d\uff20-])")
+_DELIMITERS: Final = ",;\t|"
+_KEY_HEADINGS: Final = ("key", "keys", "name", "setting", "variable")
+_VALUE_HEADINGS: Final = ("value", "values")
+_TITLE_ROWS_MAX: Final = 20
+
+
+class _Layout(NamedTuple):
+    """How to read a table. Without a header, `header_line` is 0."""
+
+    delimiter: str
+    header_line: int = 0
+    headings: Sequence[str] = ("key", "value")
+    key: int = 0
+    value: int = 1
+    is_padded: bool = False
+    """The header has spaces around its cells, so those of other rows are no data either."""
+
+
+def read(text: str, delimiter: str) -> Contents:
+    """`delimiter` is tried first."""
+    csv.field_size_limit(max(csv.field_size_limit(), len(text)))
+    delimiters = delimiter + _DELIMITERS
+    if hint := re.match(r'"?sep=(.)"?(?=[\r\n])', text):  # Excel's way to name it
+        delimiters, text = hint[1], text[hint.end() :]
+    layout = _find_header(text, delimiters) or _Layout(_find_delimiter(text, delimiters))
+    contents = Contents(Format.csv, [])
+    for line, cells in _records(text, layout.delimiter, is_padded=layout.is_padded):
+        if line < layout.header_line:
+            contents.notes.append(f"line {line} is above the header, and was ignored")
+        elif line > layout.header_line:
+            contents.rows.append(_row(cells, line, layout))
+    if contents.rows and not layout.header_line:
+        first = key_name(contents.rows[0].key)
+        contents.notes.append(f"it has no header `key,value`, so the first row was read as the key {first}")
+    if others := [name for at, name in enumerate(layout.headings) if name and at not in (layout.key, layout.value)]:
+        contents.notes.append(f"these columns were ignored: {', '.join(others)}")
+    for row in contents.rows:
+        if row.key != row.key.strip():
+            contents.notes.append(f"line {row.line}: the spaces around {key_name(row.key)} are part of the key")
+        elif row.key.lower() == b"key" and row.value.lower() == b"value":
+            contents.notes.append(f"line {row.line} looks like a second header, but was read as a key")
+    return contents
+
+
+def _records(text: str, delimiter: str, *, is_padded: bool = False) -> Iterator[tuple[int, list[str]]]:
+    """Yield the rows that are not empty, with their first line."""
+    reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=is_padded, strict=True)
+    line = 1
+    try:
+        for cells in reader:
+            if any(map(str.strip, cells)):
+                yield line, [cell.strip() for cell in cells] if is_padded else cells
+            line = reader.line_num + 1
+    except csv.Error as error:
+        cause = f"a quoted cell does not end properly ({error}); close it, and double each quote inside"
+        raise BadFile(cause, line) from error
+
+
+def _find_header(text: str, delimiters: str) -> _Layout | None:
+    for delimiter in delimiters:
+        with suppress(BadFile):  # another delimiter may fit; if none does, reading the rows reports it
+            for line, cells in islice(_records(text, delimiter), _TITLE_ROWS_MAX):
+                names = [cell.strip().strip('"').lower() for cell in cells]
+                keys = [names.index(name) for name in _KEY_HEADINGS if name in names]
+                values = [at for at, name in enumerate(names) if name in _VALUE_HEADINGS]
+                if keys and len(values) == 1:
+                    is_padded = any(cell != cell.strip() for cell in cells)
+                    return _Layout(delimiter, line, names, keys[0], values[0], is_padded)
+    return None
+
+
+def _find_delimiter(text: str, delimiters: str) -> str:
+    """Return the first delimiter that divides the first row."""
+    first = text.lstrip().partition("\n")[0]
+    found = re.search(f"[{re.escape(delimiters)}]", re.sub(r'^"[^"]*"', "", first))
+    return found[0] if found else delimiters[0]
+
+
+def _row(cells: list[str], line: int, layout: _Layout) -> Row:
+    named = {at for at, name in enumerate(layout.headings) if name} | {0}
+    if len(cells) <= max(layout.key, layout.value):
+        raise BadFile(f"expected a key and a value, divided by {layout.delimiter!r}, not {cells[0][:40]!r}", line)
+    if any(cell.strip() for at, cell in enumerate(cells) if at not in named):
+        raise BadFile(
+            f"the row has more cells than the columns {', '.join(filter(None, layout.headings))}; put a value that "
+            f"contains {layout.delimiter!r} in double quotes, or name the columns in a header with key and value",
+            line,
+        )
+    return Row(_unguard(cells[layout.key]).encode(), _unguard(cells[layout.value]).encode(), line)
+
+
+def _unguard(cell: str) -> str:
+    return cell.removeprefix("'") if _FORMULA.match(cell) else cell
+
+
+def write(rows: Sequence[Row], delimiter: str) -> str:
+    output = io.StringIO()
+    plain = csv.writer(output, delimiter=delimiter, lineterminator="\n")
+    quoting = csv.writer(output, delimiter=delimiter, lineterminator="\n", quoting=csv.QUOTE_ALL)
+    plain.writerow(("key", "value"))
+    for row in rows:
+        if b"\0" in row.key + row.value:
+            raise Unfit(row.key, "it or its value has a zero byte")
+        cells = [f"'{cell}" if _FORMULA.match(cell) else cell for cell in row.texts()]
+        # A spreadsheet may divide at any of these, and the rest of the cell could be a formula.
+        (quoting if re.search(r"[,;\t\r]", "".join(cells)) else plain).writerow(cells)
+    return output.getvalue()

@@ -1,0 +1,163 @@
+"""Finds out what a file is: its encoding and its format, or the other kind of file that it is."""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+from base64 import b64decode
+from collections.abc import Iterator
+from pathlib import PurePath
+from typing import Any, Final
+
+from raftkv_client.cli.formats.contents import BadFile, Format
+
+__all__ = ["decode", "detect", "format_of_lines"]
+
+_OTHER_FILES: Final = (
+    (rb"RAFTKVST", "it is a backup of RaftKV; load it into an empty data directory with `raftkv restore`"),
+    (
+        rb".{16}\xed\xda\x0c\xed",
+        "it is an etcd snapshot; restore it with etcd's tools, start etcd on it, and import the output of "
+        "`etcdctl get '' --prefix -w json`",
+    ),
+    (
+        rb"\x1f\x8b",
+        "it is compressed with gzip; use `gzip -dc FILE | raftkv import`. If it is a Consul snapshot, import the "
+        "output of `consul kv export` instead",
+    ),
+    (rb"\x28\xb5\x2f\xfd", "it is compressed with zstd; use `zstd -dc FILE | raftkv import`"),
+    (rb"\xfd7zXZ\0", "it is compressed with xz; use `xz -dc FILE | raftkv import`"),
+    (rb"BZh[1-9]1AY&SY", "it is compressed with bzip2; use `bzip2 -dc FILE | raftkv import`"),
+    (rb"\x04\x22\x4d\x18", "it is compressed with lz4; use `lz4 -dc FILE | raftkv import`"),
+    (rb"PK\x03\x04", "it is a zip archive or a spreadsheet; unpack the archive, or save the sheet as CSV"),
+    (rb"\xd0\xcf\x11\xe0", "it is an Excel or Office file; save the sheet as CSV"),
+    (rb".{257}ustar(\0|  \0)", "it is a tar archive; unpack it, and import the files in it"),
+)
+_MARKS: Final = (
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+_SUFFIXES: Final = {
+    **{f".{each.value}": each for each in Format},
+    ".jsonl": Format.ndjson,
+    ".yml": Format.yaml,
+    ".tab": Format.tsv,
+}
+_FIRST_LINES: Final = (
+    (r"\[\[?[\w. \"'-]+\]\]?\s*(#.*)?$", Format.toml),
+    (r"[{\[]", Format.json),
+    (r"(?i)sep=.$|\"?(key|name)\"? *[,;\t|]", Format.csv),
+    (r"export\s|[\w./-]+=", Format.env),
+    (r"[\w.\"'-]+\s+=", Format.toml),
+    (r"---|%YAML|[^\s,;=]+:(\s|$)", Format.yaml),
+)
+_SAMPLE_LINES: Final = 20
+_CHANCE_BYTES_MAX: Final = 5
+"""A word may be the base64 of so short a text by chance."""
+
+
+def decode(data: bytes) -> str:
+    """Return a file's text, without a byte order mark. Raises BadFile if it is empty or not text."""
+    for magic, what in _OTHER_FILES:
+        if re.match(magic, data, re.DOTALL):
+            raise BadFile(what)
+    encoding = next((name for mark, name in _MARKS if data.startswith(mark)), "utf-8")
+    try:
+        text = data.decode(encoding).lstrip("\ufeff")
+    except UnicodeDecodeError as error:
+        line = data[: error.start].decode(encoding).count("\n") + 1
+        cause = f"byte {data[error.start]:#04x} is not {encoding.upper()} text; save the file as UTF-8"
+        raise BadFile(cause, line) from error
+    if "\0" in text:
+        line = text.count("\n", 0, text.index("\0")) + 1
+        raise BadFile("it has a zero byte, so it is binary, damaged or UTF-16; save the file as UTF-8", line)
+    if not text.strip():
+        raise BadFile("it is empty; if an export wrote it, that export failed. Export again")
+    return text
+
+
+def detect(text: str, name: str) -> Format:
+    """Choose a format. Exports are known by their content, whatever their name. Raises BadFile."""
+    if found := format_of_lines(text):
+        return found
+    path = PurePath(name.lower())
+    found = _SUFFIXES.get(path.suffix) or (Format.env if ".env" in f".{path.name}" else _format_of_start(text))
+    return _format_of_document(text) if found is Format.json else found
+
+
+def format_of_lines(text: str) -> Format | None:
+    """Return whose export begins with `text`, if that has one key on each line. Raises BadFile if it is unclear."""
+    rows = list(_first_objects(text))
+    if not rows:
+        return None
+    first = rows[0]
+    if first.get("end") is True or list(first) == ["error"] or "key_base64" in first:
+        return Format.ndjson
+    return _format_of_rows(rows) if "key" in first else None
+
+
+def _first_objects(text: str) -> Iterator[dict[str, Any]]:
+    for line in filter(str.strip, re.split(r"[\r\n]+", text.lstrip(), maxsplit=_SAMPLE_LINES)[:_SAMPLE_LINES]):
+        try:
+            row = json.loads(line)
+        except (ValueError, RecursionError):
+            return
+        if not isinstance(row, dict):
+            return
+        yield row
+
+
+def _format_of_rows(rows: list[dict[str, Any]]) -> Format:
+    """Tell our rows from etcd's, which have the same fields in another order, with base64 in place of text."""
+    fields = list(rows[0])
+    if "flags" in fields:
+        return Format.consul
+    if fields[:3] == ["key", "value", "create_revision"]:
+        return Format.ndjson
+    try:
+        keys = [b64decode(row["key"], validate=True) for row in rows]
+        for row in rows:
+            b64decode(row.get("value", ""), validate=True)
+    except (KeyError, TypeError, ValueError):
+        return Format.ndjson
+    if fields[:2] == ["key", "create_revision"]:
+        return Format.etcd
+    if all(re.fullmatch(rb"[ -~]+", key) for key in keys) and max(map(len, keys)) > _CHANCE_BYTES_MAX:
+        raise BadFile(
+            f"its keys and values look like base64, as etcd writes them: {rows[0]['key']!r} is {keys[0].decode()!r}. "
+            "Pass --format etcd to decode them, or --format ndjson to store them as they are"
+        )
+    return Format.ndjson
+
+
+def _format_of_start(text: str) -> Format:
+    first = next((line.strip() for line in text.splitlines() if line.strip()[:1] not in ("", "#")), "")
+    for pattern, found in _FIRST_LINES:
+        if re.match(pattern, first):
+            return Format.toml if found is Format.env and re.search(r"(?m)^\[[\w.-]+\]\s*$", text) else found
+    raise BadFile(
+        f"neither its name nor its first line, {first[:40]!r}, shows its format; pass --format with one of "
+        f"{', '.join(each.value for each in Format)}. From etcd, use `etcdctl get -w json`"
+    )
+
+
+def _format_of_document(text: str) -> Format:
+    """Tell settings from the exports that are JSON too."""
+    text = text.strip()
+    try:
+        first, end = json.JSONDecoder().raw_decode(text)
+    except (ValueError, RecursionError):
+        return Format.json  # its reader names line and cause
+    match first:
+        case [{"key": _, "flags": _}, *_]:
+            return Format.consul
+        case {"kvs": [{"key": _}, *_]} | {"header": {"cluster_id": _, "revision": _}}:
+            return Format.etcd
+        case [dict() as row, *_] if "create_revision" in row and _format_of_rows([row]) is Format.etcd:
+            return Format.etcd
+        case {"key": _} if end < len(text):  # rows that `jq` has indented
+            return _format_of_rows([first])
+    return Format.json

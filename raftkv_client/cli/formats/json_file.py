@@ -1,0 +1,24 @@
+"""Settings as nested JSON."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+
+from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row
+from raftkv_client.cli.formats.json_values import json_values
+from raftkv_client.cli.formats.nesting import Bare, flatten, nest
+
+__all__ = ["read", "write"]
+
+
+def read(text: str) -> Contents:
+    (_line, tree), *others = json_values(text, Bare)
+    if others:
+        cause = 'a second JSON value begins; settings are one object, and NDJSON has "key" and "value" on each line'
+        raise BadFile(cause, others[0][0])
+    return Contents(Format.json, flatten(tree))
+
+
+def write(rows: Sequence[Row]) -> str:
+    return json.dumps(nest(rows), indent=2, ensure_ascii=False) + "\n"

@@ -1,0 +1,55 @@
+"""RaftKV's own export, for imports that compare it with the store. The node writes it, and reads it otherwise."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row
+from raftkv_client.cli.formats.json_values import base64_field, json_values, row_object
+
+__all__ = ["read"]
+
+_FIELDS: Final = frozenset(
+    ("key", "key_base64", "value", "value_base64", "content_type", "ttl_s", "lease", "writer")
+) | {"create_revision", "mod_revision", "version"}
+_BY_HAND: Final = 'Export again; or, if you selected the lines yourself, make {"end":true} the last line'
+
+
+def read(text: str) -> Contents:
+    contents = Contents(Format.ndjson, [])
+    ended_rows, last = 0, dict[str, Any]()
+    for line, value in json_values(text):
+        if isinstance(value, dict) and "error" in value:
+            raise BadFile("the export broke off here and is incomplete; export again", line)
+        if isinstance(value, dict) and "end" in value:
+            found, ended_rows, last = len(contents.rows) - ended_rows, len(contents.rows), value
+            if value.get("rows", found) != found:
+                contents.maybe_cut = f"line {line} counts {value['rows']} keys, but it has {found}. {_BY_HAND}"
+        else:
+            last = row_object(value, line)
+            contents.rows.append(_row(last, line))
+    if "mod_revision" in last:
+        raise BadFile(f"it is an export without its end line, so it broke off. {_BY_HAND}")
+    if "end" not in last:
+        contents.maybe_cut = f"it has no end line. {_BY_HAND}"
+    return contents
+
+
+def _row(fields: dict[str, Any], line: int) -> Row:
+    if unknown := fields.keys() - _FIELDS:
+        raise BadFile(f"a row has no field {min(unknown)!r}; it needs key and value, one object per line", line)
+    options = {"content_type": fields.get("content_type") or ""}
+    if "ttl_s" in fields:
+        options["ttl_s"] = fields["ttl_s"]
+    return Row(_octets(fields, "key", line), _octets(fields, "value", line), line, "lease" in fields, options)
+
+
+def _octets(fields: dict[str, Any], name: str, line: int) -> bytes:
+    text, encoded = fields.get(name), fields.get(f"{name}_base64")
+    if isinstance(text, str) and encoded is None:
+        return text.encode()
+    if text is None and encoded is not None:
+        return base64_field(fields, f"{name}_base64", line)
+    if text is not None and encoded is None:
+        raise BadFile(f'{name} must be text; put it in quotes, as in "{name}":"5"', line)
+    raise BadFile(f"a row needs either {name} or {name}_base64", line)

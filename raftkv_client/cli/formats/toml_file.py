@@ -1,0 +1,39 @@
+"""Settings as TOML. tomlkit keeps the text of numbers and dates; `tomllib` would turn `0o644` into 420."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import tomlkit
+from tomlkit.exceptions import ParseError, TOMLKitError
+from tomlkit.parser import Parser
+
+from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, unix_lines
+from raftkv_client.cli.formats.nesting import Bare, flatten, nest
+
+__all__ = ["read", "write"]
+
+
+def read(text: str) -> Contents:
+    parser = Parser(unix_lines(text))
+    try:
+        return Contents(Format.toml, flatten(_tree(parser.parse())))
+    except ParseError as error:
+        raise BadFile(f"not valid TOML: {str(error).rpartition(' at line ')[0]}", error.line) from error
+    except TOMLKitError as error:
+        raise BadFile(f"not valid TOML, here or above: {error}", parser.parse_error().line) from error
+
+
+def _tree(item: Any) -> Any:
+    if isinstance(item, dict):
+        return {str(name): _tree(each) for name, each in item.items()}
+    if isinstance(item, list):
+        return [_tree(each) for each in item]
+    if isinstance(item, str):
+        return str(item)
+    return item if isinstance(item, bool) else Bare(item.as_string())
+
+
+def write(rows: Sequence[Row]) -> str:
+    return tomlkit.dumps(nest(rows))

@@ -1,0 +1,95 @@
+"""Settings as YAML. Reading stops at PyYAML's nodes, which still have the text: its loaders turn `NO` into False."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from typing import Any, Final
+
+import yaml
+
+from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row
+from raftkv_client.cli.formats.nesting import Bare, flatten, nest
+
+__all__ = ["read", "write"]
+
+_TAG: Final = "tag:yaml.org,2002:"
+_BARE_TAGS: Final = ("int", "float", "bool", "null", "timestamp")
+_OTHER_TAGS: Final = ("str", "value", "merge", "map", "seq")
+_GROWTH_MAX: Final = 100
+"""How many times its size a file may grow by aliases: a few lines of them can stand for gigabytes."""
+
+
+def read(text: str) -> Contents:
+    try:
+        documents = [node for node in yaml.compose_all(text, yaml.SafeLoader) if node.value != ""]
+    except yaml.MarkedYAMLError as error:
+        cause = error.problem or ""
+        if "'\\t'" in cause:
+            cause = "it allows no tab here; use spaces"
+        elif error.context and error.context_mark:
+            cause += f", {error.context} from line {error.context_mark.line + 1}"
+        raise BadFile(f"not valid YAML: {cause}", error.problem_mark.line + 1 if error.problem_mark else 0) from error
+    except yaml.reader.ReaderError as error:
+        line = text.count("\n", 0, error.position) + 1
+        raise BadFile(f"YAML allows no control character {text[error.position]!r}; remove it", line) from error
+    if len(documents) > 1:
+        raise BadFile("a second document begins; import each from a file of its own", _line(documents[1]))
+    converter = _Converter(_GROWTH_MAX * max(len(text), 5_000))
+    return Contents(Format.yaml, flatten(converter.convert(documents[0])) if documents else [])
+
+
+def _line(node: yaml.Node) -> int:
+    return int(node.start_mark.line) + 1
+
+
+class _Converter:
+    """Turns nodes into the tree that `flatten` takes."""
+
+    def __init__(self, size_max: int) -> None:
+        self._size_left = size_max
+
+    def convert(self, node: yaml.Node, *, in_list: bool = False) -> Any:
+        self._size_left -= 1 + len(node.value)
+        if self._size_left < 0:
+            raise BadFile(f"aliases make the file over {_GROWTH_MAX} times as large; use fewer", _line(node))
+        tag = node.tag.removeprefix(_TAG)
+        if tag not in _BARE_TAGS + _OTHER_TAGS:
+            raise BadFile(f"the tag {tag!r} has no meaning here; remove it, or put the value in quotes", _line(node))
+        if isinstance(node, yaml.MappingNode):
+            return self._mapping(node, in_list=in_list)
+        if isinstance(node, yaml.SequenceNode):
+            return [self.convert(each, in_list=True) for each in node.value]
+        if tag == "null" and in_list:
+            return None
+        return Bare(node.value) if tag in _BARE_TAGS else node.value
+
+    def _mapping(self, node: yaml.MappingNode, *, in_list: bool) -> dict[str, Any]:
+        own: dict[str, Any] = {}
+        merged: dict[str, Any] = {}
+        for name, value in node.value:
+            if not isinstance(name, yaml.ScalarNode):
+                raise BadFile("a name must be text; put a value that begins with {{ in quotes", _line(name))
+            if name.tag == f"{_TAG}merge":
+                for source in value.value if isinstance(value, yaml.SequenceNode) else [value]:
+                    if not isinstance(source, yaml.MappingNode):
+                        raise BadFile("<< needs a mapping, or a list of them", _line(name))
+                    merged = self.convert(source, in_list=in_list) | merged
+            elif name.value in own:
+                raise BadFile(f"{name.value!r} occurs twice in one mapping; remove one", _line(name))
+            else:
+                own[self.convert(name)] = self.convert(value, in_list=in_list)
+        return merged | own
+
+
+class _Dumper(yaml.SafeDumper):
+    def represent_str(self, data: str) -> yaml.ScalarNode:
+        """Escape what is not printable: outside of double quotes, a reader folds some kinds of line breaks."""
+        return self.represent_scalar(f"{_TAG}str", data, None if data.isprintable() else '"')
+
+
+_Dumper.add_representer(str, _Dumper.represent_str)
+
+
+def write(rows: Sequence[Row]) -> str:
+    return yaml.dump(nest(rows), Dumper=_Dumper, allow_unicode=True, sort_keys=False, width=sys.maxsize)

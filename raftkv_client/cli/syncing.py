@@ -1,0 +1,173 @@
+"""Brings the keys of a file into the store: finds what differs, and writes only that.
+
+plan = compare(db, place(contents, b"app/", prune=False), prune_prefix=None)
+revision, transactions = apply(db, plan, is_guarded=False, report=print)
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from raftkv_client import transactions
+from raftkv_client.bulk import PART
+from raftkv_client.cli.asking import CliClient
+from raftkv_client.cli.difference import Difference
+from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, check_prefix, key_name
+from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, RequestError
+from raftkv_client.transactions import Operation
+from raftkv_client.values import Entry, octets
+
+__all__ = ["Plan", "apply", "compare", "place"]
+
+# The store's limits. With them, a file is refused before its first part is written.
+KEY_BYTES_MAX: Final = 480
+VALUE_BYTES_MAX: Final = 1 << 20
+TXN_OPERATIONS_MAX: Final = 1_024
+COMMAND_BYTES_MAX: Final = 2 << 20
+
+_TOO_LARGE: Final = ("too_large", "txn_too_large", "command_too_large", "body_too_large")
+
+
+class _Write(NamedTuple):
+    """The change of one key. `revision`: of its last change when it was compared; 0 if it did not exist."""
+
+    difference: Difference
+    revision: int
+    options: Mapping[str, Any] = {}
+
+    def operation(self) -> Operation:
+        key, _before, value = self.difference
+        if value is None:
+            return transactions.delete(key)
+        # As text, control characters would take six bytes each, and a valid value could be too large to send.
+        encoded = {"key_base64": b64encode(key).decode(), "value_base64": b64encode(value).decode()}
+        return {"op": "put", **encoded, **self.options}
+
+
+class Plan(NamedTuple):
+    """What an import will do. Removals come last, so a failure between parts loses no key."""
+
+    writes: list[_Write]
+    unchanged: int
+    leased: int
+    """Keys that are left alone, because they have a lease in the file or in the store."""
+    revision: int
+
+    @property
+    def differences(self) -> list[Difference]:
+        return [write.difference for write in self.writes]
+
+    @property
+    def fits_one_transaction(self) -> bool:
+        """Whether it does by the limits of every store; the settings of this one may be lower."""
+        return _fitting(self.writes, 0, TXN_OPERATIONS_MAX) == len(self.writes)
+
+
+def place(contents: Contents, prefix: bytes, *, prune: bool) -> dict[bytes, Row]:
+    """Return the rows by their keys in the store, and add notes to `contents`. Raises BadFile."""
+    if prune and contents.maybe_cut:
+        raise BadFile(f"--prune needs a whole file, and this may have broken off: {contents.maybe_cut}")
+    if not contents.rows and (prune or contents.format is not Format.ndjson):
+        raise BadFile("it is empty: it has no keys" + ("; to remove all, use `raftkv delete --prefix`" * prune))
+    if prefix and not contents.format.is_relative:
+        outside = [row for row in contents.rows if not row.key.startswith(prefix)]
+        if not outside:
+            contents.notes.append(f"all keys begin with {key_name(prefix)} already, so it was not added again")
+            prefix = b""
+        elif prune and len(outside) < len(contents.rows):
+            raise BadFile(
+                f"some keys begin with {key_name(prefix)}, but {key_name(outside[0].key)} does not; for --prune, "
+                "export that prefix alone",
+                outside[0].line,
+            )
+    check_prefix(prefix)
+    rows: dict[bytes, Row] = {}
+    for row in contents.rows:
+        key = prefix + row.key
+        if not key or (not row.key and not contents.format.is_relative):
+            raise BadFile("a value has an empty key; give it one", row.line)
+        if len(key) > KEY_BYTES_MAX:
+            raise BadFile(f"the key {key_name(key)} has more than {KEY_BYTES_MAX} bytes; shorten it", row.line)
+        if len(row.value) > VALUE_BYTES_MAX:
+            raise BadFile(f"the value of {key_name(key)} has more than {VALUE_BYTES_MAX:,} bytes; split it", row.line)
+        if (first := rows.setdefault(key, row)).value != row.value:
+            where = f" on line {first.line}" if first.line else ""
+            raise BadFile(f"{key_name(row.key)} already has another value{where}; remove one", row.line)
+    return rows
+
+
+def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | None) -> Plan:
+    """Compare rows with the store. Keys under `prune_prefix` that are not among them are to be removed."""
+    stored, revision = _read(db, rows, prune_prefix)
+    writes, unchanged, leased = [], 0, 0
+    for key, row in sorted(rows.items()):
+        entry = stored.pop(key, None)
+        options = {"content_type": entry.content_type if entry else "", **row.options}
+        expires = "ttl_s" in options
+        if row.is_leased or (entry and entry.lease and not expires):
+            leased += 1
+        elif entry and not expires and (entry.value, entry.content_type) == (row.value, options["content_type"]):
+            unchanged += 1
+        else:
+            before, changed = (entry.value, entry.revision) if entry else (None, 0)
+            writes.append(_Write(Difference(key, before, row.value), changed, options))
+    for key, entry in stored.items():
+        if entry.lease:
+            leased += 1
+        else:
+            writes.append(_Write(Difference(key, entry.value, None), entry.revision))
+    return Plan(writes, unchanged, leased, revision)
+
+
+def _read(db: CliClient, rows: Mapping[bytes, Row], prefix: bytes | None) -> tuple[dict[bytes, Entry], int]:
+    """Read the prefix, or else only the file's keys: the store may be much larger, and partly forbidden."""
+    if prefix is not None:
+        entries = db.range(prefix)
+        return {octets(entry.key): entry for entry in entries}, entries.revision
+    found: list[list[Entry]] = []
+    revision = db.execute(map(transactions.get, rows), found) or db.txn().revision
+    return {octets(entry.key): entry for each in found for entry in each}, revision
+
+
+def apply(db: CliClient, plan: Plan, *, is_guarded: bool, report: Callable[[str], None]) -> tuple[int, int]:
+    """Write the plan, as one transaction if it fits. Returns the last revision and the number of transactions.
+
+    `is_guarded`: fail if a key to write has changed since it was compared. Raises ClientError.
+    """
+    revision, count, done = plan.revision, 0, 0
+    maximum = TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
+    while done < len(plan.writes):
+        part = plan.writes[done : done + _fitting(plan.writes, done, maximum)]
+        guards = [transactions.compare(each.difference.key, "mod_revision", "=", each.revision) for each in part]
+        try:
+            result = db.txn(guards if is_guarded else (), [each.operation() for each in part])
+        except RequestError as error:
+            if isinstance(error, InvalidRequest) and error.code in _TOO_LARGE and len(part) > 1:
+                maximum = len(part) // 2
+                continue
+            if not done:
+                raise
+            kind = OutcomeUnknown if error.outcome == "unknown" else ClientError  # others say that nothing changed
+            raise kind(f"{error}; {_stopped(done, plan)}") from error
+        if not result.succeeded:
+            raise ClientError(f"another client changed a key after it was compared; {_stopped(done, plan)}")
+        revision, count, done = result.revision, count + 1, done + len(part)
+        report(f"{done:,} of {len(plan.writes):,} changes written")
+    return revision, count
+
+
+def _stopped(done: int, plan: Plan) -> str:
+    state = f"{done:,} of {len(plan.writes):,} changes were written before" if done else "nothing was changed"
+    return f"{state}. Run the import again"
+
+
+def _fitting(writes: Sequence[_Write], start: int, maximum: int) -> int:
+    """Return how many writes from `start` on go into one transaction."""
+    size, candidates = 0, writes[start : start + maximum]
+    for count, (difference, _revision, _options) in enumerate(candidates):
+        size += len(difference.key) + len(difference.after or b"")
+        if size > COMMAND_BYTES_MAX:
+            return count
+    return len(candidates)

@@ -1,0 +1,210 @@
+"""The formats of `raftkv import` and `export`: what a file means, why one is refused, and what comes back."""
+
+from __future__ import annotations
+
+import bz2
+import csv
+import gzip
+import io
+import json
+import lzma
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftkv_client.cli import formats
+from raftkv_client.cli.formats.contents import BadFile, Format, Row, Unfit
+from raftkv_client.errors import ClientError
+
+ETCD_ROW = '{"key":"ZGIvcG9ydA==","create_revision":2,"mod_revision":2,"version":1,"value":"NTQzMg=="}'
+SAMPLES = {
+    "a.json": '{\n  "db": {"port": 5432}\n}\n',
+    "a.yml": "# settings\ndb:\n  port: 5432\n",
+    "a.toml": "# settings\n[db]\nport = 5432\n",
+    ".env.local": "# settings\ndb/port=5432\n",
+    "a.csv": "key,value\ndb/port,5432\n",
+    "a.tsv": "key\tvalue\ndb/port\t5432\n",
+    "consul.json": '[\n\t{\n\t\t"key": "db/port",\n\t\t"flags": 0,\n\t\t"value": "NTQzMg=="\n\t}\n]\n',
+    "etcd.json": f'{{"header":{{"revision":4}},"kvs":[{ETCD_ROW}],"count":1}}\n',
+    "etcd.ndjson": f"{ETCD_ROW}\n",
+    "etcd-list.json": f"[{ETCD_ROW}]\n",
+    "export.yaml": '{"key":"db/port","value":"5432"}\n{"end":true}\n',
+    "indented.json": '{\n "key": "db/port",\n "value": "5432"\n}\n{\n "end": true\n}\n',
+}
+
+
+def read(name: str, data: str | bytes, chosen: Format | None = None) -> dict[str, str]:
+    contents = formats.read(data.encode() if isinstance(data, str) else data, name, chosen)
+    return {row.key.decode(): row.value.decode() for row in contents.rows}
+
+
+@pytest.mark.parametrize("name", SAMPLES)
+def test_a_file_is_known_however_it_was_saved(name: str) -> None:
+    """Its name may be missing, and encoding, line breaks and empty lines make no difference."""
+    text = SAMPLES[name]
+    for data in (
+        text.encode(),
+        text.encode("utf-8-sig"),
+        text.replace("\n", "\r\n").encode("utf-16"),
+        text.replace("\n", "\r").encode(),
+        f"\n\n{text.rstrip()}".encode(),
+    ):
+        assert read(name, data) == read("-", data) == {"db/port": "5432"}
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "expected"),
+    [
+        ("a.yaml", "a: NO\nb: 1.10\nc: 010\nd: 12:30\ne:\nf: ~\non: 2024-01-02", "NO|1.10|010|12:30||~|2024-01-02"),
+        ("a.yaml", 'a: [NO, 1.10, "1", 010, true, ~, {b: é}]', '["NO", 1.10, "1", "010", true, null, {"b": "é"}]'),
+        ("a.yaml", "a: &x {b: 1, c: 2}\nd: {c: 3, <<: *x}\ne: {}\nf: |\r\n  x\r\n  y\r\n---\n", "1|2|1|3|{}|x\ny\n"),
+        ("a.json", '{"a": 1.10, "b": 1e3, "c": null, "d": [1.0, "x"], "e": true}', '1.10|1e3|null|[1.0, "x"]|true'),
+        ("a.toml", "a = 0o644\nb.c = 1.10 # x\ne = false", "0o644|1.10|false"),
+        ("a.toml", "d = 1979-05-27T07:32:00Z", "1979-05-27T07:32:00Z"),
+        ("a.toml", "[a.x]\nb = 1\n[c]\nd = [true, 'x']\n[a.y]\nb = 2\n[[e]]\nf = 1", '1|2|[true, "x"]|[{"f": 1}]'),
+        (".env", "export A='$x #y' # z\nB=\"${A}#\\n\"\n", "$x #y|${A}#\n"),
+        (".env", "C = 01 # z\nD=\nE=a#b\nF='x\r\ny'", "01||a#b|x\ny"),
+        ("a.csv", 'key,value\na,01234\nb," x, ""y""\r\n"\nc,\nd,\'tis', '01234| x, "y"\r\n||\'tis'),
+        ("a.csv", "Settings;;\n;;\nNote;Value;Key\nx;1,5;a\n;;\n", "1,5"),
+        ("a.csv", "sep=;\r\nkey;value\r\na;1,5\r\n", "1,5"),
+        ("a.csv", 'key, value\na, "x, y"\n', "x, y"),
+        ("a.csv", "a;1,5\nb;2\n", "1,5|2"),
+        ("-", '{"key":"YWJjZGVm","value":"true","create_revision":1}', "true"),
+    ],
+)
+def test_values_stay_as_typed(name: str, text: str, expected: str) -> None:
+    """Nothing becomes a number, a date or a truth value on its way, and lists are JSON."""
+    assert "|".join(read(name, text).values()) == expected
+
+
+def test_guesses_about_a_table_are_reported() -> None:
+    """Titles, other columns and a missing header are never passed over in silence."""
+    notes = formats.read(b"Title\nkey,value,owner\na ,1,me\nkey,value,owner\n", "a.csv", None).notes
+    for note, word in zip(notes, ("line 1 is above", "owner", "spaces around 'a '", "second header"), strict=True):
+        assert word in note
+    assert "read as the key 'Wort'" in formats.read(b"Wort;Wert\na;1\n", "a.csv", None).notes[0]
+
+
+@pytest.mark.parametrize(
+    ("name", "data", "message"),
+    [
+        ("dump", " \n", "it is empty"),
+        ("a.json", gzip.compress(b"{}", mtime=0), "gzip -dc"),
+        ("a", bz2.compress(b"{}"), "bzip2 -dc"),
+        ("a", lzma.compress(b"{}"), "xz -dc"),
+        ("a.xlsx", b"PK\x03\x04", "save the sheet as CSV"),
+        ("a", b"RAFTKVST\0\1", "backup.*raftkv restore"),
+        ("a.db", bytes(16) + b"\xed\xda\x0c\xed", "etcd snapshot.*etcdctl get"),
+        ("a.csv", "key,value\na,é\n".encode("cp1252"), "line 2: .*save the file as UTF-8"),
+        ("a.csv", "key,value\n".encode("utf-16-le"), "UTF-16"),
+        ("-", "app/colour\nblue\n", "pass --format.*-w json"),
+        (".env", "A=1\n\n\nB='x\n", "line 4: expected NAME=value"),
+        (".env", "A=1\nB\n", "line 2: expected NAME=value"),
+        ("a.json", '{\n"a": 1,\n}', "line [23]: .*comma"),
+        ("a.json", '{\n// x\n"a": 1}', "line 2: .*comments"),
+        ("a.json", '{\n"a": "x', "line 2: .*broke off"),
+        ("a.json", '{"a": 1, "a": 2}', "'a' occurs twice"),
+        ("a.json", '{"a": 1}\n{"a": 2}', "line 2: a second JSON value"),
+        ("a.json", '{"a": "\\ud800"}', "half of a character"),
+        ("a.json", "[1]", "a list"),
+        ("a.yaml", "a:\n\tb: 1", "line 2: .*tab"),
+        ("a.yaml", "a: 1\na: 2", "line 2: 'a' occurs twice"),
+        ("a.yaml", "a: 1\n---\nb: 2", "line 3: a second document"),
+        ("a.yaml", "a: 1\nb: !Ref x", "line 2: the tag '!Ref'"),
+        ("a.yaml", "a: {{ x }}", "line 1: .*quotes"),
+        ("a.yaml", "a: &a [*a]", "contains itself"),
+        ("a.yaml", f"a: &a {'x' * 999}\nb: &b [{'*a,' * 30}]\nc: [{'*b,' * 30}]", "aliases"),
+        ("a.toml", "a = 1\nb = x\n", "line 2: not valid TOML"),
+        ("a.toml", "[t]\na = 1\na = 2", 'line 3: .*"a" already exists'),
+        ("a.csv", "key,value\na,1\nb,1,5\n", "line 3: .*double quotes"),
+        ("a.csv", 'key,value\na,"1\nb,2\n', "line 2: a quoted cell"),
+        ("a.csv", "key,value\na\n", "line 2: expected a key and a value"),
+        ("-", f'{{"kvs":[{ETCD_ROW}],"more":true}}', "without --limit"),
+        ("-", '{"kvs":[{"key":"YQ=="}]}', "without --keys-only"),
+        ("-", '{"key":"ZGIvcG9ydA==","value":"NTQzMg=="}', "--format etcd.*--format ndjson"),
+        ("-", '[{"key":"a","flags":0,"value":"?"}]', "not base64"),
+        ("-", '{"key":"a","value":5}', "line 1: value must be text; put it in quotes"),
+        ("-", '{"key":"a","value":"1","create_revision":1,"mod_revision":1}\n', "broke off"),
+    ],
+    ids=lambda each: each[:24] if isinstance(each, str) else "bytes",
+)
+def test_a_refusal_names_line_and_cause(name: str, data: str | bytes, message: str) -> None:
+    """The user learns what the file is, or where it is wrong."""
+    with pytest.raises(BadFile, match=message):
+        read(name, data)
+
+
+PIECES = [
+    *"a/ '\"\\=-+@#$,;:\t\r\n\x1b\x85\u2028\ufeffé",
+    "1",
+    "1.10",
+    "1.5",
+    "true",
+    "NO",
+    "[1]",
+    '["a"]',
+    "{}",
+    "<<",
+]
+TEXTS = st.lists(st.sampled_from(PIECES), max_size=4).map("".join)
+
+
+@pytest.mark.parametrize("chosen", [each for each in Format if each is not Format.ndjson])
+@settings(max_examples=30)
+@given(data=st.data())
+def test_an_export_comes_back_as_the_same_bytes(chosen: Format, data: st.DataObject) -> None:
+    """Any text fits, except into .env where a shell would run it."""
+    names = (
+        st.sampled_from(["A", "b_1"])
+        if chosen is Format.env
+        else TEXTS.map(lambda text: text.replace("/", "|") or "a")
+    )
+    folder = "" if chosen is Format.env else data.draw(st.sampled_from(["", "a/", "/"]))
+    values = TEXTS.filter(lambda text: chosen is not Format.env or "$" not in text or not {*text} & {*"'\\\r"})
+    pairs = {folder + key: value for key, value in data.draw(st.dictionaries(names, values, min_size=1)).items()}
+    written = formats.write([Row(key.encode(), value.encode()) for key, value in pairs.items()], chosen)
+    assert read(f"a.{chosen.value}", written) == pairs
+
+
+@pytest.mark.parametrize(
+    ("chosen", "key", "value"),
+    [
+        (Format.env, b"a/b", b""),
+        (Format.env, b"B", b"it's $(date)"),
+        (Format.csv, b"b", b"\xff"),
+        (Format.csv, b"b", b"\0"),
+        (Format.yaml, b"a", b"1"),
+        (Format.consul, b"\xff", b""),
+    ],
+)
+def test_the_key_that_does_not_fit_is_named(chosen: Format, key: bytes, value: bytes) -> None:
+    """A format never gets a key that it would change or lose."""
+    with pytest.raises(Unfit) as raised:
+        formats.write([Row(b"A" if chosen is Format.env else b"a/x", b"1"), Row(key, value)], chosen)
+    assert raised.value.key == key
+
+
+def test_other_programs_read_an_export_as_it_is_meant(tmp_path: Path) -> None:
+    """A spreadsheet and a shell run nothing, and YAML and JSON have types only where nothing is lost."""
+    values = ["=1+1", "@x", "-a", " +1", "'=x", "-5", "$(echo x) `y`", "it's \"\\", "NO", "1.10", "[1, 2]"]
+    rows = [Row(b"K%02d" % number, value.encode()) for number, value in enumerate(values)]
+    cells = [value for _key, value in csv.reader(io.StringIO(formats.write(rows, Format.csv).decode()))]
+    assert cells[1:7] == ["'=1+1", "'@x", "'-a", "' +1", "''=x", "-5"]
+    (tmp_path / "env").write_bytes(formats.write(rows, Format.env))
+    script = ". ./env; printf '%s\\n' " + " ".join(f'"${row.key.decode()}"' for row in rows)
+    assert subprocess.check_output(["sh", "-c", script], cwd=tmp_path, text=True).splitlines() == values
+    for load, chosen in ((yaml.safe_load, Format.yaml), (json.loads, Format.json)):
+        assert list(load(formats.write(rows, chosen)).values()) == [*values[:5], -5, *values[6:10], [1, 2]]
+
+
+def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The client may have been installed with typer alone."""
+    monkeypatch.delitem(sys.modules, f"{formats.__name__}.yaml_file", raising=False)
+    monkeypatch.setitem(sys.modules, "yaml", None)
+    with pytest.raises(ClientError, match=r"needs the module yaml.*raftkv-client\[cli\]"):
+        read("a.yaml", "a: 1")

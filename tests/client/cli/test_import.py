@@ -1,0 +1,205 @@
+"""`raftkv import` and `export` with files from elsewhere: what they write, show and leave alone."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from plugins.transport_http_falcon.tests.conftest import Run
+from raftkv_client import Client
+from raftkv_client.cli import syncing
+from raftkv_client.cli.difference import Difference, print_differences
+from raftkv_core import limits
+from raftkv_core.errors import InvalidRequest
+from raftkv_server.cli import main
+from raftkv_server.cli.errors import ExitCode
+from raftkv_testing.deployment import free_ports, wait_for
+
+pytestmark = pytest.mark.http
+
+PRUNE = ("import", "--prefix", "app/", "--prune")
+
+
+def stored(db: Client) -> dict[str, bytes]:
+    return {entry.key: entry.value for entry in db.range()}
+
+
+def variables(count: int) -> bytes:
+    return b"".join(b"K%04d=1\n" % number for number in range(count))
+
+
+def test_only_what_differs_is_written(run: Run, db: Client) -> None:
+    """A file is one revision, a second import is none, and a changed key keeps its content type."""
+    db.put("app/a", "0", content_type="text/plain")
+    db.put("app/b", "2")
+    arguments = ("import", "--prefix", "app/")
+    assert run(*arguments, stdin=b"a=1\nb=2\nc=3").stdout == b"1 added, 1 changed, 1 unchanged, revision 3\n"
+    assert run(*arguments, stdin=b"a=1\nb=2\nc=3").stdout == b"0 added, 0 changed, 3 unchanged, revision 3\n"
+    found = [(entry.key, entry.text, entry.revision, entry.content_type) for entry in db.range()]
+    assert found == [("app/a", "1", 3, "text/plain"), ("app/b", "2", 2, ""), ("app/c", "3", 3, "")]
+
+
+def test_a_dry_run_shows_what_prune_then_does(run: Run, db: Client) -> None:
+    """Keys outside the prefix and keys with a lease stay, even if the file names them."""
+    db.put_many({"app/a": "0", "app/old": "\x1b", "apple": "1"})
+    for key in ("app/alive", "app/held"):
+        db.put(key, "1", ttl=600)
+    before, file = stored(db), b"a=1\nb=2\nheld=2\n"
+    shown = run(*PRUNE, "--dry-run", stdin=file)
+    assert shown.stdout.decode().splitlines() == [
+        "~ app/a: 0 -> 1",
+        "+ app/b: 2",
+        "- app/old: (1 bytes)",
+        "1 added, 1 changed, 1 removed, 0 unchanged; dry run, nothing was written",
+    ]
+    assert b"left alone: 2" in shown.stderr
+    differences = json.loads(run(*PRUNE, "--dry-run", "--json", stdin=file).stdout)["differences"]
+    assert differences[0] == {"key": "app/a", "before": "0", "after": "1"}
+    unasked = run(*PRUNE, stdin=file)
+    assert (unasked.returncode, b"Pass --yes" in unasked.stderr) == (ExitCode.CONFIGURATION, True)
+    assert stored(db) == before
+    assert run(*PRUNE, "--yes", stdin=file).stdout == b"1 added, 1 changed, 1 removed, 0 unchanged, revision 4\n"
+    assert stored(db) == {"app/a": b"1", "app/alive": b"1", "app/b": b"2", "app/held": b"1", "apple": b"1"}
+
+
+@pytest.mark.parametrize(
+    ("words", "file", "message"),
+    [
+        (("import",), b"", "empty"),
+        (("import", "--prune"), b"a=1\n", "needs --prefix"),
+        (("import", "--prefix", "app"), b"a=1\n", "as in 'app/'"),
+        (("import",), b"a=1\nb=2\na=3\n", "line 3: 'a' already has another value on line 1"),
+        (("import",), b"key,value\na,1\n,2\n", "line 3: a value has an empty key"),
+        (("import",), variables(2_000) + b"z" * 481 + b"=1", "line 2001: the key"),
+        (PRUNE, b"{}", "no keys"),
+        (PRUNE, b'{"end":true,"rows":0}', "no keys"),
+        (PRUNE, b"a: 1\nb: 12", "may have broken off"),
+        (PRUNE, b'{"key":"app/a","value":"1"}\n', "no end line"),
+        (PRUNE, b'{"key":"app/a","value":"1"}\n{"end":true,"rows":2}\n', "counts 2 keys"),
+        (PRUNE, b"key,value\napp/a,1\nb,2\n", "line 3: some keys begin with 'app/'"),
+    ],
+    ids=lambda each: each if isinstance(each, str) else "",
+)
+def test_a_refused_file_changes_nothing(run: Run, db: Client, words: Any, file: bytes, message: str) -> None:
+    """All of it is checked before the first write."""
+    db.put("app/old", "1")
+    result = run(*words, "--yes", stdin=file)
+    assert (result.returncode, stored(db)) == (ExitCode.CONFIGURATION, {"app/old": b"1"})
+    assert message in result.stderr.decode()
+
+
+@pytest.mark.parametrize(
+    ("answer", "meanwhile", "left"), [("y", "other", "app/a"), ("", "other", "app/old"), ("y", "app/old", "app/old")]
+)
+def test_prune_asks_and_does_only_what_it_showed(
+    served: Any, db: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str, meanwhile: str, left: str
+) -> None:
+    """It needs a yes, and fails if one of its keys changes while the user reads."""
+
+    def readline() -> str:
+        db.put(meanwhile, "2")
+        return f"{answer}\n"
+
+    db.put("app/old", "1")
+    (tmp_path / ".env").write_text("a=1\n")
+    monkeypatch.setattr("sys.stdin", SimpleNamespace(buffer=None, isatty=lambda: True, readline=readline))
+    code = main([*PRUNE, str(tmp_path / ".env"), "--url", f"http://127.0.0.1:{served.port}"])
+    assert (code, [entry.key for entry in db.range("app/")]) == (int(left == "app/old"), [left])
+
+
+def test_a_file_is_one_transaction_as_long_as_it_fits(run: Run) -> None:
+    """Beyond the store's limit, the import says that it writes in parts."""
+    for name in ("KEY_BYTES_MAX", "VALUE_BYTES_MAX", "TXN_OPERATIONS_MAX", "COMMAND_BYTES_MAX"):
+        assert getattr(syncing, name) == getattr(limits, name)
+    assert run(*PRUNE, "--yes", stdin=variables(1_024)).stdout.endswith(b" unchanged, revision 1\n")
+    larger = run("import", stdin=variables(1_025))
+    assert larger.stdout == b"1,025 added, 0 changed, 0 unchanged in 5 transactions, revision 6\n"
+    assert b"in parts" in larger.stderr
+
+
+def test_a_failure_between_parts_says_what_was_written(
+    run: Run, db: Client, served: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A store with lower limits gets smaller parts; removals come last, and a second run does the rest."""
+    db.put("app/A", "1")
+    propose: Callable[..., Any] = served.store.propose
+    errors = [InvalidRequest("large", code="command_too_large"), None, InvalidRequest("refused")]
+
+    async def failing(*arguments: Any, **options: Any) -> Any:
+        if errors and (error := errors.pop(0)):
+            raise error
+        return await propose(*arguments, **options)
+
+    monkeypatch.setattr(served.store, "propose", failing)
+    result = run(*PRUNE, "--yes", stdin=variables(3))
+    assert (result.returncode, b"2 of 4 changes were written" in result.stderr) == (ExitCode.ERROR, True)
+    assert list(stored(db)) == ["app/A", "app/K0000", "app/K0001"]
+    assert run(*PRUNE, "--yes", stdin=variables(3)).stdout.startswith(b"1 added, 0 changed, 1 removed, 2 unchanged")
+
+
+@pytest.mark.parametrize("chosen", ["ndjson", "env", "json", "yaml", "toml", "csv", "tsv", "consul", "etcd"])
+def test_an_export_restores_its_prefix(run: Run, db: Client, chosen: str) -> None:
+    """The same prefix on both sides gives the same keys, and a key with a lease never becomes a lasting one."""
+    keys = {"app/a": b"=1.10 \r\n", "app/b": "'é'".encode()}
+    db.put_many(keys)
+    db.put("app/alive", "1", ttl=600)
+    exported = run("export", "app/", "--format", chosen)
+    assert (b"left out: 1" in exported.stderr) == (chosen != "ndjson")
+    db.delete_range("app/")
+    db.put("app/old", "1")
+    assert run(*PRUNE, "--yes", "--format", chosen, stdin=exported.stdout).returncode == 0
+    assert stored(db) == keys
+
+
+def test_an_export_that_does_not_fit_prints_nothing(run: Run, db: Client) -> None:
+    """The error has the whole key, and a format that holds it."""
+    db.put_many({"app/a": "1", "app/b": b"\xff"})
+    result = run("export", "app/", "--format", "yaml")
+    assert (result.returncode, result.stdout) == (ExitCode.CONFIGURATION, b"")
+    assert b"'app/b' does not fit into yaml" in result.stderr
+    assert b"--format ndjson" in result.stderr
+
+
+def test_long_values_are_shown_where_they_differ(capsys: pytest.CaptureFixture[str]) -> None:
+    """A difference takes one line, and cannot steer a terminal."""
+    print_differences([Difference(b"a\n\xff", b"x" * 99 + b"1", b"x" * 99 + b"2\n")])
+    assert capsys.readouterr().out == f"~ a\\n\\xff: ...{'x' * 20}1 -> ...{'x' * 20}2\\n\n"
+
+
+@pytest.mark.long
+@pytest.mark.needs("etcd", "etcdctl")
+def test_moving_from_a_live_etcd(run: Run, db: Client, tmp_path: Path) -> None:
+    """The manual's recipe copies every key exactly, except those with a lease; a snapshot is named as one."""
+    recipe = "etcdctl get '' --prefix -w json > etcd.json"
+    assert f"$ {recipe}\n" in (Path(__file__).parents[3] / "docs/import-export.md").read_text("utf-8")
+    url, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
+    command = ["etcd", "--data-dir", "etcd", "--listen-client-urls", url, "--advertise-client-urls", url]
+    command += [
+        "--listen-peer-urls",
+        peer,
+        "--initial-advertise-peer-urls",
+        peer,
+        f"--initial-cluster=default={peer}",
+    ]
+
+    def shell(line: str, *, check: bool = True) -> subprocess.CompletedProcess[str]:
+        script = f"export ETCDCTL_API=3 ETCDCTL_ENDPOINTS={url} ETCDCTL_COMMAND_TIMEOUT=60s; {line}"
+        return subprocess.run(["sh", "-ec", script], cwd=tmp_path, capture_output=True, text=True, check=check)
+
+    with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.DEVNULL) as etcd:
+        try:
+            wait_for(lambda: shell("etcdctl put /app/colour blue", check=False).returncode == 0, "etcd")
+            shell(r"""etcdctl put empty ''; printf '\377\000' | etcdctl put "$(printf '\376')" """)
+            shell(f"etcdctl put alive 1 --lease {shell('etcdctl lease grant 600').stdout.split()[1]}")
+            shell(f"{recipe}; etcdctl snapshot save snapshot.db")
+        finally:
+            etcd.kill()
+    assert run("import", str(tmp_path / "etcd.json")).stdout == b"3 added, 0 changed, 0 unchanged, revision 1\n"
+    assert stored(db) == {"/app/colour": b"blue", "empty": b"", "\udcfe": b"\xff\0"}
+    assert b"it is an etcd snapshot" in run("import", str(tmp_path / "snapshot.db")).stderr
