@@ -29,6 +29,7 @@ from raftkv_client.errors import (
     Unauthorized,
     Unavailable,
 )
+from raftkv_client.history import KeyRevert, RevertPlan, Version
 from raftkv_client.values import Change, Entry, Line, Transacted
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ __all__ = [
     "Forbidden",
     "Held",
     "InvalidRequest",
+    "KeyRevert",
     "Line",
     "Lost",
     "NoSpace",
@@ -52,9 +54,11 @@ __all__ = [
     "Overloaded",
     "PreconditionFailed",
     "RequestError",
+    "RevertPlan",
     "Transacted",
     "Unauthorized",
     "Unavailable",
+    "Version",
 ]
 
 

@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, overload
 
-from raftkv_client import batches, bulk
+from raftkv_client import batches, bulk, history
 from raftkv_client.async_handles import AsyncFlag, AsyncLease, AsyncLock, AsyncStream
 from raftkv_client.async_pool import AsyncPool
+from raftkv_client.history import RevertPlan, Time, Version
 from raftkv_client.holding import Claim, Hold
 from raftkv_client.keeping import Renewer, Renewers
 from raftkv_client.nodes import Nodes
@@ -248,6 +249,22 @@ class AsyncClient:
             self._operations, prefix, key=key, start=start, end=end, after=after, catch_up=catch_up
         )
         return AsyncStream(self._waiting, source)
+
+    async def history(self, key: Data, *, limit: int | None = None, timeout: float | None = None) -> list[Version]:
+        """Return the kept versions of a key, newest first. See `Client.history`."""
+        return await self._pool.run(history.history(self._operations, key, limit=limit, timeout=timeout))
+
+    async def revision_at(self, time: Time, *, timeout: float | None = None) -> int:
+        """Return the revision that the store had at a time, to about a second. See `Client.revision_at`."""
+        return await self._pool.run(history.revision_at(self._operations, time, timeout=timeout))
+
+    async def plan_revert(self, prefix: Data, to: int | Time, *, timeout: float | None = None) -> RevertPlan:
+        """Find out how the keys of a prefix differ from an older state. See `Client.plan_revert`."""
+        return await self._pool.run(history.plan_revert(self._operations, prefix, to, timeout=timeout))
+
+    async def revert(self, plan: RevertPlan, *, in_parts: bool = False, timeout: float | None = None) -> int:
+        """Write the old state of a plan as a new change. Returns the revision. See `Client.revert`."""
+        return await self._pool.run(history.revert(self._operations, plan, in_parts=in_parts, timeout=timeout))
 
     def lock(
         self,

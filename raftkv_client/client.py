@@ -10,8 +10,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, overload
 
-from raftkv_client import batches, bulk
+from raftkv_client import batches, bulk, history
 from raftkv_client.handles import Flag, Lease, Lock, Stream, Watch
+from raftkv_client.history import RevertPlan, Time, Version
 from raftkv_client.holding import Claim, Hold
 from raftkv_client.keeping import Renewer, Renewers
 from raftkv_client.nodes import Nodes
@@ -294,6 +295,32 @@ class Client:
         watch = Watch(BlockingPool(), source)
         watch.begin()
         return watch
+
+    def history(self, key: Data, *, limit: int | None = None, timeout: float | None = None) -> list[Version]:
+        """Return the kept versions of a key, newest first."""
+        return self._pool.run(history.history(self._operations, key, limit=limit, timeout=timeout))
+
+    def revision_at(self, time: Time, *, timeout: float | None = None) -> int:
+        """Return the revision that the store had at a time, to about a second.
+
+        time: a datetime, local unless it has a zone; or a timedelta for how long ago. Raises Compacted if the history
+            does not reach back so far, and Conflict if the cluster does not record times yet.
+        """
+        return self._pool.run(history.revision_at(self._operations, time, timeout=timeout))
+
+    def plan_revert(self, prefix: Data, to: int | Time, *, timeout: float | None = None) -> RevertPlan:
+        """Find out how the keys of a prefix differ from an older revision or time. This changes nothing."""
+        return self._pool.run(history.plan_revert(self._operations, prefix, to, timeout=timeout))
+
+    def revert(self, plan: RevertPlan, *, in_parts: bool = False, timeout: float | None = None) -> int:
+        """Write the old state of a plan as a new change. Returns the revision.
+
+        Raises PreconditionFailed if a key with the prefix was created, changed or deleted since the plan was made.
+
+        in_parts: allow a plan that takes several transactions. If one fails, those before it stay applied, and a new
+            plan has the rest. `timeout` is for each.
+        """
+        return self._pool.run(history.revert(self._operations, plan, in_parts=in_parts, timeout=timeout))
 
     def lock(
         self,

@@ -25,6 +25,7 @@ __all__ = [
     "NODE_ID_PATTERN",
     "ROW_BYTES_MAX",
     "TABLE_KEY_BYTES_MAX",
+    "TIME_MS_MAX",
     "TXN_DEPTH_MAX",
     "TXN_OPERATIONS_MAX",
     "VALUE_BYTES_MAX",
@@ -93,6 +94,9 @@ TXN_DEPTH_MAX: Final = 32
 
 LEASE_TTL_MS_MAX: Final = 10 * 366 * 86_400_000
 """Ten years. For longer times, use a key without a lease."""
+
+TIME_MS_MAX: Final = 250_000_000_000_000
+"""The latest time of a change, in the year 9892. Dates with five digits could not be shown."""
 
 NODE_ID_BYTES_MAX: Final = 64
 

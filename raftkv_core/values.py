@@ -17,6 +17,7 @@ __all__ = [
     "ChangesPage",
     "Entry",
     "EntryKind",
+    "History",
     "LeaderState",
     "Lease",
     "NamesNews",
@@ -25,6 +26,7 @@ __all__ = [
     "Record",
     "Standing",
     "Status",
+    "Version",
     "carried_out",
     "new",
     "raise_for_status",
@@ -215,3 +217,24 @@ class ChangesPage(NamedTuple):
 
     changes: list[Change]
     revision: int
+
+
+class Version(NamedTuple):
+    """The state in which one revision left a key."""
+
+    revision: int
+    record: Record | None
+    """None if the revision deleted the key."""
+    writer: str
+    """The user who made the change; "" if the caller was no user, or a delete is older than format 5."""
+    time_ms: int | None
+    """Milliseconds since 1970 by the leader's clock, accurate to about a second; None if the change has no time."""
+
+
+class History(NamedTuple):
+    """A page of the versions of one key, newest first."""
+
+    versions: list[Version]
+    more: bool
+    compacted: int
+    """The oldest revision that can be read. The last page ends with the version that the key had then."""

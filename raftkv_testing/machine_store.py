@@ -14,6 +14,7 @@ Requests can be held, and answered later in the order that the test chooses:
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -26,13 +27,14 @@ from raftkv_core.commands.cluster_settings import DEFAULTS
 from raftkv_core.commands.entries import ProposalId, encode_entry
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Level, Member, MemberStatus, Snapshot
-from raftkv_core.interfaces.transport import Change, ChangesPage, Lease, Range, ReadInfo, Record, Standing
+from raftkv_core.interfaces.transport import Change, ChangesPage, History, Lease, Range, ReadInfo, Record, Standing
 from raftkv_core.values import LeaderState
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.fsm.keys.query import Query
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
+from raftkv_server.fsm.storage.history import read_history, revision_at
 from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.node.users import UserPublisher
 from raftkv_server.reads.leader import Monitor
@@ -347,6 +349,19 @@ class MachineStore:
         await self._enter("changes", after=after, limit=limit)
         with self._storage.read() as txn:
             return reads.changes(txn, after, start, end, limit, from_compacted=from_compacted)
+
+    async def history(
+        self, key: bytes, *, before: int | None = None, limit: int = 100, timeout_s: float | None = None
+    ) -> History:
+        await self._enter("history", key=key, before=before, limit=limit, timeout_s=timeout_s)
+        commands.check_key(key)
+        with self._storage.read() as txn:
+            return read_history(txn, key, before, limit)
+
+    async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
+        await self._enter("revision_at", time_ms=time_ms, timeout_s=timeout_s)
+        with self._storage.read() as txn:
+            return revision_at(txn, time_ms, int(time.time() * 1_000))
 
     async def watch(
         self,

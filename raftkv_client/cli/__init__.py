@@ -18,6 +18,8 @@ COMMANDS: Final = tuple(
         ("incr", "keys:incr", "Add to the number in a key."),
         ("txn", "keys:txn", "Change several keys at once, if conditions hold."),
         ("ls", "ls:ls", "List keys."),
+        ("history", "history:history", "List the kept versions of a key."),
+        ("revert", "history:revert", "Bring keys back to an older state."),
         ("watch", "watch:watch", "Print changes, or run a command for each."),
         ("lock", "hold:lock", "Run a command on one machine at a time."),
         ("elect", "hold:elect", "Run a command on one machine, and on another if that one fails."),
@@ -27,6 +29,7 @@ COMMANDS: Final = tuple(
         ("status", "status:status", "Show a node's status."),
         ("members", "member_commands:app", "Show the members of a cluster, and change them."),
         ("settings", "settings:settings", "Show the replicated settings, or change them."),
+        ("finish-upgrade", "upgrade:finish_upgrade", "Turn on what needs the newest disk format."),
         ("token", "tokens:app", "Give callers names, rights and tokens."),
     )
 )

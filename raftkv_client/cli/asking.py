@@ -9,6 +9,7 @@ def get(connect: Connect, key: Key) -> None:
 from __future__ import annotations
 
 import inspect
+import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial, wraps
@@ -135,6 +136,14 @@ class CliClient(Client):
         except (OSError, ValueError) as error:
             raise client.InvalidRequest(str(error)) from error
         self._example = example
+        given = {"url": url, "token_file": tokens, "ca_file": authorities}
+        self.options = [
+            word
+            for name, text in given.items()
+            if text and text != os.environ.get(f"RAFTKV_{name.upper()}", DEFAULT_URL)
+            for word in (f"--{name.replace('_', '-')}", text)
+        ]
+        """The options with which another command in this environment reaches the same cluster."""
 
     def __enter__(self) -> CliClient:
         """Connect to a node. Raises InvalidRequest or Unavailable if none accepts."""
@@ -239,6 +248,8 @@ def _with_remedy(error: client.RequestError, url: str) -> client.ClientError | N
         return client.ClientError(f"{url}: {error}")
     if error.code == "not_found":
         return client.InvalidRequest(f"{url}: {error}; give the right address with --url", code=error.code)
+    if error.code == "compacted" and "backups" not in str(error):
+        return client.Compacted(f"{error}. Older data is only in backups", code=error.code)
     if error.code == "unauthorized":
         return client.Unauthorized(f"{url}: {error}; pass a file with the token with --token-file", code=error.code)
     return None

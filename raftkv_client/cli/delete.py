@@ -9,11 +9,11 @@ from typing import Annotated, Final
 import typer
 
 from raftkv_client import transactions
-from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
+from raftkv_client.cli.asking import CliClient, Connect, Json, client_command, document
 from raftkv_client.cli.keys import IdempotencyKey, IfRevision, write_headers
-from raftkv_client.cli.printing import print_result, progress
-from raftkv_client.errors import InvalidRequest, RequestError
-from raftkv_client.operations import quoted
+from raftkv_client.cli.printing import print_result, progress, shell_line
+from raftkv_client.errors import Compacted, InvalidRequest, RequestError
+from raftkv_client.operations import query, quoted
 from raftkv_client.transactions import Operation
 from raftkv_client.wire import Response
 
@@ -40,6 +40,7 @@ def delete(
 
     It is not an error if the key does not exist. Many keys are removed in parts;
     after a failure or Ctrl-C, run the same command again to remove the rest.
+    It prints the command that brings them back.
     """
     if (key != "") + (prefix != "") + every != 1:
         raise InvalidRequest("give either a key, --prefix or --all")
@@ -52,7 +53,7 @@ def delete(
                 "DELETE", target, headers=write_headers(if_revision, idempotency_key), read=_deletion
             )
         else:
-            deleted, revision = _delete_all(db, os.fsencode(prefix))
+            deleted, revision = _delete_all(db, prefix)
     what = f"{deleted:,} keys removed" if not key else "removed" if deleted else "nothing to remove"
     print_result({"deleted": deleted, "revision": revision}, f"{what}, revision {revision}", as_json=as_json)
 
@@ -61,13 +62,16 @@ def _deletion(answer: Response) -> tuple[int, int]:
     return int(answer.headers.get("raftkv-deleted") != "0"), int(answer.headers["raftkv-revision"])
 
 
-def _delete_all(db: CliClient, prefix: bytes) -> tuple[int, int]:
+def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
     """Remove a range part by part, and report progress."""
-    keys = db.range(prefix, keys_only=True)
+    keys = db.range(os.fsencode(prefix), keys_only=True)
     removed: list[int] = []
+    leased = 0
 
     def deletions() -> Iterator[Operation]:
+        nonlocal leased
         for count, entry in enumerate(keys):
+            leased += entry.lease is not None
             if count % _REPORT_EVERY == 0:
                 report(f"{sum(removed):,} keys removed")
             yield transactions.delete(entry.key)
@@ -75,8 +79,35 @@ def _delete_all(db: CliClient, prefix: bytes) -> tuple[int, int]:
     try:
         with progress("removing") as report:
             revision = db.execute(deletions(), removed)
+    except KeyboardInterrupt:
+        if removed:
+            typer.echo(f"To undo: {_undo_command(db, prefix, keys.revision)}", err=True)
+        raise
     except RequestError:
         if removed:
+            typer.echo(f"To undo: {_undo_command(db, prefix, keys.revision)}", err=True)
             typer.echo(f"{sum(removed):,} keys were removed before this:", err=True)
         raise
+    if sum(removed):
+        typer.echo(_undo_advice(db, prefix, keys.revision, revision, leased), err=True)
     return sum(removed), revision or keys.revision
+
+
+def _undo_advice(db: CliClient, prefix: str, before: int, after: int, leased: int) -> str:
+    """Say how to bring back the keys that were deleted between two revisions, if that is possible."""
+    command = _undo_command(db, prefix, before)
+    try:
+        db.ask("GET", f"/v1/kv{query(prefix=os.fsencode(prefix), revision=before, limit=0)}", read=document)
+        kept = db.ask("GET", "/v1/status", read=document)["settings"]["history_revisions"]
+    except Compacted:
+        kept = 0
+    except RequestError as error:  # the keys are removed all the same
+        return f"To undo, if the history is long enough (the node did not say: {error.code}): {command}"
+    if 2 * (after - before) - 1 > kept:  # a revert needs `before` until its last part, and has about as many
+        return "The history is too short to undo this; the keys are only in backups."
+    return f"To undo{f' (except for {leased:,} with a lease)' if leased else ''}: {command}"
+
+
+def _undo_command(db: CliClient, prefix: str, revision: int) -> str:
+    options = ["--to", str(revision), *db.options]
+    return shell_line(["raftkv", "revert", *([*options, "--", prefix] if prefix[:1] == "-" else [prefix, *options])])

@@ -18,6 +18,7 @@ import typer
 
 from raftkv_client import transactions
 from raftkv_client.cli.asking import AlwaysJson, Connect, Json, client_command, document
+from raftkv_client.cli.past import At, Revision, resolve_revision
 from raftkv_client.cli.printing import print_result, shown, write
 from raftkv_client.errors import ClientError, InvalidRequest
 from raftkv_client.operations import Level, conditions, query, quoted
@@ -63,9 +64,8 @@ def get(
     key: Key,
     *,
     level: Annotated[str, typer.Option("--level", help="linearizable, lease or stale.")] = "linearizable",
-    revision: Annotated[
-        int | None, typer.Option("--revision", help="Read the key as of this older revision.", show_default=False)
-    ] = None,
+    revision: Revision = None,
+    at: At = None,
     as_json: Json = False,
 ) -> None:
     """Print the value of a key.
@@ -74,7 +74,7 @@ def get(
     expires also shows its lease and the time left.
     """
     with connect() as db:
-        entry = db.get(os.fsencode(key), level=cast("Level", level), revision=revision)
+        entry = db.get(os.fsencode(key), level=cast("Level", level), revision=resolve_revision(db, revision, at))
         if entry is None:
             raise ClientError(f"{key!r}: the key does not exist")
         left_s = None

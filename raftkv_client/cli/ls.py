@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftkv_client.cli.asking import Connect, JsonLines, client_command, document
+from raftkv_client.cli.past import At, Revision, resolve_revision
 from raftkv_client.cli.printing import escaped, one_line, write
 from raftkv_client.errors import InvalidRequest
 from raftkv_client.operations import query
@@ -40,6 +41,8 @@ def ls(
     null: Annotated[
         bool, typer.Option("--null", "-0", help="End each key with a NUL instead of a line feed.")
     ] = False,
+    revision: Revision = None,
+    at: At = None,
     as_json: JsonLines = False,
 ) -> None:
     """List keys in order, as of one revision.
@@ -52,12 +55,13 @@ def ls(
     if values and null:
         raise InvalidRequest("values may contain NULs, so --values cannot be combined with --null; use --json")
     left = limit
-    options = query(
-        prefix=os.fsencode(prefix),
-        delimiter=os.fsencode(delimiter) if delimiter else None,
-        keys_only=None if values else "true",
-    )
     with connect() as db:
+        options = query(
+            prefix=os.fsencode(prefix),
+            delimiter=os.fsencode(delimiter) if delimiter else None,
+            keys_only=None if values else "true",
+            revision=resolve_revision(db, revision, at),
+        )
         target = f"/v1/kv{options}&limit={_PAGE_ROWS if limit is None else min(limit, _PAGE_ROWS)}"
         while True:
             page = db.ask("GET", target, read=document)

@@ -6,7 +6,9 @@ Tables are made here, because importing rich would take as long as the rest of a
 from __future__ import annotations
 
 import json
+import os
 import re
+import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -16,7 +18,17 @@ import typer
 
 from raftkv_client.errors import ClientError
 
-__all__ = ["escaped", "one_line", "print_result", "print_table", "printable", "progress", "shown", "write"]
+__all__ = [
+    "escaped",
+    "one_line",
+    "print_result",
+    "print_table",
+    "printable",
+    "progress",
+    "shell_line",
+    "shown",
+    "write",
+]
 
 _CONTROL: Final = re.compile(rb"[\x00-\x1f\x7f]|\xc2[\x80-\x9f]")
 
@@ -57,6 +69,16 @@ def _line(cells: Sequence[str], widths: Sequence[int]) -> str:
 def printable(text: str) -> str:
     """Escape control characters, which a terminal could take for commands."""
     return "".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in text)
+
+
+def shell_line(words: Sequence[str]) -> str:
+    """Return a command to paste into a shell. Words that a terminal cannot show are spelled out byte by byte."""
+    return " ".join(
+        shlex.quote(word)
+        if word.isprintable()
+        else "$'" + "".join(f"\\x{byte:02x}" for byte in os.fsencode(word)) + "'"
+        for word in words
+    )
 
 
 def shown(data: bytes, otherwise: str) -> str:

@@ -29,6 +29,7 @@ before it is proposed and again when it is applied, where an invalid command get
 | TICK | term, interval (ms) |
 | SEAL | history id |
 | FORMAT_5 | none |
+| TIME | the revision before the first one with this time, the last one, the time (ms since 1970) |
 | CHECK | node id, index, digests (an array of the two) |
 
 A compare is `[key, target, operator, operand]`. An operation is `[PUT, key, value, lease, attributes, want]`,
@@ -95,6 +96,7 @@ __all__ = [
     "compare",
     "decode_record",
     "delete",
+    "format_5",
     "lease_grant",
     "lease_keepalive",
     "lease_revoke",
@@ -444,6 +446,12 @@ def seal(history_id: bytes) -> bytes:
 def format_5() -> bytes:
     """Raise the store's format to 5, so that later commands follow the rules of that format."""
     return _command(Op.FORMAT_5, None)
+
+
+def time(after: int, revision: int, time_ms: int) -> bytes:
+    """Note that the store was at `revision` at this time, and that the revisions above `after` were made just
+    before it."""
+    return _command(Op.TIME, None, after, revision, time_ms)
 
 
 def tick(term: int, interval_ms: int) -> bytes:

@@ -534,6 +534,12 @@ def _tick(term: int, interval_ms: int) -> None:
     check_settings({"tick_ms": interval_ms})
 
 
+def _time(after: int, revision: int, time_ms: int) -> None:
+    _number("a revision", revision, "bad_revision")
+    _number("the revision before it", after, "bad_revision", maximum=revision)
+    _number("a time", time_ms, "bad_time", maximum=limits.TIME_MS_MAX)
+
+
 def _seal(history_id: bytes) -> None:
     _identity("a history's id", history_id)
 
@@ -592,4 +598,5 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.TXN_WIDE: (3, check_wide),
     Op.ADVERTISE: (3, _advertise),
     Op.FORMAT_5: (0, lambda: None),
+    Op.TIME: (3, _time),
 }

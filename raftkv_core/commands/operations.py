@@ -54,6 +54,8 @@ class Op(IntEnum):
     FORMAT_5 = 29
     """Only raises the store's format, which changes the rules of some older operations: see
     `node/writes/formats.py`."""
+    TIME = 30
+    """Gives revisions a time of day: see `fsm/times.py`."""
 
 
 _MADE_OF_LISTS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.LEASE_KEEPALIVE))

@@ -6,12 +6,14 @@ bytes would damage data silently. Numbers are big-endian, so that keys sort by n
 | table | key | value after format and flags |
 |---|---|---|
 | kv | `k` + key | create, mod, version, lease (u64), sub (u32), [attributes: u16 length, msgpack], value |
-| changes | revision (u64), sub (u32) | op (u8), key length (u16), prev, total before (u64), key, [pre-image] |
+| changes | revision (u64), sub (u32) | op (u8), key length (u16), prev, total before, key, [writer], [pre-image] |
 | next | as changes | revision, sub of the key's next change |
 | tombstones | `k` + key | revision, sub of the deletion |
 | members | node id | msgpack [formats, low space], and client URLs by transport if there are any |
 | dedupe | idempotency key | request hash, expiry (u64), msgpack [status, revision, payload] |
 | dedupe_expiry | expiry (u64), idempotency key | - |
+
+Only deletes from format 5 on have a writer in their change: its length (u8), then the user's name.
 """
 
 from __future__ import annotations
@@ -64,6 +66,7 @@ _HEAD: Final = bytes((FORMAT, 0))
 
 HAS_ATTRIBUTES: Final = 1
 HAS_PREIMAGE: Final = 1
+HAS_WRITER: Final = 2
 
 CHANGE_PUT: Final = 1
 CHANGE_DELETE: Final = 2
@@ -85,6 +88,8 @@ class ChangeRow(NamedTuple):
     total_before: int
     """History bytes of all earlier changes in the same epoch."""
     preimage: bytes | None
+    writer: str = ""
+    """The user who deleted the key. The writer of a put is in its record."""
 
 
 def table_key(key: bytes) -> bytes:
@@ -132,19 +137,30 @@ def without_value(row: bytes) -> bytes:
     return row[: len(row) - len(decode_record(row).value)]
 
 
-def encode_change(op: int, key: bytes, prev: tuple[int, int], total_before: int, preimage: bytes | None) -> bytes:
+def encode_change(  # noqa: PLR0917 - in the order of `ChangeRow`
+    op: int, key: bytes, prev: tuple[int, int], total_before: int, preimage: bytes | None, writer: str = ""
+) -> bytes:
     if preimage is None:
         return CHANGE_HEAD.pack(FORMAT, 0, op, len(key), *prev, total_before) + key
-    return CHANGE_HEAD.pack(FORMAT, HAS_PREIMAGE, op, len(key), *prev, total_before) + key + preimage
+    if not writer:
+        return CHANGE_HEAD.pack(FORMAT, HAS_PREIMAGE, op, len(key), *prev, total_before) + key + preimage
+    head, name = (
+        CHANGE_HEAD.pack(FORMAT, HAS_PREIMAGE | HAS_WRITER, op, len(key), *prev, total_before),
+        writer.encode(),
+    )
+    return head + key + bytes((len(name),)) + name + preimage
 
 
 def decode_change(row: bytes) -> ChangeRow:
     form, flags, op, length, prev_revision, prev_sub, total = CHANGE_HEAD.unpack_from(row)
-    if form != FORMAT or flags & ~HAS_PREIMAGE:
+    if form != FORMAT or flags not in (0, HAS_PREIMAGE, HAS_PREIMAGE | HAS_WRITER):
         raise _unknown("change", form, flags)
     end = CHANGE_HEAD.size + length
-    preimage = row[end:] if flags else None
-    return new(ChangeRow, (op, row[CHANGE_HEAD.size : end], (prev_revision, prev_sub), total, preimage))
+    key, writer = row[CHANGE_HEAD.size : end], ""
+    if flags & HAS_WRITER:
+        start, end = end + 1, end + 1 + row[end]
+        writer = row[start:end].decode()
+    return new(ChangeRow, (op, key, (prev_revision, prev_sub), total, row[end:] if flags else None, writer))
 
 
 def changed_key(row: bytes) -> bytes:

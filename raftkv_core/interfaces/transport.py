@@ -25,11 +25,12 @@ from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
 from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapshot
-from raftkv_core.values import Change, ChangesPage, LeaderState, Lease, NamesNews, Outcome, Record, Standing
+from raftkv_core.values import Change, ChangesPage, History, LeaderState, Lease, NamesNews, Outcome, Record, Standing
 
 __all__ = [
     "Change",
     "ChangesPage",
+    "History",
     "InProcessTransport",
     "LeaderMonitor",
     "LeaderState",
@@ -168,6 +169,17 @@ class Store(Protocol):
         same revision replaced. If this node lacks them, as after it installed a snapshot, the error's `compacted` is
         that revision.
         """
+
+    async def history(
+        self, key: bytes, *, before: int | None = None, limit: int = 100, timeout_s: float | None = None
+    ) -> History:
+        """Return the kept versions of a key with a revision below `before`, as a linearizable read. A page of large
+        values has fewer than `limit`."""
+
+    async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
+        """Return the revision that the store had at a time (milliseconds since 1970), to about a second; the newest
+        one for a time in the future. Raises Compacted if the history does not reach back so far, and Refused
+        (`no_times`) if the store has no format 5."""
 
     def watch(
         self,

@@ -15,6 +15,7 @@ from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.transport import (
     ChangesPage,
+    History,
     LeaderMonitor,
     Lease,
     NamesNews,
@@ -152,6 +153,15 @@ class LimitedStore:
     ) -> ChangesPage:
         with self._guard("read", start, end):
             return await self._store.changes(after, start=start, end=end, **options)
+
+    async def history(self, key: bytes, **options: Any) -> History:
+        with self._guard("read", key, key + b"\x00"):
+            return await self._store.history(key, **options)
+
+    async def revision_at(self, time_ms: int, **options: Any) -> int:
+        """Needs no right, like the revision in the status."""
+        self._current()
+        return await self._store.revision_at(time_ms, **options)
 
     async def watch(
         self, after: int, *, start: bytes = b"", end: bytes | None = None, **options: Any

@@ -28,7 +28,7 @@ from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapsh
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
 from raftkv_core.interfaces.transport import ChangesPage, Lease, NamesNews, Range, ReadInfo, Record, Standing, Store
 from raftkv_core.registry import Registry
-from raftkv_core.values import Outcome
+from raftkv_core.values import History, Outcome
 from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server.auth import Administration
 from raftkv_server.ipc.calls import (
@@ -37,6 +37,7 @@ from raftkv_server.ipc.calls import (
     ChangesCall,
     GetCall,
     GetRowsCall,
+    HistoryCall,
     LeaseCall,
     LeasesCall,
     MemberCall,
@@ -45,6 +46,7 @@ from raftkv_server.ipc.calls import (
     NodeCall,
     QueryCall,
     RangeCall,
+    TimeCall,
     TransportCall,
     UnconfirmedCall,
     UsersCall,
@@ -213,6 +215,14 @@ class WorkerStore:
 
     async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
         return await self._call("client_urls", TransportCall(transport), _URLS)
+
+    async def history(
+        self, key: bytes, *, before: int | None = None, limit: int = 100, timeout_s: float | None = None
+    ) -> History:
+        return await self._call("history", HistoryCall(key, before, limit), _HISTORY, timeout_s)
+
+    async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
+        return await self._call("revision_at", TimeCall(time_ms), _REVISION, timeout_s)
 
     async def backup(self) -> Snapshot:
         return await self._client.backup()
@@ -449,6 +459,8 @@ _ROWS: Final[msgspec.msgpack.Decoder[tuple[ReadInfo, list[bytes | None]]]] = msg
     tuple[ReadInfo, list[bytes | None]]
 )
 _STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decoder(dict[str, Any])
+_HISTORY: Final[msgspec.msgpack.Decoder[History]] = msgspec.msgpack.Decoder(History)
+_REVISION: Final[msgspec.msgpack.Decoder[int]] = msgspec.msgpack.Decoder(int)
 _NAMES: Final[msgspec.msgpack.Decoder[NamesNews]] = msgspec.msgpack.Decoder(NamesNews)
 _NODE_IDS: Final[msgspec.msgpack.Decoder[list[str]]] = msgspec.msgpack.Decoder(list[str])
 _MEMBERS: Final[msgspec.msgpack.Decoder[list[MemberStatus]]] = msgspec.msgpack.Decoder(list[MemberStatus])

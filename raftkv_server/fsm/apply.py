@@ -58,6 +58,7 @@ from raftkv_server.fsm.storage.meta import (
     encode_seal,
     encode_settings,
 )
+from raftkv_server.fsm.times import TIMES_FORM, Times
 from raftkv_server.fsm.users import Principal, Users
 
 __all__ = ["SEALED", "Applier", "Check", "MemberReport"]
@@ -117,6 +118,10 @@ class Applier:
         self._aux = AuxRows(buffer, self.state)
         self.idempotency = IdempotencyTable(buffer, self.state, self._aux)
         self.leases = Leases(buffer, self.state, self._aux)
+        self.times = Times(buffer, self.state, self._aux)
+        self.is_new_cluster = False
+        """Whether this process saw the cluster begin without data, and no member of an older release since. It is
+        not part of the store."""
         self._bound = HistoryBound(buffer.get, self.state)
         self._wide = WideExecutor(buffer, self.state)
         self._refresh_epoch()
@@ -367,11 +372,14 @@ class Applier:
         state.live_bytes -= len(tkey) + len(old)
         buffer.put("kv", tkey, None)
         buffer.put("tombstones", tkey, encode_pointer(self._revision, self._sub))
-        self._record_change(CHANGE_DELETE, key, (mod, old_sub), old)
+        writer = self._principal.name if self._principal is not None and state.form >= TIMES_FORM else ""
+        self._record_change(CHANGE_DELETE, key, (mod, old_sub), old, writer)
 
-    def _record_change(self, op: int, key: bytes, prev: tuple[int, int], preimage: bytes | None) -> None:
+    def _record_change(
+        self, op: int, key: bytes, prev: tuple[int, int], preimage: bytes | None, writer: str = ""
+    ) -> None:
         buffer, state = self._buffer, self.state
-        row = encode_change(op, key, prev, state.history_total, preimage)
+        row = encode_change(op, key, prev, state.history_total, preimage, writer)
         buffer.put("changes", CHANGE_KEY.pack(self._revision, self._sub), row)
         if prev[0] > state.compacted:
             buffer.put("next", CHANGE_KEY.pack(*prev), encode_pointer(self._revision, self._sub))
@@ -493,6 +501,11 @@ class Applier:
         if revision < state.compacted:
             raise CommandRefused(Status.COMPACTED, f"history is compacted to revision {state.compacted} already")
         state.compacted = revision
+        self.times.trim(self.identity.base_revision)
+
+    def _note_time(self, after: int, revision: int, time_ms: int) -> None:
+        self.times.add(after, revision, time_ms)
+        self.times.trim(self.identity.base_revision)
 
     def _change_settings(self, changes: Mapping[str, int]) -> None:
         self.settings = {**self.settings, **changes}
@@ -512,6 +525,7 @@ class Applier:
         if self.history_id:
             raise CommandRefused(Status.NO_GENESIS, "the store has a history; a second genesis is refused")
         self._check_base(Base(*base))
+        self.is_new_cluster = state.base == NO_BASE and not self._is_format_1
         self.identity = EpochIdentity(cluster_id, history_id, base_revision)
         self._buffer.put("meta", IDENTITY_KEY, self.identity.encode())
         self._change_settings(settings)
@@ -561,6 +575,8 @@ class Applier:
 
     def _report(self, node_id: str, formats: Sequence[int], low_space: bool, gone: bool) -> None:
         known = self.members.get(node_id)
+        if TIMES_FORM not in formats:
+            self.is_new_cluster = False
         if gone:
             self.members.pop(node_id, None)
             self._aux.put("members", node_id.encode(), None)
@@ -624,6 +640,7 @@ _HANDLERS: Final[Mapping[int, Callable[..., Any]]] = {
     Op.PUT_KEEPING: Applier._put_keeping,
     Op.ADVERTISE: Applier._advertise,
     Op.FORMAT_5: lambda _applier: None,  # `_succeed` raises the format
+    Op.TIME: Applier._note_time,
 }
 
 _PAUSING_HANDLERS: Final[Mapping[int, Callable[..., Steps[Any]]]] = {

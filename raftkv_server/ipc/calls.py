@@ -24,6 +24,7 @@ __all__ = [
     "ChangesCall",
     "GetCall",
     "GetRowsCall",
+    "HistoryCall",
     "LeaseCall",
     "LeasesCall",
     "MemberCall",
@@ -33,6 +34,7 @@ __all__ = [
     "QueryCall",
     "RangeCall",
     "RowStore",
+    "TimeCall",
     "TransportCall",
     "UnconfirmedCall",
     "UsersCall",
@@ -101,6 +103,16 @@ class ChangesCall(Struct, array_like=True, frozen=True):
     end: bytes | None
     limit: int
     from_compacted: bool = False
+
+
+class HistoryCall(Struct, array_like=True, frozen=True):
+    key: bytes
+    before: int | None
+    limit: int
+
+
+class TimeCall(Struct, array_like=True, frozen=True):
+    time_ms: int
 
 
 class LeaseCall(Struct, array_like=True, frozen=True):
@@ -175,6 +187,8 @@ class Calls:
             "lease": (decoder(LeaseCall), store.lease),
             "leases": (decoder(LeasesCall), store.leases),
             "changes": (decoder(ChangesCall), _untimed(store.changes)),
+            "history": (decoder(HistoryCall), store.history),
+            "revision_at": (decoder(TimeCall), store.revision_at),
             "names": (decoder(UsersCall), _untimed(store.names)),
             "names_unconfirmed": (decoder(UnconfirmedCall), store.names_unconfirmed),
             "audit": (decoder(AuditCall), _untimed(store.audit)),

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import time
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
@@ -72,6 +73,7 @@ from raftkv_server.node.writes.leader_tasks import Genesis, LeaseExpirer, Ticker
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.revokes import RevokeGate
 from raftkv_server.node.writes.sealing import Sealing
+from raftkv_server.node.writes.timekeeper import Timekeeper
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.reads.leader import LeaderTimer
 from raftkv_server.reads.revision_notifier import RevisionNotifier
@@ -98,6 +100,8 @@ class NodeEnvironment:
     data: DataDirectory
     logger: Any
     clock: Clock = field(default_factory=SystemClock)
+    now_s: Callable[[], float] = time.time
+    """Seconds since 1970, for the times of changes."""
     network: Network = field(default_factory=SystemNetwork)
     random: random.Random = field(default_factory=random.SystemRandom)
     """Given to the engine, for election timeouts and the like."""
@@ -240,6 +244,13 @@ class Assembly:
         )
         self.space.measure()
         self.ticker = Ticker(machine, self.env.clock, self.proposer.propose)
+        self.timekeeper = Timekeeper(
+            machine,
+            self.proposer.propose,
+            clock=self.env.clock,
+            now_s=self.env.now_s,
+            can_raise_format=self._can_raise_format,
+        )
         self.expirer = LeaseExpirer(machine, self.proposer.propose, self._can_raise_format)
         self.genesis = Genesis(
             machine,
@@ -249,9 +260,7 @@ class Assembly:
             settings=config.cluster.settings,
             logger=logger,
         )
-        self.node_machine.on_applied.append(self.genesis.poll)
-        self.node_machine.on_applied.append(self.expirer.poll)
-        self.node_machine.on_applied.append(self.space.check)
+        self.node_machine.on_applied += self.genesis.poll, self.expirer.poll, self.space.check
         self.digest_check = DigestCheck(
             machine,
             self.proposer.propose,
@@ -343,6 +352,7 @@ class Assembly:
             users=self.users,
             audit=self.audit,
             pause_detector=self.pause_detector,
+            now_s=self.env.now_s,
             timeout_s=config.limits.request_timeout_s,
         )
         self.server = NodeServer(
@@ -533,6 +543,7 @@ class Assembly:
         self._publish_standing()
         self._leader_timer.on_role(role, leader)
         self.ticker.on_leadership(leads)
+        self.timekeeper.leads = leads is not None
         self.space.on_leadership(leads is not None)
         self.expirer.on_leadership(leads is not None)
         self.genesis.on_leadership(leads)
@@ -573,8 +584,10 @@ class Assembly:
             name = f"the log of consensus {self.env.config.consensus.name!r}"
             check_log(log, name, self.machine.applied, self.machine.history_id)
             self.machine.settle()
-            return log
-        return None if self._log is None else describe_log(self._log)
+        elif self._log is not None:
+            log = describe_log(self._log)
+        self.timekeeper.replay_index = 0 if log is None else log.last.index
+        return log
 
     async def bootstrap_if_configured(self) -> None:
         """Bootstrap a cluster if the configuration asks for it, the store has no epoch, and the engine agrees."""

@@ -258,6 +258,7 @@ class NodeRuntime:
         parts = self.parts
         self._logger.info("stopping")
         await self._stop_transports(STEP_S)
+        parts.timekeeper.poll(is_stopping=True)
         await parts.server.stop_accepting()
         await parts.proposer.drain(STEP_S)
         await self._stop_engine(transfer=True)
@@ -365,6 +366,7 @@ class NodeRuntime:
         while True:
             self.parts.pause_detector.check()
             self.parts.ticker.poll()
+            self.parts.timekeeper.poll()
             await self._env.clock.sleep(POLL_INTERVAL_S)
 
     async def _housekeeping(self) -> None:

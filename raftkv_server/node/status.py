@@ -114,6 +114,7 @@ class NodeStatus:
             "behind_s": self.lag_monitor.behind_s,
             "revision": machine.revision,
             "compacted_revision": machine.compacted,
+            "format": machine.state.form,
             "digest": f"{machine.digest:016x}",
             "storage": config.storage.name,
             "consensus": config.consensus.name,

@@ -6,14 +6,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from raftkv_core.commands import Outcome, check_key
 from raftkv_core.interfaces.consensus import Consensus, Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, Storage
-from raftkv_core.interfaces.transport import ReadInfo, Standing
+from raftkv_core.interfaces.transport import History, ReadInfo, Standing
 from raftkv_server._util.pause_detector import PauseDetector
 from raftkv_server.fsm.storage import reads
+from raftkv_server.fsm.storage.history import read_history, revision_at
 from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.watch_registry import WatchRegistry
@@ -34,6 +35,8 @@ MEMBERS_S: Final = 1.0
 
 ROWS_BYTES: Final = 1 << 20
 """Size limit for records read for several readers at once."""
+
+ResultT = TypeVar("ResultT")
 
 
 class StorageViews:
@@ -70,6 +73,7 @@ class LocalStore(ReadingStore):
         advertiser: Advertiser,
         backup: Callable[[], Awaitable[Snapshot]],
         pause_detector: PauseDetector,
+        now_s: Callable[[], float],
         users: UserPublisher,
         audit: AuditLog,
         timeout_s: float,
@@ -89,6 +93,7 @@ class LocalStore(ReadingStore):
         self.names_unconfirmed = users.unconfirmed
         self._audit = audit
         self._pause_detector = pause_detector
+        self._now_s = now_s
         self._leader_monitor = Monitor()
         self._transports: dict[str, Mapping[str, float]] = {}
         """The metrics that each transport reported."""
@@ -103,6 +108,22 @@ class LocalStore(ReadingStore):
             lambda txn: reads.newest_rows(txn, keys, ROWS_BYTES), level=level, min_revision=None, timeout_s=timeout_s
         )
         return info, rows
+
+    async def history(
+        self, key: bytes, *, before: int | None = None, limit: int = 100, timeout_s: float | None = None
+    ) -> History:
+        check_key(key)
+        return await self._read_slowly(lambda txn: read_history(txn, key, before, limit), timeout_s)
+
+    async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
+        now_ms = int(self._now_s() * 1_000)
+        return await self._read_slowly(lambda txn: revision_at(txn, time_ms, now_ms), timeout_s)
+
+    async def _read_slowly(self, function: Callable[[ReadTransaction], ResultT], timeout_s: float | None) -> ResultT:
+        result, _info = await self._reading.run(
+            function, level="linearizable", min_revision=None, timeout_s=self._resolve_timeout(timeout_s), slow=True
+        )
+        return result
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         now = self._pause_detector.check()

@@ -300,6 +300,7 @@ class Life:
             registry=host.registry,
             data=HostData(host.identity, world.referee.complain),
             clock=host.clock,
+            now_s=host.clock.boottime,
             network=self.endpoint,
             random=seeded(host.random.random()),
             logger=Lines(lambda event, **fields: world.line(host.node_id, event, fields)),

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from plugins.transport_http_falcon.tests.conftest import Answer
+from raftkv_core import commands
 
 KINDS = ("locks", "elections", "semaphores")
 SECRET = "s3cret"
@@ -15,7 +16,8 @@ SECRET = "s3cret"
 
 
 class Row(NamedTuple):
-    """A request that the team `TEAM` may send. `LEASE` stands for its lease, and `CLAIM` for that of its claim."""
+    """A request that the team `TEAM` may send. `LEASE` stands for its lease, and `CLAIM` for that of its claim.
+    `NEWEST` is the store's revision."""
 
     needs: str
     """`nothing`, a `token`, `metrics`, `admin`, `read` or `write` on the team's keys, any key to write (`a rule`), or
@@ -56,6 +58,10 @@ ROWS = {
     "http POST /v1/txn": Row("write", "/v1/txn", {"then": [{"op": "put", "key": "TEAM/a", "value": "new"}]}),
     "http GET /v1/watch": Row("read", "/v1/watch?prefix=TEAM/"),
     "http GET /v1/changes": Row("read", "/v1/changes?prefix=TEAM/", waits="&wait_s=60"),
+    "http GET /v1/history/{key}": Row("read", "/v1/history/TEAM/a"),
+    "http GET /v1/revision": Row("token", "/v1/revision?time=9000-01-01T00:00:00Z"),
+    "http GET /v1/revert": Row("read", "/v1/revert?prefix=TEAM/&to=0"),
+    "http POST /v1/revert": Row("write", "/v1/revert?prefix=TEAM/&to=0&revision=NEWEST"),
     "http GET /v1/status": Row("token", "/v1/status"),
     "http GET /v1/members": Row("token", "/v1/members"),
     "http GET /livez": Row("nothing", "/livez"),
@@ -76,6 +82,7 @@ ROWS = {
     "management POST /v1/leader": Row("admin", "/v1/leader"),
     "management GET /v1/settings": Row("admin", "/v1/settings"),
     "management PUT /v1/settings": Row("admin", "/v1/settings", {"history_revisions": 50_000}),
+    "management POST /v1/upgrade": Row("admin", "/v1/upgrade"),
     "management GET /v1/names": Row("admin", "/v1/names"),
     "management POST /v1/names/{caller}": Row("admin", "/v1/names/TEAM", {"admin": True}),
     "management DELETE /v1/names/{caller}": Row("admin", "/v1/names/TEAM"),
@@ -98,6 +105,7 @@ class Teams:
 
     def __init__(self, served: Any) -> None:
         self.served = served
+        served.call(lambda: served.store.apply(commands.format_5()))
         self._managed: list[Any] = []
 
         async def manage(member: Any, **_options: Any) -> None:
@@ -127,7 +135,7 @@ class Teams:
         kind = next((kind for kind in KINDS if kind in target), "locks")
         for word, value in (self._words[team] | self._words[team, kind]).items():
             text = text.replace(word, value)
-        return text
+        return text.replace("NEWEST", str(self.served.store.revision))
 
     def ask(self, name: str, row: Row, headers: dict[str, str], team: str = "red", method: str = "") -> Answer:
         """Send the row's request about the things of `team`."""

@@ -41,7 +41,7 @@ from raftkv_core.limits import IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, ROW_BYT
 from raftkv_core.values import Position
 from raftkv_server.fsm.leases import decode_lease
 from raftkv_server.fsm.storage.compaction import total_before
-from raftkv_server.fsm.storage.meta import Meta, read_meta
+from raftkv_server.fsm.storage.meta import TIMES_START, Meta, read_meta
 from raftkv_server.fsm.storage.recount import Recount
 from raftkv_server.fsm.users import SCOPE_BYTES_MAX
 
@@ -83,7 +83,8 @@ class SnapshotSource:
         self._meta = meta = read_meta(txn)
         self.label: Position = meta.state.position
         state = meta.state
-        meta_bytes = sum(ROW_OVERHEAD + len(key) + len(row) for key, row in txn.scan("meta"))
+        uncounted = txn.scan("meta", b"", TIMES_START)  # times are part of `aux_bytes`
+        meta_bytes = sum(ROW_OVERHEAD + len(key) + len(row) for key, row in uncounted)
         kept = state.history_total - total_before(txn.get, state, state.compacted + 1)
         self.length_bytes: int = (
             HEAD.size + meta_bytes + state.aux_bytes + state.live_bytes + ROW_OVERHEAD * state.keys + kept + END.size

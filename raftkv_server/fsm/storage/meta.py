@@ -34,6 +34,9 @@ USERS_KEY: Final = b"names"
 """Exists once a user was made: see `fsm/users.py`."""
 LABEL_KEY: Final = b"backup"
 """Exists only in backups: see `labels`."""
+TIMES_START: Final = b"time"
+TIMES_END: Final = b"timf"
+"""The range of the rows with the times of changes: see `fsm/times.py`. They sort after all others."""
 
 DIGEST_MASK: Final = (1 << 64) - 1
 
@@ -52,7 +55,7 @@ class State:
     kv_digest: int = 0
     """Sum of the row hashes in `kv`, modulo 2^64."""
     local_digest: int = 0
-    """The same sum over idempotency keys, leases and members."""
+    """The same sum over idempotency keys, leases, members and times."""
     keys: int = 0
     live_bytes: int = 0
     """Table keys and rows of `kv`."""
@@ -61,7 +64,7 @@ class State:
     change kept."""
     aux_rows: int = 0
     aux_bytes: int = 0
-    """Rows of idempotency keys, leases and members, as in a snapshot."""
+    """Rows of idempotency keys, leases, members and times, as in a snapshot."""
     dedupe_keys: int = 0
     dedupe_bytes: int = 0
     """The part of `aux_bytes` that idempotency keys take."""

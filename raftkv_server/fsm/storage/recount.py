@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from raftkv_core.commands.records import ROW_OVERHEAD, row_hash, table_key
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_server.fsm.leases import decode_lease
-from raftkv_server.fsm.storage.meta import DIGEST_MASK, USERS_KEY, State, read_state
+from raftkv_server.fsm.storage.meta import DIGEST_MASK, TIMES_START, USERS_KEY, State, read_state
 
 __all__ = ["Recount", "find_miscounts"]
 
@@ -26,8 +26,9 @@ class Recount:
         """Add rows of `kv`, of `meta`, or of the tables for members, idempotency keys and leases."""
         counted = self._counted
         if table == "meta":
+            rows = list(rows)
             counted.local_digest += sum(row_hash(key, row) for key, row in rows if key == USERS_KEY)
-            return
+            rows = [(key, row) for key, row in rows if key.startswith(TIMES_START)]
         count = size = digest = 0
         begin = len(table_key(b"")) if table == "kv" else 0  # the digest covers the clients' keys, without the prefix
         for key, row in rows:

@@ -49,6 +49,7 @@ _CLIENTS: Final = frozenset(
         Op.TXN_WIDE,
         Op.NAME_ADD,
         Op.NAME_REMOVE,
+        Op.FORMAT_5,
     )
 )
 """Operations that clients may propose; only nodes propose the others."""

@@ -7,7 +7,8 @@ can no longer open the store after that.
 
 Format 5 also corrects the results of some released operations. Their commands stay the same bytes, so they are never
 refused and retries are recognised. Instead, apply selects their rules by the store's format (`state.form`), which is
-the same on all members. A node raises it just before the first command whose result would differ.
+the same on all members. A node raises it just before the first command whose result would differ. A new cluster
+gets it at once (`timekeeper.py`), and an admin can ask for it.
 """
 
 from __future__ import annotations

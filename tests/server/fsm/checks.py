@@ -15,6 +15,7 @@ from raftkv_core.interfaces.storage import TABLES, ReadTransaction
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
+from raftkv_server.fsm.storage.history import read_history
 from raftkv_server.fsm.storage.meta import STATE_KEY, encode_settings, read_meta
 from tests.server.fsm.model import Model
 
@@ -47,7 +48,7 @@ class Pending(ReadTransaction):
         rows = dict(self._machine._buffer.scan(table, start, end))
         assert list(rows) == sorted(rows)
         if table == "meta":
-            rows = {key: self.get(table, key) or b"" for key in sorted({*rows, STATE_KEY})}
+            rows = {key: self.get(table, key) or b"" for key in sorted({*rows, STATE_KEY}) if key >= start}
         return iter(sorted(rows.items(), reverse=reverse)[:limit])
 
     def close(self) -> None:
@@ -79,6 +80,10 @@ def row_hash(key: bytes, row: bytes) -> int:
     return xxhash.xxh3_64_intdigest(len(key).to_bytes(2, "big") + key + row)
 
 
+def side_rows(txn: ReadTransaction) -> list[tuple[bytes, bytes]]:
+    return [*(row for table in SIDE for row in txn.scan(table)), *txn.scan("meta", b"time")]
+
+
 def digests_from_rows(txn: ReadTransaction) -> tuple[int, int]:
     """Compute both digests from the rows and the state's plain numbers alone."""
     meta = read_meta(txn)
@@ -88,7 +93,7 @@ def digests_from_rows(txn: ReadTransaction) -> tuple[int, int]:
         + meta.state.revision.to_bytes(8, "big")
         + meta.state.compacted.to_bytes(8, "big")
     )
-    local = sum(row_hash(key, row) for table in SIDE for key, row in txn.scan(table))
+    local = sum(row_hash(key, row) for key, row in side_rows(txn))
     clock = xxhash.xxh3_64_intdigest(meta.state.clock_ms.to_bytes(8, "big"))
     return (kv + xxhash.xxh3_64_intdigest(tail)) & _MASK, (local + clock) & _MASK
 
@@ -130,7 +135,8 @@ def check_numbers(txn: ReadTransaction, model: Model) -> None:
     assert [(int.from_bytes(key[:8], "big"), key[8:]) for key, _row in txn.scan("lease_keys")] == sorted(
         (version.lease, key) for key, version in model.live.items() if version.lease
     )
-    aux = [(key, row) for table in SIDE for key, row in txn.scan(table)]
+    assert [int.from_bytes(key[4:], "big") for key, _row in txn.scan("meta", b"time")] == sorted(model.times)
+    aux = side_rows(txn)
     assert state.aux_rows == len(aux)
     assert state.aux_bytes == sum(7 + len(key) + len(row) for key, row in aux)
     assert (meta.digest, meta.digest_local) == digests_from_rows(txn)
@@ -158,6 +164,7 @@ def check_reads(txn: ReadTransaction, model: Model, keys: list[bytes], random: R
     for key in keys:
         version = state.get(key)
         assert reads.get(txn, key) == (version.record() if version else None)
+        assert read_history(txn, key, None, 1_000) == (model.history(key), False, model.compacted)
     _check_range(txn, state, None, keys, random)
     for revision in {model.compacted - 1, 0} if model.compacted else ():
         with pytest.raises(Compacted):

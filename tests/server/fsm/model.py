@@ -126,6 +126,8 @@ class Model:
         self.grace: int | None = None
         """The clock when a history began on old leases."""
         self.has_format_5 = False
+        self.times: dict[int, tuple[int, int]] = {}
+        """By the last revision that has a time: the revision before the first, and the time."""
         self._begin()
 
     # ---------------------------------------------------------------- what a client reads
@@ -143,6 +145,20 @@ class Model:
 
     def after(self, revision: int) -> list[Event]:
         return [event for event in self.events if event.revision > revision]
+
+    def time_of(self, revision: int) -> int | None:
+        following = [self.times[last] for last in sorted(self.times) if last >= revision]
+        return following[0][1] if following and following[0][0] < revision else None
+
+    def history(self, key: bytes) -> list[tuple[int, Record | None, str, int | None]]:
+        """The state in which each kept revision left the key, and the one that it had before them; newest first."""
+        states = {event.revision: event.new for event in self.after(self.compacted) if event.key == key}
+        if oldest := self.at(self.compacted).get(key):
+            states[oldest.mod] = oldest
+        return [
+            (revision, state and state.record(), "", self.time_of(revision))
+            for revision, state in sorted(states.items(), reverse=True)
+        ]
 
     def kept_bytes(self) -> int:
         return sum(event.history_bytes() for event in self.after(self.compacted))
@@ -252,6 +268,8 @@ class Model:
         if op == Op.FORMAT_5:
             self.has_format_5 = True
             return None
+        if op == Op.TIME:
+            return self._time(*arguments)
         if op == Op.CHECK:
             return None  # only the nodes compare these
         if op == Op.GENESIS:
@@ -497,6 +515,19 @@ class Model:
         if revision < self.compacted:
             raise _Refused(Status.COMPACTED)
         self.compacted = revision
+        self._forget_times()
+
+    def _time(self, after: int, revision: int, time_ms: int) -> None:
+        if revision > self.revision:
+            raise _Refused(Status.FUTURE_REVISION)
+        if revision > max(self.times, default=-1):
+            self.times[revision] = after, time_ms
+        self._forget_times()
+        self.has_format_5 = True
+
+    def _forget_times(self) -> None:
+        if self.has_format_5 and self.compacted > self.began:
+            self.times = {revision: time for revision, time in self.times.items() if revision >= self.compacted}
 
     def _forget_history(self) -> None:
         """Compact one revision after another, until both limits are met."""

@@ -188,6 +188,7 @@ actions: st.SearchStrategy[Action] = weighted(
     (1, st.tuples(st.just(Op.LEASE_REVOKE), _leases, _idempotency)),
     (4, st.tuples(st.just(Op.EXPIRE), st.integers(0, 9), st.sampled_from([0, 0, 0, 1]))),
     (1, st.tuples(st.just(Op.FORMAT_5))),
+    (2, st.tuples(st.just(Op.TIME), st.integers(0, 3), st.integers(-1, 2), st.integers(0, 9))),
     (1, st.tuples(st.just(Op.COMPACT), st.integers(-1, 6))),
     (1, st.tuples(st.just(Op.SETTINGS), _changed_settings)),
     (1, st.tuples(st.just(Op.REPORT), st.sampled_from(["n1", "n2"]), _flags, st.sampled_from([False, False, True]))),
@@ -322,6 +323,9 @@ class Sender:
             return Command(commands.check(rest[0], 1_024, (1, 2)))
         if op == Op.TICK:
             return Command(commands.tick(term + rest[0], rest[1] or model.settings["tick_ms"]))
+        if op == Op.TIME:
+            revision = max(0, model.revision - rest[1])
+            return Command(commands.time(max(0, revision - rest[0]), revision, rest[2]))
         if op == Op.FORMAT_5:
             return Command(commands.format_5())
         if op == Op.GENESIS:

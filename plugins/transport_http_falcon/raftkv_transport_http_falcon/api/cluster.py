@@ -31,6 +31,7 @@ __all__ = [
     "MembersAdminResource",
     "MembersResource",
     "SettingsResource",
+    "UpgradeResource",
     "add_member",
     "check_member",
     "remove_member",
@@ -137,6 +138,17 @@ class SettingsResource(Resource):
     async def on_put(self, req: Request, resp: Response) -> None:
         timeout_s = req.timeout_s
         await req.propose(commands.settings(await read_document(req)), timeout_s=timeout_s)
+        resp.status = 204
+
+
+class UpgradeResource(Resource):
+    """POST `/v1/upgrade`: raise the store to the newest format, if all members read it."""
+
+    @writes("[finish an upgrade](clustering.md#restart-upgrade)", NO_CONTENT, "timeout_s", right="admin")
+    async def on_post(self, req: Request, resp: Response) -> None:
+        timeout_s = req.timeout_s
+        await req.store.audit({"event": "upgrade_request"})
+        await req.propose(commands.format_5(), timeout_s=timeout_s)
         resp.status = 204
 
 

@@ -174,7 +174,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "it; `not_a_number`; `lease_exists`; `foreign_key`: a key stored among the claims is not a claim; "
         "`not_granted`: the name does not have the right or token to remove; "
         "`turn_passed`: the client's [next write](#trying-again) came first; `upgrade_first`: some nodes run a "
-        "release without this request",
+        "release without this request; `no_times`: the cluster [does not record times](#history) yet",
     ),
     ((410,), "`compacted`: that revision is no longer kept"),
     ((412,), "`precondition_failed`"),

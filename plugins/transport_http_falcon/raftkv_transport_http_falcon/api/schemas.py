@@ -6,6 +6,7 @@ UTF-8 text are in the field of the same name with the suffix `_base64`.
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
@@ -16,6 +17,7 @@ Level = Literal["linearizable", "lease", "stale"]
 Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 LeaseId = Annotated[str, Meta(pattern="^[0-9a-f]{1,16}$")]
 Seconds = Annotated[float, Meta(ge=0)]
+Time = Annotated[datetime, Meta(tz=True)]
 Base64 = Annotated[str, Meta(extra_json_schema={"contentEncoding": "base64"})]
 
 
@@ -138,6 +140,51 @@ class Changes(Struct, kw_only=True):
 
     revision: Number
     changes: list[Change]
+
+
+class KeyVersion(Change, kw_only=True):
+    """The state in which one revision left a key."""
+
+    time: Time | UnsetType = UNSET
+
+
+class History(Struct, kw_only=True):
+    """A page of the versions of a key, newest first."""
+
+    versions: list[KeyVersion]
+    compacted_revision: Number
+    next: str | UnsetType = UNSET
+
+
+class Revision(Struct, kw_only=True):
+    """The revision that the store had at a time."""
+
+    revision: Number
+
+
+class KeyDifference(Key, kw_only=True):
+    """A key that a revert changes. Without `current` it is created, and without `old` it is deleted."""
+
+    current: Row | UnsetType = UNSET
+    old: Row | UnsetType = UNSET
+
+
+class Difference(Struct, kw_only=True):
+    """What one transaction of a revert would change, and the keys that it would leave alone for their leases."""
+
+    revision: Number
+    changes: list[KeyDifference]
+    leased: list[Key]
+    next: str | UnsetType = UNSET
+
+
+class Reverted(Struct, kw_only=True):
+    """The result of one transaction of a revert."""
+
+    revision: Number
+    changed: Number
+    leased: Number
+    next: str | UnsetType = UNSET
 
 
 class Granted(Struct, kw_only=True):

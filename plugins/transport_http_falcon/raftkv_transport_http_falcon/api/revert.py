@@ -1,0 +1,269 @@
+"""`/v1/revert`: GET shows how the keys of a prefix differ from an older revision, and POST writes that state again.
+
+Both work on one *part*, which is as much as one transaction can take; `next` leads to the following one. A part
+depends only on the two revisions `to` and `revision`. So POST applies exactly what GET showed, and a retry builds the
+same command.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+
+from falcon.asgi import Response
+
+from raftkv_core import commands
+from raftkv_core.commands import Operator, Status, Target
+from raftkv_core.errors import Compacted
+from raftkv_core.interfaces.transport import Record
+from raftkv_core.limits import COMMAND_BYTES_MAX, KEY_BYTES_MAX, TXN_OPERATIONS_MAX
+from raftkv_core.values import WRITER, raise_for_status
+from raftkv_server.frontend.requests import above_prefix
+from raftkv_transport_http_falcon.api import schemas
+from raftkv_transport_http_falcon.api.answers import key_row, respond, row_of, wants_msgpack
+from raftkv_transport_http_falcon.api.description import document, reads, writes
+from raftkv_transport_http_falcon.api.large import respond_with
+from raftkv_transport_http_falcon.api.pages import read_page
+from raftkv_transport_http_falcon.api.ranges import above
+from raftkv_transport_http_falcon.api.requests import Request
+from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.problems import Problem
+
+__all__ = ["RevertResource"]
+
+_PARAMETERS: Final = ("prefix", "to", "revision.shown", "start.part", "timeout_s")
+_GUARDS_MAX: Final = TXN_OPERATIONS_MAX - 1
+"""Keys with a compare of their own, besides the compare of the whole part."""
+_ENCODING_BYTES: Final = 32
+"""Upper limit for what a compare or an operation takes besides its key, value and attributes."""
+_WRITTEN_BYTES_MAX: Final = COMMAND_BYTES_MAX - (_GUARDS_MAX + 4) * (KEY_BYTES_MAX + _ENCODING_BYTES)
+_REPLACED_BYTES_MAX: Final = 8 << 20
+_EXAMINED_KEYS_MAX: Final = 20_000
+_EXAMINED_BYTES_MAX: Final = 128 << 20
+"""A part also ends after this much, however little differs, because its transaction examines all of it."""
+_PAGE_ROWS: Final = 500
+_PAGE_BYTES: Final = 1 << 20
+
+
+@dataclass
+class _Part:
+    """The keys with start <= key < end, as they were at `to` and as they are at `revision`."""
+
+    prefix: bytes
+    to: int
+    revision: int
+    start: bytes
+    end: bytes | None
+    more: bool = False
+    changes: list[tuple[bytes, Record | None, Record | None]] = field(default_factory=list)
+    """Each key that differs, with its current record and its old one."""
+    leased: list[bytes] = field(default_factory=list)
+    """Keys that differ, but have or had a lease."""
+    untouched: list[tuple[bytes, int]] = field(default_factory=list)
+    """The first other keys, with their revisions."""
+
+    def link(self, revision: int) -> dict[str, str]:
+        """Return the field `next`, unless this is the last part."""
+        query = {"prefix": self.prefix, "to": self.to, "revision": revision, "start": self.end}
+        return {"next": "/v1/revert?" + urlencode(query, quote_via=quote)} if self.more else {}
+
+
+class RevertResource(Resource):
+    """GET, HEAD and POST."""
+
+    @reads("[show what a revert would change](#revert)", document(schemas.Difference), *_PARAMETERS)
+    async def on_get(self, req: Request, resp: Response) -> None:
+        binary = wants_msgpack(req)
+        part = await _read_part(req)
+
+        def describe() -> dict[str, Any]:
+            changes = [
+                key_row(key, binary=binary)
+                | {name: row_of(key, each, binary=binary) for name, each in (("current", now), ("old", old)) if each}
+                for key, now, old in part.changes
+            ]
+            leased = [key_row(key, binary=binary) for key in part.leased]
+            return {"revision": part.revision, "changes": changes, "leased": leased, **part.link(part.revision)}
+
+        await respond_with(req, resp, part.changes, describe)
+
+    on_head = on_get
+
+    @writes(
+        "[write an older state again](#revert)",
+        document(schemas.Reverted, "Raftkv-Revision"),
+        *(*_PARAMETERS, "Idempotency-Key"),
+        errors={410, 412},
+    )
+    async def on_post(self, req: Request, resp: Response) -> None:
+        wants_msgpack(req)  # raises 406 before anything is written
+        query = req.query()
+        start, end = _prefix_range(req)
+        req.store.require_range("write", start, end)
+        if "revision" not in query:
+            raise Problem(400, "bad_parameter", "give the revision of the difference that GET showed: revision=…")
+        timeout_s, idempotency_key = query.seconds("timeout_s"), req.fields.get(b"idempotency-key")
+        part = await _read_part(req)
+        unchanged_until, changed_key = await _find_change(req, part.revision, part.start, end)
+        if changed_key is not None and not await _is_retry(req, idempotency_key, timeout_s):
+            raise _changed(part, f"the key {changed_key.decode(errors='backslashreplace')!r}")
+        command = await asyncio.to_thread(_transaction, part, idempotency_key)
+        outcome = await req.propose(command, timeout_s=timeout_s)
+        if outcome.payload is None:
+            detail = "an earlier attempt was applied, but its result is lost; look at the difference again"
+            raise Problem(504, "outcome_forgotten", detail, outcome="unknown")
+        if not outcome.payload[0]:
+            raise _changed(part, "a key with this prefix")
+        resp.set_header("raftkv-revision", str(outcome.revision))
+        answer = {"revision": outcome.revision, "changed": len(part.changes), "leased": len(part.leased)}
+        respond(req, resp, {**answer, **part.link(unchanged_until)})
+
+
+def _prefix_range(req: Request) -> tuple[bytes, bytes | None]:
+    prefix = req.query().get("prefix")
+    if prefix is None:
+        raise Problem(400, "bad_parameter", "give the keys to revert: prefix=…; an empty prefix means all keys")
+    commands.check_range(prefix, b"")
+    return prefix, above_prefix(prefix)
+
+
+async def _read_part(req: Request) -> _Part:
+    """Read the part that the query names. Raises Problem 400, RequestError."""
+    query = req.query()
+    prefix, end = _prefix_range(req)
+    req.store.require_range("read", prefix, end)
+    to, revision, start = query.number("to"), query.number("revision"), query.get("start") or prefix
+    if to is None:
+        raise Problem(400, "bad_parameter", "give the revision to go back to: to=…; /v1/revision finds it for a time")
+    if not start.startswith(prefix):
+        raise Problem(400, "bad_parameter", "start must begin with the prefix; follow the link in `next`")
+    timeout_s = query.seconds("timeout_s")
+    newest = (await req.store.range(start, end, limit=0, timeout_s=timeout_s)).info.revision
+    part = _Part(prefix, to, newest if revision is None else revision, start, end)
+    if not to <= part.revision <= newest:
+        detail = f"revision {max(to, part.revision)} is in the future; the newest is {min(newest, part.revision)}"
+        raise Problem(400, "future_revision", detail)
+    try:
+        await _compare(part, _Rows(req, part, part.revision, timeout_s), _Rows(req, part, to, timeout_s))
+    except Compacted as error:
+        raise Problem(410, "compacted", f"{error}. Older data is only in backups") from None
+    return part
+
+
+class _Rows:
+    """The rows from the start of a part on, as of one revision."""
+
+    def __init__(self, req: Request, part: _Part, revision: int, timeout_s: float | None) -> None:
+        self._read = req.store.range
+        self._start: bytes | None = part.start
+        self._end = part.end
+        self._options: dict[str, Any] = {"level": "stale", "revision": revision, "timeout_s": timeout_s}
+        self._rows: deque[tuple[bytes, Record]] = deque()
+
+    async def next_key(self) -> bytes | None:
+        """Return the first key that was not taken yet; None at the end."""
+        if not self._rows and self._start is not None:
+            page = await read_page(
+                self._read, self._start, self._end, limit=_PAGE_ROWS, bytes_max=_PAGE_BYTES, **self._options
+            )
+            self._rows.extend(page.rows)
+            self._start = above(page.rows[-1][0]) if page.more else None
+        return self._rows[0][0] if self._rows else None
+
+    def take(self, key: bytes) -> Record | None:
+        return self._rows.popleft()[1] if self._rows and self._rows[0][0] == key else None
+
+
+async def _compare(part: _Part, current: _Rows, older: _Rows) -> None:
+    """Fill a part with differences, and end it before the first key that does not fit."""
+    examined = examined_bytes = written_bytes = replaced_bytes = 0
+    while keys := [key for key in (await current.next_key(), await older.next_key()) if key is not None]:
+        key = min(keys)
+        now, old = current.take(key), older.take(key)
+        differs = _content(now) != _content(old)
+        is_changed = differs and not any(record and record.lease for record in (now, old))
+        examined += 1
+        examined_bytes += _size(now) + _size(old)
+        if is_changed:
+            written_bytes += len(key) + _size(old) + _ENCODING_BYTES
+            replaced_bytes += _size(now)
+        if (
+            len(part.changes) + is_changed > _GUARDS_MAX
+            or written_bytes > _WRITTEN_BYTES_MAX
+            or replaced_bytes > _REPLACED_BYTES_MAX
+            or examined > _EXAMINED_KEYS_MAX
+            or examined_bytes > _EXAMINED_BYTES_MAX
+        ):
+            part.end, part.more = key, True
+            return
+        if is_changed:
+            part.changes.append((key, now, old))
+            continue
+        if differs:
+            part.leased.append(key)
+        if now is not None and len(part.untouched) < _GUARDS_MAX:
+            part.untouched.append((key, now.mod_revision))
+
+
+def _content(record: Record | None) -> tuple[bytes, Mapping[str, str]] | None:
+    return None if record is None else (record.value, _attributes(record))
+
+
+def _attributes(record: Record) -> dict[str, str]:
+    """Return the attributes without the writer: whoever reverts a key is its new writer."""
+    return {name: text for name, text in (record.attributes or {}).items() if name != WRITER}
+
+
+def _size(record: Record | None) -> int:
+    if record is None:
+        return 0
+    attributes = (record.attributes or {}).items()
+    return len(record.value) + sum(len(f"{name}{text}".encode()) + 6 for name, text in attributes)
+
+
+async def _find_change(req: Request, after: int, start: bytes, end: bytes | None) -> tuple[int, bytes | None]:
+    """Return the newest revision and None if the range is unchanged since `after`; otherwise `after` and a key that
+    changed."""
+    revision = after
+    newest = (await req.store.range(start, end, limit=0)).info.revision
+    while revision < newest:
+        changes, revision = await req.store.changes(revision, start=start, end=end, limit=1)
+        if changes:
+            return after, changes[0].key
+    return revision, None
+
+
+async def _is_retry(req: Request, idempotency_key: bytes | None, timeout_s: float | None) -> bool:
+    """Return whether an earlier attempt was applied, which then is the change that was found. If not, this uses up
+    the key, so that none is applied later."""
+    if idempotency_key is None:
+        return False
+    outcome = await req.store.propose(commands.txn([], [], idempotency_key=idempotency_key), timeout_s=timeout_s)
+    if outcome.status == Status.IDEMPOTENCY_MISMATCH:
+        return True
+    raise_for_status(outcome)
+    return False
+
+
+def _transaction(part: _Part, idempotency_key: bytes | None) -> bytes:
+    """Build the command. Its compares catch what happens after `_find_change`: that of the range finds new and
+    changed keys, and those of single keys find deleted ones."""
+    guarded = [(key, now.mod_revision) for key, now, _old in part.changes if now is not None] + part.untouched
+    compares = [commands.compare(key, Target.MOD, Operator.EQUAL, mod) for key, mod in guarded[:_GUARDS_MAX]]
+    compares.append(
+        commands.compare(part.start or b"\0", Target.MOD, Operator.LESS, part.revision + 1, end=part.end or b"")
+    )
+    operations = [
+        commands.op_delete(key) if old is None else commands.op_put(key, old.value, attributes=_attributes(old))
+        for key, _now, old in part.changes
+    ]
+    return commands.txn(compares, operations, idempotency_key=idempotency_key)
+
+
+def _changed(part: _Part, what: str) -> Problem:
+    detail = f"{what} was changed after revision {part.revision}; look at the difference again"
+    return Problem(412, "precondition_failed", detail)

@@ -1,0 +1,96 @@
+"""The options `--revision` and `--at`, with which commands read an older state, and the times that they accept."""
+
+from __future__ import annotations
+
+import re
+from datetime import datetime, timedelta, timezone
+from typing import Annotated, Final
+
+import typer
+
+from raftkv_client.client import Client
+from raftkv_client.errors import InvalidRequest
+
+__all__ = ["At", "Revision", "format_time", "parse_time", "resolve_revision"]
+
+Revision = Annotated[
+    int | None, typer.Option("--revision", help="Read as of this older revision.", show_default=False)
+]
+At = Annotated[
+    str | None,
+    typer.Option(
+        "--at", help='Read as of this time: "10 min ago", "14:05" or "2030-01-31 14:05".', show_default=False
+    ),
+]
+
+_UNITS_S: Final = {
+    name: seconds
+    for seconds, names in (
+        (1, "s sec secs second seconds"),
+        (60, "m min mins minute minutes"),
+        (3_600, "h hr hrs hour hours"),
+        (86_400, "d day days"),
+        (604_800, "w week weeks"),
+    )
+    for name in names.split()
+}
+_SPAN: Final = r"([0-9]+(?:\.[0-9]+)?) ?([a-z]+) ?"
+_DATE: Final = (
+    r"(?P<date>[0-9]{4}-[0-9]{2}-[0-9]{2})?[t ]?"
+    r"(?:(?P<clock>[0-9]{1,2}:[0-9]{2})(?P<second>:[0-9]{2}(?:\.[0-9]+)?)? ?(?P<zone>z|utc|[+-][0-9]{2}:?[0-9]{2})?)?"
+)
+
+
+def resolve_revision(client: Client, revision: int | None, at: str | None) -> int | None:
+    """Return the revision that the options name, None for the newest. That of a time is printed on standard error."""
+    if at is None:
+        return revision
+    if revision is not None:
+        raise InvalidRequest("give either --revision or --at, not both")
+    time = parse_time(at, datetime.now(timezone.utc))
+    revision = client.revision_at(time)
+    typer.echo(f"{format_time(time)} is revision {revision}", err=True)
+    return revision
+
+
+def format_time(time: datetime) -> str:
+    """Format a time in the local zone, in a form that `parse_time` reads."""
+    return time.astimezone().isoformat(" ", "seconds")
+
+
+def parse_time(text: str, now: datetime) -> datetime:
+    """Read a time, which is local unless it names a zone. Raises InvalidRequest."""
+    words = " ".join(text.lower().split())
+    try:
+        if words == "now":
+            time = now.replace(microsecond=999_999)
+        elif re.fullmatch(f"(?:{_SPAN})+ago", words):
+            spans = re.findall(_SPAN, words.removesuffix("ago"))
+            time = now - timedelta(seconds=sum(float(number) * _UNITS_S[unit] for number, unit in spans))
+        else:
+            time = _parse_date(words, now)
+        time = time.astimezone()
+    except (KeyError, ValueError, OverflowError):
+        raise InvalidRequest(
+            f'{text!r} is not a time; write it like "10 min ago", "14:05", "2030-01-31 14:05:30" or '
+            '"2030-01-31T13:05:30Z"'
+        ) from None
+    if time.replace(microsecond=0) > now + timedelta(minutes=1):  # the node's clock may be a little ahead
+        raise InvalidRequest(f"{format_time(time)} is in the future; give an earlier time, with its date")
+    return time
+
+
+def _parse_date(words: str, now: datetime) -> datetime:
+    """Read a date, a time of today, or both. Whole seconds mean the end of that second, so that a time copied from
+    `raftkv history` includes its version. Raises ValueError."""
+    found = re.fullmatch(_DATE, words)
+    if found is None or not (found["date"] or found["clock"]):
+        raise ValueError(words)
+    second = found["second"] or ":00.0"
+    second = f"{second:0<10.10}" if "." in second else f"{second}.999999"
+    clock = f"{found['clock'] or '00:00':0>5}{second}"
+    zone = {"z": "+00:00", "utc": "+00:00", None: ""}.get(found["zone"])
+    if zone is None:
+        zone = f"{found['zone'][:3]}:{found['zone'][-2:]}"
+    today = now.astimezone(datetime.fromisoformat(f"2000-01-01T00:00{zone}").tzinfo).date()
+    return datetime.fromisoformat(f"{found['date'] or today}T{clock}{zone}")

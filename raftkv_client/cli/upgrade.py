@@ -1,0 +1,24 @@
+"""`raftkv finish-upgrade`: raises the store's format, through the management listener of any node."""
+
+from __future__ import annotations
+
+from raftkv_client.cli.asking import MOVED_URL, TIMEOUT_S, Connect, Json, Timeout, management_command
+from raftkv_client.cli.difference import Yes, confirm
+from raftkv_client.cli.printing import print_result
+
+__all__ = ["finish_upgrade"]
+
+
+@management_command
+def finish_upgrade(
+    connect: Connect, *, yes: Yes = False, as_json: Json = False, timeout: Timeout = TIMEOUT_S
+) -> None:
+    """Turn on what needs the newest disk format, such as the times of changes.
+
+    Run it once, after all members were upgraded; a new cluster does not need it.
+    Afterwards, older releases cannot open the store or join the cluster.
+    """
+    with connect(timeout=timeout, example=f"raftkv finish-upgrade --url {MOVED_URL}") as db:
+        confirm("Afterwards you cannot go back to an older release. Finish the upgrade?", yes=yes)
+        db.ask("POST", "/v1/upgrade", read=lambda _answer: None)
+    print_result({"finished": True}, "the store has the newest format; changes get a time", as_json=as_json)

@@ -1,0 +1,84 @@
+"""Reads the versions of one key, and finds the revision for a time. Both may take long, so run them in a thread."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from raftkv_core.commands.records import (
+    NO_CHANGE,
+    RECORD_HEAD,
+    change_key,
+    decode_change,
+    decode_pointer,
+    decode_record,
+    table_key,
+)
+from raftkv_core.errors import Compacted, Refused, StorageError
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_core.values import History, Version
+from raftkv_server.fsm.storage.meta import read_state
+from raftkv_server.fsm.times import TIMES_FORM, last_revision_until, time_of
+
+__all__ = ["read_history", "revision_at"]
+
+_PAGE_BYTES: Final = 4 << 20
+"""Size of the records after which a page ends."""
+
+
+def read_history(txn: ReadTransaction, key: bytes, before: int | None, limit: int) -> History:
+    """Implement `Store.history`."""
+    compacted = read_state(txn).compacted
+    versions: list[Version] = []
+    size = 0
+    for revision, row, deleter in _walk_back(txn, key, compacted):
+        if before is not None and revision >= before:
+            continue
+        if len(versions) >= limit or size >= _PAGE_BYTES:
+            return History(versions, True, compacted)
+        record = None if row is None else decode_record(row)
+        writer = deleter if record is None else record.writer
+        versions.append(Version(revision, record, writer, time_of(txn, revision)))
+        size += len(row or b"")
+        before = revision  # of several changes in one transaction, readers only ever saw the last
+    return History(versions, False, compacted)
+
+
+def _walk_back(txn: ReadTransaction, key: bytes, compacted: int) -> Iterator[tuple[int, bytes | None, str]]:
+    """Yield each change of a key, newest first: its revision, and the record that it wrote or who deleted the key."""
+    row = txn.get("kv", table_key(key))
+    if row is not None:
+        head = RECORD_HEAD.unpack_from(row)
+        at = head[3], head[6]
+    else:
+        tombstone = txn.get("tombstones", table_key(key))
+        at = NO_CHANGE if tombstone is None else decode_pointer(tombstone)
+    while at[0] > compacted:
+        encoded = txn.get("changes", change_key(*at))
+        if encoded is None:
+            raise StorageError(f"the store contradicts itself: change {at[0]}.{at[1]} is missing")
+        change = decode_change(encoded)
+        yield at[0], row, change.writer
+        row, at = change.preimage, change.prev
+    if row is not None:
+        yield at[0], row, ""
+
+
+def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int) -> int:
+    """Implement `Store.revision_at`."""
+    state = read_state(txn)
+    if state.form < TIMES_FORM:
+        raise Refused(
+            "this cluster does not record times yet; use a revision. Once every member runs this release, an admin "
+            "can turn them on with `raftkv finish-upgrade`",
+            code="no_times",
+        )
+    revision = state.revision if time_ms >= now_ms else last_revision_until(txn, time_ms)
+    if revision is None or revision < state.compacted:
+        error = Compacted(
+            "no revision that is kept has a time as early as that; give a later time, or a revision from "
+            f"{state.compacted} on. Older data is only in backups"
+        )
+        error.compacted = state.compacted
+        raise error
+    return revision

@@ -1,0 +1,284 @@
+"""Versions, times and reverts, through the HTTP API, both clients and the command line."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shlex
+import subprocess
+from datetime import datetime, timedelta, timezone
+from typing import Any
+
+import pytest
+
+from raftkv_client import AsyncClient, Client, Compacted, Forbidden, InvalidRequest, PreconditionFailed
+from raftkv_client.cli.past import format_time, parse_time
+from raftkv_client.cli.printing import shell_line
+from raftkv_core import commands as c
+from raftkv_core.errors import OutcomeUnknown
+
+NOON = datetime(2024, 5, 6, 12, tzinfo=timezone.utc)
+
+
+def apply(served: Any, *commands: bytes) -> None:
+    for command in commands:
+        served.call(lambda command=command: served.store.apply(command))
+
+
+def stamp(served: Any, time: datetime) -> None:
+    """Give the newest revision a time."""
+    apply(served, c.time(served.store.revision - 1, served.store.revision, int(time.timestamp() * 1_000)))
+
+
+def contents(db: Client, revision: int | None = None) -> dict[str, tuple[bytes, str]]:
+    return {entry.key: (entry.value, entry.content_type) for entry in db.range("", revision=revision)}
+
+
+def named(served: Any, name: str, **rights: Any) -> Client:
+    token = served.add_name(name, **rights)["Authorization"].split()[1]
+    return Client(f"http://127.0.0.1:{served.port}", token=token)
+
+
+def test_history_has_revisions_times_and_writers(serve: Any) -> None:
+    """A delete has its writer from format 5 on. After a compaction, the version of that revision is the last."""
+    served = serve(access="names")
+    with named(served, "anna", write=["app/*"]) as anna:
+        anna.put("app/a", "1")
+        anna.delete("app/a")
+        anna.put("app/a", b"\xff")
+        stamp(served, NOON)
+        anna.delete_range("app/")
+        versions = [(4, None, None, "anna"), (3, b"\xff", NOON, "anna"), (2, None, None, ""), (1, b"1", None, "anna")]
+        assert anna.history("app/a") == versions
+        assert anna.history("app/a", limit=1) == versions[:1]
+        apply(served, c.compact(3))
+        assert anna.history("app/a") == versions[:2]
+        with pytest.raises(Forbidden):
+            anna.history("other")
+
+
+def test_large_versions_come_in_pages(served: Any, db: Client) -> None:
+    """None is lost or repeated between pages."""
+    apply(served, *(c.put(b"a/ b", bytes([number]) * (1 << 20)) for number in range(65, 71)))
+    assert "next" in served.get("/v1/history/a/%20b").json()
+    assert [(each.revision, each.value[0]) for each in db.history("a/ b")] == [(n, 64 + n) for n in range(6, 0, -1)]
+
+
+def test_revert_restores_values_and_content_types_in_one_revision(served: Any, db: Client) -> None:
+    """Equal keys are not written, and keys with leases, now or then, are left alone."""
+    db.put_many({"app/changed": "1", "app/same": "1", b"app/\xff": b"\xfe", "app/leased-now": "1", "apq": "1"})
+    db.put("app/leased-then", "1", ttl=600)
+    to = db.put("app/type", "{}", content_type="application/json")
+    db.put_many({"app/changed": "2", "app/same": "1", "app/new": "", "app/type": "{}", "apq": "2"})
+    db.put("app/leased-now", "2", ttl=600)
+    db.delete("app/leased-then")
+    db.delete(b"app/\xff")
+    plan = db.plan_revert("app/", to)
+    assert [each.key for each in plan.changes] == ["app/changed", "app/new", "app/type", "app/\udcff"]
+    assert plan.leased == ["app/leased-now", "app/leased-then"]
+    db.put("outside", "")
+    assert db.revert(plan) == plan.revision + 2
+    expected = contents(db, to) | {"app/leased-now": (b"2", ""), "apq": (b"2", ""), "outside": (b"", "")}
+    del expected["app/leased-then"]
+    assert contents(db) == expected
+
+
+MEANWHILE = {
+    "created": [c.put(b"app/z", b"")],
+    "changed": [c.put(b"app/a", b"3")],
+    "deleted": [c.delete(b"app/a")],
+    "equal key changed": [c.put(b"app/b", b"1")],
+    "equal key deleted": [c.delete(b"app/b")],
+}
+
+
+@pytest.mark.parametrize("is_late", [False, True], ids=["before the request", "just before the transaction"])
+@pytest.mark.parametrize("what", MEANWHILE)
+def test_revert_fails_after_any_change_of_the_prefix(served: Any, db: Client, what: str, is_late: bool) -> None:
+    """Nothing is written."""
+    to = db.put_many({"app/a": "1", "app/b": "1"})
+    db.put("app/a", "2")
+    plan = db.plan_revert("app/", to)
+    propose = served.store.propose
+
+    async def overtaken(command: bytes, **options: Any) -> Any:
+        served.store.apply(*MEANWHILE[what])
+        return await propose(command, **options)
+
+    if is_late:
+        served.store.propose = overtaken
+    else:
+        apply(served, *MEANWHILE[what])
+    with pytest.raises(PreconditionFailed, match="a key with this prefix" if is_late else "the key 'app/"):
+        db.revert(plan)
+    assert served.store.revision == plan.revision + 1
+
+
+def test_a_revert_whose_answer_was_lost_succeeds_once(served: Any, db: Client) -> None:
+    """The retry does not take the first attempt for somebody else's change."""
+    to = db.put("a", "1")
+    db.delete("a")
+    plan = db.plan_revert("", to)
+    served.store.error_once = OutcomeUnknown("lost")
+    assert (db.revert(plan), served.store.revision, db.get("a").value) == (3, 3, b"1")
+
+
+def test_a_large_revert_goes_in_guarded_parts(served: Any, db: Client) -> None:
+    """It needs consent. A change between two parts stops it, and a new plan has the rest."""
+    apply(served, *(c.txn([], [c.op_put(b"k/%d-%03d" % (n, key), b"v") for key in range(600)]) for n in range(2)))
+    apply(served, c.txn([], [c.op_delete_range(b"k/", b"k0")]))
+    plan = db.plan_revert("k/", 2)
+    with pytest.raises(ValueError, match="takes 2 transactions"):
+        db.revert(plan)
+    propose = served.store.propose
+
+    async def followed(command: bytes, **options: Any) -> Any:
+        served.store.propose = propose
+        outcome = await propose(command, **options)
+        served.store.apply(c.put(b"k/1-599", b"theirs"))
+        return outcome
+
+    served.store.propose = followed
+    with pytest.raises(PreconditionFailed, match=r"the first 1,023 of 1,200 keys were reverted.*k/1-599"):
+        db.revert(plan, in_parts=True)
+    assert db.get("k/1-599").value == b"theirs"
+    db.revert(db.plan_revert("k/", 2))
+    assert contents(db) == contents(db, 2)
+
+
+def test_the_largest_values_are_reverted_in_parts_that_fit(served: Any, db: Client) -> None:
+    """No part exceeds the limit of a command."""
+    apply(served, *(c.put(b"k/%d" % key, b"x" * (1 << 20)) for key in range(3)), c.delete(b"k/", b"k0"))
+    assert db.revert(db.plan_revert("k/", 3), in_parts=True) == 7
+    assert contents(db) == contents(db, 3)
+
+
+def test_a_reader_may_plan_but_not_revert(serve: Any) -> None:
+    """The one who reverts becomes the writer."""
+    served = serve(access="names")
+    with named(served, "anna", write=["a*"]) as anna, named(served, "bob", write=["a*"]) as bob:
+        to = anna.put("a", "1")
+        anna.delete("a")
+        with named(served, "eve", read=["a*"]) as eve:
+            plan = eve.plan_revert("a", to)
+            with pytest.raises(Forbidden):
+                eve.revert(plan)
+        bob.revert(plan)
+        assert bob.get("a").writer == "bob"
+
+
+def test_the_async_client_reverts_to_a_time(served: Any, db: Client) -> None:
+    """A timedelta says how long ago."""
+    db.put("a", "1")
+    stamp(served, NOON)
+    db.put("a", "2")
+
+    async def work() -> None:
+        async with AsyncClient(f"http://127.0.0.1:{served.port}") as client:
+            with pytest.raises(Compacted, match="backups"):
+                await client.revision_at(NOON - timedelta(seconds=1))
+            await client.revert(await client.plan_revert("a", timedelta(minutes=10)))
+            assert [each.value for each in await client.history("a")] == [b"1", b"2", b"1"]
+
+    asyncio.run(work())
+
+
+@pytest.mark.parametrize(
+    ("request_line", "status", "words"),
+    [
+        ("GET /v1/revision?time=2024-05-06T12:00:00", 400, "with a zone"),
+        ("GET /v1/revision?time=2024-05-06T12:00:00Z", 409, "raftkv finish-upgrade"),
+        ("GET /v1/revert?to=1", 400, "prefix="),
+        ("GET /v1/revert?prefix=a", 400, "to="),
+        ("GET /v1/revert?prefix=a&to=3", 400, "revision 3 is in the future"),
+        ("GET /v1/revert?prefix=a&to=1", 410, "only in backups"),
+        ("GET /v1/revert?prefix=a&to=2&start=b", 400, "begin with the prefix"),
+        ("POST /v1/revert?prefix=a&to=2", 400, "revision="),
+    ],
+)
+def test_a_bad_request_names_its_remedy(served: Any, request_line: str, status: int, words: str) -> None:
+    """Here the store has revision 2, no older one, and no format 5."""
+    apply(served, c.put(b"a", b""), c.put(b"a", b""), c.compact(2))
+    answer = served.request(*request_line.split())
+    assert (answer.status, words in answer.json()["detail"]) == (status, True), answer
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("10 min ago", "2024-05-06T11:50:00+00:00"),
+        ("1h 30m AGO", "2024-05-06T10:30:00+00:00"),
+        ("1.5 days ago", "2024-05-05T00:00:00+00:00"),
+        ("9:05Z", "2024-05-06T09:05:00+00:00"),
+        ("2024-05-06 13:05:30+02:00", "2024-05-06T11:05:30.999999+00:00"),
+        ("2024-05-06T07:05:30.25-0400", "2024-05-06T11:05:30.250000+00:00"),
+        (format_time(NOON), "2024-05-06T12:00:00.999999+00:00"),
+    ],
+)
+def test_times_as_people_write_them(text: str, expected: str) -> None:
+    """A whole second lasts until its end."""
+    assert parse_time(text, NOON) == datetime.fromisoformat(expected)
+
+
+@pytest.mark.parametrize(
+    "text", ["", "ago", "10 min", "3 months ago", "25:00", "2024-02-30", "9" * 30 + "d ago", "13:00Z"]
+)
+def test_other_times_are_refused(text: str) -> None:
+    """So is a time in the future, which is usually one of yesterday."""
+    with pytest.raises(InvalidRequest, match=r"is not a time|in the future"):
+        parse_time(text, NOON)
+
+
+def test_commands_read_as_of_a_time(served: Any, db: Client, run: Any) -> None:
+    """The revision goes to standard error, so that the output stays the stored bytes."""
+    db.put("a", "1")
+    stamp(served, NOON)
+    db.put("a", "\x1b[2J")
+    got = run("get", "a", "--at", "10 min ago")
+    assert (got.stdout, got.stderr.endswith(b" is revision 1\n")) == (b"1", True)
+    assert run("ls", "--values", "--at", format_time(NOON)).stdout == b"a\t1\n"
+    assert run("ls", "--revision", "1", "--at", "now").returncode == 2
+    listed = run("history", "a").stdout.decode()
+    assert listed.splitlines()[2].split() == ["1", *format_time(NOON).split(), "-", "1"]
+    assert "\x1b" not in listed
+    oldest = json.loads(run("history", "a", "--json").stdout.splitlines()[1])
+    assert oldest == {"type": "put", "revision": 1, "time": "2024-05-06T12:00:00.000Z", "value": "1"}
+    apply(served, c.compact(2))
+    assert b"only in backups" in run("ls", "--revision", "1").stderr
+
+
+def test_delete_prints_the_command_that_takes_it_back(db: Client, run: Any) -> None:
+    """Without a terminal, revert shows the difference and needs --yes."""
+    db.put_many({"-my app/a": "1", "-my app/b": "2"})
+    before = contents(db)
+    db.put("-my app/leased", "", ttl=600)
+    advice, _, command = run("delete", "--prefix=-my app/").stderr.decode().partition(": ")
+    assert advice == "To undo (except for 1 with a lease)"
+    _raftkv, revert, *words = shlex.split(command)
+    asked = run(revert, *words)
+    assert (asked.returncode, asked.stdout, contents(db)) == (2, b"+ -my app/a: 1\n+ -my app/b: 2\n", {})
+    assert b"-my app/leased is left alone" in asked.stderr
+    assert run(revert, "--yes", *words).stdout.endswith(b"2 added, 0 changed, 0 removed, revision 4\n")
+    assert contents(db) == before
+
+
+@pytest.mark.parametrize("settings", [{"history_revisions": 0}, {"history_bytes": 10}])
+def test_delete_says_if_the_history_is_too_short(served: Any, db: Client, run: Any, settings: Any) -> None:
+    """It prints no command that would fail."""
+    db.put("a", "1")
+    apply(served, c.settings(settings))
+    assert run("delete", "--all").stderr == b"The history is too short to undo this; the keys are only in backups.\n"
+
+
+def test_a_printed_command_keeps_any_bytes() -> None:
+    """Bash reads back what a terminal could not show."""
+    line = shell_line(["printf", "%s", "it's \x1b\n$(x)\udcff"])
+    assert line.isprintable()
+    assert subprocess.run(["bash", "-c", line], capture_output=True, check=True).stdout == b"it's \x1b\n$(x)\xff"
+
+
+def test_an_admin_finishes_an_upgrade(served: Any, run: Any) -> None:
+    """It asks first, because there is no way back."""
+    url = f"--url=http://127.0.0.1:{served.management.port}"
+    assert (run("finish-upgrade", url).returncode, served.store.commands) == (2, [])
+    assert (run("finish-upgrade", url, "--yes").returncode, served.store.commands) == (0, [c.format_5()])
