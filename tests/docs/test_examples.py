@@ -18,7 +18,7 @@ LONG = (
     "clustering.md",
     "import-export.md",
     *("tutorial.md", "operations.md", "http-api.md"),
-    *("coordination.md", "command-line.md", "client.md", "etcd.md", "security.md"),
+    *("coordination.md", "command-line.md", "history.md", "client.md", "etcd.md", "security.md"),
 )
 """They start nodes as README.md does."""
 

@@ -19,6 +19,8 @@ ARGUMENTS = {
     "put": ["a", "1"],
     "delete": ["a"],
     "incr": ["a"],
+    "history": ["a"],
+    "revert": ["a", "--to", "1"],
     "watch": ["a"],
     "lock": ["a"],
     "elect": ["a"],

@@ -30,6 +30,13 @@ Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
 
 @pytest.fixture(autouse=True)
+def timekeeper_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run nodes as after an upgrade: no format 5 and no times, whose commands would come between those that tests
+    count. A module that needs them overrides this fixture."""
+    monkeypatch.setattr("raftkv_server.node.writes.timekeeper.Timekeeper.poll", lambda _self, **_options: None)
+
+
+@pytest.fixture(autouse=True)
 def patient_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make `connect` wait long enough, even if the process is paused meanwhile."""
     monkeypatch.setattr("raftkv_server.frontend.worker.CONNECT_WAIT_S", 60.0)

@@ -31,11 +31,8 @@ def test_answers_bring_the_standing(run: Run, connected: Any) -> None:
     run(work())
 
 
-def test_client_urls_raise_the_format_only_when_advertised(
-    run: Run, connected: Any, eventually: Any, monkeypatch: Any
-) -> None:
+def test_client_urls_raise_the_format_only_when_advertised(run: Run, connected: Any, eventually: Any) -> None:
     """Until then an upgrade can be undone. Reports about space leave the URLs alone."""
-    monkeypatch.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", (1, 3, 4))
 
     async def work() -> None:
         async with connected() as (node, store):
@@ -48,7 +45,7 @@ def test_client_urls_raise_the_format_only_when_advertised(
                 await store.advertise("etcd", ["http://a\n"])
             await store.advertise("etcd", URLS)
             await eventually(lambda: machine.state.form == 4)
-            await node.parts.proposer.propose(commands.report("node1", [1, 3, 4], low_space=False), 60.0)
+            await node.parts.proposer.propose(commands.report("node1", [1, 3, 4, 5], low_space=False), 60.0)
             assert machine.members["node1"].urls == {"etcd": tuple(URLS)}
             assert await store.client_urls("etcd") == {"node1": URLS}
 
@@ -59,7 +56,6 @@ def test_client_urls_wait_for_older_members_and_end_with_their_transport(
     run: Run, start_node: Any, eventually: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nothing is proposed while a member cannot read it. After a restart without the transport they are withdrawn."""
-    monkeypatch.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", (1, 3, 4))
 
     async def work() -> None:
         async with start_node() as node:

@@ -111,8 +111,8 @@ def test_the_status_says_everything(run: Run, start_node: Any, monkeypatch: Any,
         monkeypatch.setattr(runtime_module, "HOUSEKEEPING_S", 0.01)
         async with start_node() as node:
             await put(node, b"a")
-            # the node's own commands would show as lag until they are synced; the time is the last one
-            await eventually(lambda: node.parts.machine.times.revision and not node.parts.proposer.waiting_commands)
+            # the node's own report would show as lag until it is synced
+            await eventually(lambda: node.parts.machine.members and not node.parts.proposer.waiting_commands)
             status = await node.store.status()
             assert status["ready"] is True
             assert status["reasons"] == []

@@ -30,9 +30,6 @@ def test_a_large_lease(
 ) -> None:
     """Beside a member of an older release, the revoke is not refused and has its released result."""
     monkeypatch.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", formats)
-    monkeypatch.setattr(
-        "raftkv_server.node.writes.timekeeper.Timekeeper.poll", lambda *_, **__: None
-    )  # as if upgraded
 
     async def work() -> None:
         async with connected() as (node, store):

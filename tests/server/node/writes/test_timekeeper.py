@@ -89,6 +89,11 @@ class _Done:
 
 
 @pytest.fixture
+def timekeeper_off() -> None:
+    """Leave it on."""
+
+
+@pytest.fixture
 def new(tmp_path: Path) -> Iterator[Leader]:
     """The leader of a new cluster in which nobody has reported yet."""
     with Node(Storages("memory", tmp_path)) as node:
