@@ -63,7 +63,7 @@ def parse_time(text: str, now: datetime) -> datetime:
     words = " ".join(text.lower().split())
     try:
         if words == "now":
-            time = now.replace(microsecond=999_999)
+            time = now + timedelta(seconds=1)  # still the present when the request arrives
         elif re.fullmatch(f"(?:{_SPAN})+ago", words):
             spans = re.findall(_SPAN, words.removesuffix("ago"))
             time = now - timedelta(seconds=sum(float(number) * _UNITS_S[unit] for number, unit in spans))
