@@ -18,7 +18,7 @@ from raftkv_client.cli import formats, syncing
 from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
 from raftkv_client.cli.difference import Difference, Yes, confirm, count_differences, print_differences
 from raftkv_client.cli.formats.contents import BadFile, Format, Row, Unfit, check_prefix, key_name
-from raftkv_client.cli.formats.detection import format_of_lines
+from raftkv_client.cli.formats.detection import format_of_lines, refuse_other_files
 from raftkv_client.cli.printing import print_result, printable, progress, write
 from raftkv_client.cli.streaming import stream_export, stream_import
 from raftkv_client.errors import ClientError, InvalidRequest
@@ -126,6 +126,7 @@ def import_keys(
             return
         under = os.fsencode(prefix or "")
         try:
+            refuse_other_files(head)  # they may be larger than the memory
             contents = formats.read(b"".join([head, *parts]), file, given)
             rows = syncing.place(contents, under, prune=prune)
         except BadFile as error:

@@ -79,6 +79,8 @@ def stream_import(db: CliClient, parts: Iterable[bytes], size: int, *, as_json: 
             transfer = Transfer(parts=counted())
             answer = db.transfer(transfer, "/v1/import", {"content-type": "application/x-ndjson"}, document)
     except RequestError as error:
+        if (error.code, error.details.get("line")) == ("malformed_body", 1):
+            error.args = (f"{error} (read as ndjson; --format chooses another format)",)
         if not (written := error.details.get("written")):
             raise
         kind = OutcomeUnknown if error.outcome == "unknown" else ClientError  # others say that nothing changed

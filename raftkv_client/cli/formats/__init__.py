@@ -8,15 +8,19 @@ Each format has a module with `read(text) -> Contents` and `write(rows) -> str`,
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from importlib import import_module
 from types import ModuleType
+from typing import Final
 
-from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, Unfit
+from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, Unfit, key_name
 from raftkv_client.cli.formats.detection import decode, detect
 from raftkv_client.errors import ClientError
 
 __all__ = ["read", "write"]
+
+_PADDED: Final = re.compile(r"(^|/)\s|\s(/|$)")
 
 
 def read(data: bytes, name: str, given: Format | None) -> Contents:
@@ -27,7 +31,13 @@ def read(data: bytes, name: str, given: Format | None) -> Contents:
         contents = _parse(text, found)
     except BadFile as error:
         hint = "" if given else f" (read as {found.value}; --format chooses another format)"
+        if "\xa0" in text:
+            line = text.count("\n", 0, text.index("\xa0")) + 1
+            hint += f". Line {line} has a no-break space, as text from a web page often does"
         raise BadFile(f"{error}{hint}") from error
+    is_typed = found.is_relative or found.is_line_based  # by a person, unlike an export
+    if is_typed and (padded := [row.key for row in contents.rows if _PADDED.search(row.key.decode())]):
+        contents.notes.append(f"spaces around a name are part of the key, as in {key_name(padded[0])}")
     if found.is_line_based and not text.endswith(("\n", "\r")):
         contents.maybe_cut = "its last line has no line break. If the file is complete, add one"
     return contents

@@ -56,9 +56,7 @@ def read(text: str, delimiter: str) -> Contents:
     if others := [name for at, name in enumerate(layout.headings) if name and at not in (layout.key, layout.value)]:
         contents.notes.append(f"these columns were ignored: {', '.join(others)}")
     for row in contents.rows:
-        if row.key != row.key.strip():
-            contents.notes.append(f"line {row.line}: the spaces around {key_name(row.key)} are part of the key")
-        elif row.key.lower() == b"key" and row.value.lower() == b"value":
+        if row.key.lower() == b"key" and row.value.lower() == b"value":
             contents.notes.append(f"line {row.line} looks like a second header, but was read as a key")
     return contents
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from raftkv_client.cli.formats.contents import BadFile, Format
 
-__all__ = ["decode", "detect", "format_of_lines"]
+__all__ = ["decode", "detect", "format_of_lines", "refuse_other_files"]
 
 _OTHER_FILES: Final = (
     (rb"RAFTKVST", "it is a backup of RaftKV; load it into an empty data directory with `raftkv restore`"),
@@ -59,11 +59,16 @@ _CHANCE_BYTES_MAX: Final = 5
 """A word may be the base64 of so short a text by chance."""
 
 
+def refuse_other_files(head: bytes) -> None:
+    """Raise BadFile if these are the first bytes of a backup, a snapshot or an archive."""
+    for magic, what in _OTHER_FILES:
+        if re.match(magic, head, re.DOTALL):
+            raise BadFile(what)
+
+
 def decode(data: bytes) -> str:
     """Return a file's text, without a byte order mark. Raises BadFile if it is empty or not text."""
-    for magic, what in _OTHER_FILES:
-        if re.match(magic, data, re.DOTALL):
-            raise BadFile(what)
+    refuse_other_files(data)
     encoding = next((name for mark, name in _MARKS if data.startswith(mark)), "utf-8")
     try:
         text = data.decode(encoding).lstrip("\ufeff")

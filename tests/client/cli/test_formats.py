@@ -82,11 +82,12 @@ def test_values_stay_as_typed(name: str, text: str, expected: str) -> None:
     assert "|".join(read(name, text).values()) == expected
 
 
-def test_guesses_about_a_table_are_reported() -> None:
-    """Titles, other columns and a missing header are never passed over in silence."""
+def test_guesses_about_a_file_are_reported() -> None:
+    """Titles, other columns, stray spaces and a missing header are never passed over in silence."""
     notes = formats.read(b"Title\nkey,value,owner\na ,1,me\nkey,value,owner\n", "a.csv", None).notes
-    for note, word in zip(notes, ("line 1 is above", "owner", "spaces around 'a '", "second header"), strict=True):
+    for note, word in zip(notes, ("line 1 is above", "owner", "second header", "as in 'a '"), strict=True):
         assert word in note
+    assert "'\\xa0b'" in formats.read("a:\n\xa0b: 1\n".encode(), "a.yaml", None).notes[0]
     assert "read as the key 'Wort'" in formats.read(b"Wort;Wert\na;1\n", "a.csv", None).notes[0]
 
 
@@ -113,6 +114,7 @@ def test_guesses_about_a_table_are_reported() -> None:
         ("a.json", '{"a": "\\ud800"}', "half of a character"),
         ("a.json", "[1]", "a list"),
         ("a.yaml", "a:\n\tb: 1", "line 2: .*tab"),
+        ("a.yaml", "a:\xa01\nb: 2", "Line 1 has a no-break space"),
         ("a.yaml", "a: 1\na: 2", "line 2: 'a' occurs twice"),
         ("a.yaml", "a: 1\n---\nb: 2", "line 3: a second document"),
         ("a.yaml", "a: 1\nb: !Ref x", "line 2: the tag '!Ref'"),

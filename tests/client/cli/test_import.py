@@ -72,6 +72,7 @@ def test_a_dry_run_shows_what_prune_then_does(run: Run, db: Client) -> None:
     ("words", "file", "message"),
     [
         (("import",), b"", "empty"),
+        (("import",), b'{"key":"a","secret":"b"}', "read as ndjson; --format"),
         (("import", "--prune"), b"a=1\n", "needs --prefix"),
         (("import", "--prefix", "app"), b"a=1\n", "as in 'app/'"),
         (("import",), b"a=1\nb=2\na=3\n", "line 3: 'a' already has another value on line 1"),
