@@ -19,6 +19,7 @@ from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
 from raftkv_client.cli.difference import Difference, Yes, confirm, count_differences, print_differences
 from raftkv_client.cli.formats.contents import BadFile, Format, Row, Unfit, check_prefix, key_name
 from raftkv_client.cli.formats.detection import format_of_lines, refuse_other_files
+from raftkv_client.cli.past import At, Revision, resolve_revision
 from raftkv_client.cli.printing import print_result, printable, progress, write
 from raftkv_client.cli.streaming import stream_export, stream_import
 from raftkv_client.errors import ClientError, InvalidRequest
@@ -35,6 +36,8 @@ def export_keys(
     prefix: Annotated[str, typer.Argument(help="Only keys that begin with this.")] = "",
     *,
     chosen: Annotated[Format, typer.Option("--format", help="The format to write.")] = Format.ndjson,
+    revision: Revision = None,
+    at: At = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print NDJSON; this is the default.")] = False,
 ) -> None:
     """Print keys and values as NDJSON, or in another format.
@@ -48,7 +51,7 @@ def export_keys(
     if as_json and chosen not in (Format.ndjson, Format.json):
         raise InvalidRequest(f"--json contradicts --format {chosen.value}; leave one out")
     with connect() as db:
-        revision = None
+        revision = resolve_revision(db, revision, at)
         if chosen is Format.ndjson:
             count = stream_export(db, os.fsencode(prefix), revision)
         else:
@@ -101,6 +104,7 @@ def import_keys(
     """Set many keys from a file.
 
     It may be .env, JSON, YAML, TOML, CSV, TSV, or an export of RaftKV, etcd or Consul.
+
     The whole file is checked first. Only keys that differ are written, in one
     transaction if they fit. Keys with a time to live or a lease are left alone.
 

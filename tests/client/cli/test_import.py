@@ -144,7 +144,15 @@ def test_a_failure_between_parts_says_what_was_written(
     assert run(*PRUNE, "--yes", stdin=variables(3)).stdout.startswith(b"1 added, 0 changed, 1 removed, 2 unchanged")
 
 
-@pytest.mark.parametrize("chosen", ["ndjson", "env", "json", "yaml", "toml", "csv", "tsv", "consul", "etcd"])
+@pytest.mark.parametrize(
+    "chosen",
+    [
+        "ndjson",
+        "yaml",
+        "csv",
+        *(pytest.param(name, marks=pytest.mark.long) for name in ("env", "json", "toml", "tsv", "consul", "etcd")),
+    ],
+)
 def test_an_export_restores_its_prefix(run: Run, db: Client, chosen: str) -> None:
     """The same prefix on both sides gives the same keys, and a key with a lease never becomes a lasting one."""
     keys = {"app/a": b"=1.10 \r\n", "app/b": "'é'".encode()}
@@ -156,6 +164,17 @@ def test_an_export_restores_its_prefix(run: Run, db: Client, chosen: str) -> Non
     db.put("app/old", "1")
     assert run(*PRUNE, "--yes", "--format", chosen, stdin=exported.stdout).returncode == 0
     assert stored(db) == keys
+
+
+@pytest.mark.parametrize("chosen", ["ndjson", "json"])
+def test_an_export_of_an_older_state(run: Run, db: Client, monkeypatch: pytest.MonkeyPatch, chosen: str) -> None:
+    """A revision or a time chooses it. The time's revision is shown, but not in the file."""
+    old = db.put("a", "old")
+    db.put("a", "new")
+    monkeypatch.setattr(Client, "revision_at", lambda _client, _time: old)
+    by_time = run("export", "--format", chosen, "--at", "1 min ago")
+    assert by_time.stdout == run("export", "--format", chosen, "--revision", str(old)).stdout
+    assert (b'"old"' in by_time.stdout, by_time.stderr.endswith(b" is revision 1\n")) == (True, True)
 
 
 def test_an_export_that_does_not_fit_prints_nothing(run: Run, db: Client) -> None:
