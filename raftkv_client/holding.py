@@ -1,8 +1,8 @@
 """Leases, locks, semaphores and elections: the protocol of a holder, as steps without threads or tasks.
 
-This module and `keeping.py` make sure that a holder notices in time when others may take over. The holder renews once
-before it starts work, and then three times within each time to live. It counts that time from when the last
-successful renewal was *sent*, on a clock that keeps running while the machine is suspended.
+This module and `keeping.py` make sure that a holder notices in time when others may take over. The holder renews
+three times within each time to live, and before it starts work if it had to wait long. It counts that time from when
+the claim or the last successful renewal was *sent*, on a clock that keeps running while the machine is suspended.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ from raftkv_client.wire import Request, Response, document
 __all__ = ["Claim", "FencedHandle", "Handle", "Hold", "LostFlag", "clock", "renew"]
 
 WAIT_MAX_S: Final = 3_600.0
+UNRENEWED_MIN: Final = 2 / 3
+"""A claim is renewed before work starts if less than this part of its time to live is left."""
 GIVE_UP_S: Final = 1.0
 """Seconds to spend on releasing a claim when the caller gives up."""
 
@@ -182,7 +184,9 @@ class Claim(Hold):
             left = max(0.0, until - clock()) if nodes.have_answered else 0.0
             try:
                 yield from self._enqueue(min(left, WAIT_MAX_S))
-                yield from renew(self._operations, [self])
+                if self.until - clock() < self.ttl * UNRENEWED_MIN:
+                    self.until = clock() + self.ttl  # only to allow the renewal, which sets it exactly
+                    yield from renew(self._operations, [self])
                 if not self.has_ended():
                     self.is_taken = True
                     return
@@ -200,7 +204,6 @@ class Claim(Hold):
         except RequestError:
             self._pending_key = ""
             raise
-        self.until = clock() + self.ttl  # only to allow the renewal that follows, which sets it exactly
 
     def _call(self, wait: float, timeout: float | None) -> Call[None]:
         """Retries share an idempotency key: after a lost answer, a second claim would compete with the first."""

@@ -396,6 +396,9 @@ class MachineStore:
         """Claim nothing: this store's watches yield a page for every revision."""
         return after
 
+    async def raise_floor(self, revision: int) -> int:  # noqa: ARG002 - this store shows each change at once
+        return self.revision
+
     def standing(self) -> Standing:
         return Standing(_TERM, _EPOCH, self._machine.compacted)
 

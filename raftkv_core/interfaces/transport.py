@@ -197,8 +197,7 @@ class Store(Protocol):
         every `heartbeat_s`. If the node process is down, a patient watch waits and continues; otherwise it raises
         Unavailable, so that the client can use another node.
 
-        Changes arrive after a storage commit, so stale reads on this node see them. With `is_early` they may arrive
-        some milliseconds before that; a stale read that must see them then needs `min_revision`.
+        Stale reads on this node see every change that a watch has got; `changes` may not yet. `is_early` is ignored.
         """
 
     async def progress(self) -> int:
@@ -208,6 +207,10 @@ class Store(Protocol):
     def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:
         """Return a revision up to which the range of a running watch has no change above `after`; `after` itself if
         none is known. It reads nothing, and never raises."""
+
+    async def raise_floor(self, revision: int) -> int:
+        """Make later stale reads on this node, in any process, wait for `revision`, or for the newest applied one if
+        that is lower. Returns the revision that they now wait for. It needs no quorum and no storage commit."""
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         """Propose an encoded command (`raftkv_core.commands`) and wait for its outcome.

@@ -178,6 +178,10 @@ class LimitedStore:
         self._current()
         return await self._store.progress()
 
+    async def raise_floor(self, revision: int) -> int:
+        self._current()
+        return await self._store.raise_floor(revision)
+
     def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:
         """Claim nothing about a range that the caller may not read."""
         may_read = self._caller.is_admin or self._caller.readable.cover(start, end)

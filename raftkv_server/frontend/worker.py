@@ -15,6 +15,7 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -35,6 +36,7 @@ from raftkv_server.ipc.calls import (
     AdvertiseCall,
     AuditCall,
     ChangesCall,
+    FloorCall,
     GetCall,
     GetRowsCall,
     HistoryCall,
@@ -204,6 +206,12 @@ class WorkerStore:
     async def start(self) -> None:
         await self._client.start(CONNECT_WAIT_S)
 
+    async def raise_floor(self, revision: int) -> int:
+        floor = self._client.seen.floor()
+        if floor is None or floor < revision:
+            return await self._call("raise_floor", FloorCall(revision), _REVISION)
+        return floor
+
     def standing(self) -> Standing:
         return self._client.standing
 
@@ -280,7 +288,14 @@ class SharedStore(ReadingStore, WorkerStore):
         self._client.on_other_store = self._close_reader
         ReadingStore.__init__(
             self,
-            ReadScheduler(self._reader, self._client.barrier, self._client.news, self._client.seen.index),
+            ReadScheduler(
+                self._reader,
+                self._client.barrier,
+                self._client.news,
+                self._client.seen.index,
+                floor=self._client.seen.floor,
+                ask_floor=partial(self.raise_floor, 0),
+            ),
             self._client.feed,
             timeout_s=config.limits.request_timeout_s,
         )
@@ -391,11 +406,9 @@ class SocketStore(WorkerStore):
         end: bytes | None = None,
         is_patient: bool = True,
         heartbeat_s: float = 15.0,
-        is_early: bool = False,
+        is_early: bool = False,  # noqa: ARG002 - all watches are
     ) -> AsyncIterator[ChangesPage]:
-        return self._client.feed.follow(
-            after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s, is_early=is_early
-        )
+        return self._client.feed.follow(after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s)
 
 
 _Asked = tuple[bytes, asyncio.Future[tuple[Record | None, ReadInfo]]]
@@ -458,9 +471,9 @@ class _Gets:
 _ROWS: Final[msgspec.msgpack.Decoder[tuple[ReadInfo, list[bytes | None]]]] = msgspec.msgpack.Decoder(
     tuple[ReadInfo, list[bytes | None]]
 )
+_REVISION: Final[msgspec.msgpack.Decoder[int]] = msgspec.msgpack.Decoder(int)
 _STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decoder(dict[str, Any])
 _HISTORY: Final[msgspec.msgpack.Decoder[History]] = msgspec.msgpack.Decoder(History)
-_REVISION: Final[msgspec.msgpack.Decoder[int]] = msgspec.msgpack.Decoder(int)
 _NAMES: Final[msgspec.msgpack.Decoder[NamesNews]] = msgspec.msgpack.Decoder(NamesNews)
 _NODE_IDS: Final[msgspec.msgpack.Decoder[list[str]]] = msgspec.msgpack.Decoder(list[str])
 _MEMBERS: Final[msgspec.msgpack.Decoder[list[MemberStatus]]] = msgspec.msgpack.Decoder(list[MemberStatus])

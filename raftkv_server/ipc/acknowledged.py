@@ -1,4 +1,4 @@
-"""Shares the node's last acknowledged log index with its workers, through memory.
+"""Shares the node's last acknowledged log index and its read floor with its workers, through memory.
 
 A linearizable read sees everything that was acknowledged before it began. A member of a cluster has to ask the others
 for that index, because another member may lead by now. A node that decides alone knows the index, and writes it to
@@ -10,6 +10,9 @@ memory that its workers map:
 
 The memory outlives the node, with an index that may be out of date. So the worker checks its connection after reading
 the index: the connection ends before another node can start with the same data.
+
+The read floor is the revision that stale reads must see (`Store.raise_floor`). It still holds after the node has
+ended, because clients may know of that revision.
 """
 
 from __future__ import annotations
@@ -22,8 +25,10 @@ from typing import Final
 __all__ = ["IndexPublisher", "IndexReader"]
 
 TOKEN_BYTES: Final = 16
-_INDEX_BYTES: Final = 8
-_NOTHING: Final = memoryview(bytes(_INDEX_BYTES)).cast("Q")
+_WORDS_BYTES: Final = 16
+_INDEX: Final = 0
+_FLOOR: Final = 1
+_NOTHING: Final = memoryview(bytes(_WORDS_BYTES)).cast("Q")
 
 
 class IndexPublisher:
@@ -31,12 +36,12 @@ class IndexPublisher:
 
     def __init__(self) -> None:
         descriptor = os.memfd_create("raftkv-acknowledged")
-        os.ftruncate(descriptor, _INDEX_BYTES + TOKEN_BYTES)
-        self._memory = mmap.mmap(descriptor, _INDEX_BYTES + TOKEN_BYTES)
-        self._index = memoryview(self._memory)[:_INDEX_BYTES].cast("Q")
-        """One aligned word, so that a reader gets either the old number or the new one, never a mix."""
+        os.ftruncate(descriptor, _WORDS_BYTES + TOKEN_BYTES)
+        self._memory = mmap.mmap(descriptor, _WORDS_BYTES + TOKEN_BYTES)
+        self._words = memoryview(self._memory)[:_WORDS_BYTES].cast("Q")
+        """Aligned words, so that a reader gets either the old number or the new one, never a mix."""
         self._descriptor = descriptor
-        self.token = self._memory[_INDEX_BYTES:] = os.urandom(TOKEN_BYTES)
+        self.token = self._memory[_WORDS_BYTES:] = os.urandom(TOKEN_BYTES)
         """Identifies the memory. In another container the process id in `place` may belong to a different process."""
 
     @property
@@ -45,12 +50,15 @@ class IndexPublisher:
 
     def publish(self, index: int) -> None:
         """Publish the acknowledged index. 0 means that workers must ask for a barrier."""
-        self._index[0] = index
+        self._words[_INDEX] = index
+
+    def publish_floor(self, revision: int) -> None:
+        self._words[_FLOOR] = revision
 
     def close(self) -> None:
         """Publish 0 for workers that still read the memory, and release it."""
         self.publish(0)
-        self._index.release()
+        self._words.release()
         self._memory.close()
         os.close(self._descriptor)
 
@@ -59,30 +67,38 @@ class IndexReader:
     """The worker's side. It reads the memory between `begin` and `end`, while it is connected to the node."""
 
     def __init__(self) -> None:
-        self._index = _NOTHING
+        self._index = self._floor = _NOTHING
+        self._earlier_floor = 0
+        """The floor of the node's earlier processes."""
 
     def begin(self, place: str, token: bytes, connection: int) -> None:
         """Map the node's memory. `connection` is the descriptor of the socket to the node. Raises OSError if the
         memory is not this node's."""
+        self._earlier_floor = max(self._earlier_floor, self._floor[_FLOOR])
+        self._floor = _NOTHING
         descriptor = os.open(place, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            memory = mmap.mmap(descriptor, _INDEX_BYTES + TOKEN_BYTES, prot=mmap.PROT_READ)
+            memory = mmap.mmap(descriptor, _WORDS_BYTES + TOKEN_BYTES, prot=mmap.PROT_READ)
         except ValueError as error:  # the file is too short
             raise OSError(f"{place} does not belong to this node: {error}") from error
         finally:
             os.close(descriptor)
-        if memory[_INDEX_BYTES:] != token:
+        if memory[_WORDS_BYTES:] != token:
             memory.close()
             raise OSError(f"{place} does not belong to this node")
         self._connection = os.dup(connection)  # a copy, so that its number is not reused
         self._poll = select.poll()
         self._poll.register(self._connection, 0)  # a closed connection is reported without asking for it
-        self._index = memoryview(memory)[:_INDEX_BYTES].cast("Q")  # keeps the mapping alive
+        self._index = self._floor = memoryview(memory)[:_WORDS_BYTES].cast("Q")  # keeps the mapping alive
 
     def index(self) -> int:
         """Return a log index that covers everything acknowledged before this call, or 0 if the node must be asked."""
-        index = self._index[0]
+        index = self._index[_INDEX]
         return index if index and not self._poll.poll(0) else 0
+
+    def floor(self) -> int | None:
+        """Return the read floor, also after `end`; None if the node must be asked."""
+        return None if self._floor is _NOTHING else max(self._earlier_floor, self._floor[_FLOOR])
 
     def end(self) -> None:
         if self._index is not _NOTHING:

@@ -22,6 +22,7 @@ __all__ = [
     "AuditCall",
     "Calls",
     "ChangesCall",
+    "FloorCall",
     "GetCall",
     "GetRowsCall",
     "HistoryCall",
@@ -95,6 +96,10 @@ class RangeCall(Struct, array_like=True, frozen=True):
 
 class QueryCall(Struct, array_like=True, frozen=True):
     command: bytes
+
+
+class FloorCall(Struct, array_like=True, frozen=True):
+    revision: int
 
 
 class ChangesCall(Struct, array_like=True, frozen=True):
@@ -189,6 +194,7 @@ class Calls:
             "changes": (decoder(ChangesCall), _untimed(store.changes)),
             "history": (decoder(HistoryCall), store.history),
             "revision_at": (decoder(TimeCall), store.revision_at),
+            "raise_floor": (decoder(FloorCall), _untimed(store.raise_floor)),
             "names": (decoder(UsersCall), _untimed(store.names)),
             "names_unconfirmed": (decoder(UnconfirmedCall), store.names_unconfirmed),
             "audit": (decoder(AuditCall), _untimed(store.audit)),

@@ -34,6 +34,7 @@ from raftkv_server.ipc.messages import (
     CALLS_PROTOCOL,
     FRAME_BYTES_TARGET,
     Applied,
+    Awaited,
     BarrierRequest,
     Call,
     Cancel,
@@ -120,7 +121,7 @@ class NodeClient:
         self._streams: dict[int, IncomingSnapshot] = {}
         self.seen = IndexReader()
         """The node's acknowledged index: a read that sees it is linearizable. With 0, ask for a `barrier`."""
-        self.news = RevisionNotifier(on_watched=self._watched, check=self._check_connected)
+        self.news = RevisionNotifier(on_watched=self._watched, on_awaited=self._awaited, check=self._check_connected)
         self.feed = Feed(self._watch, self.news.hurry, check=self._check_connected)
         self.node_pid = 0
         self.standing = Standing()
@@ -332,8 +333,11 @@ class NodeClient:
     def _watched(self, watched: bool) -> None:
         self.send(Subscribe(watched))
 
-    def _watch(self, begin: Sequence[Range], end: Sequence[Range], is_early: bool, wants_progress: bool) -> None:
-        self.send(Watch([*begin], [*end], is_early, wants_progress))
+    def _awaited(self, revision: int) -> None:
+        self.send(Awaited(revision))
+
+    def _watch(self, begin: Sequence[Range], end: Sequence[Range], wants_progress: bool) -> None:
+        self.send(Watch([*begin], [*end], wants_progress))
 
     # ---------------------------------------------------------------- in
 

@@ -32,6 +32,7 @@ __all__ = [
     "FRAME_BYTES_TARGET",
     "PROTOCOL",
     "Applied",
+    "Awaited",
     "BarrierRequest",
     "Call",
     "Cancel",
@@ -131,13 +132,17 @@ class Watch(Struct, array_like=True, tag=7, frozen=True):
 
     begin: list[tuple[bytes, bytes | None]]
     end: list[tuple[bytes, bytes | None]]
-    is_early: bool = False
-    """Also send `Applied` for the new ranges."""
     wants_progress: bool = False
     """Commit the newest revision soon, and send `Changed` for it."""
 
 
-WorkerMessage = Hello | Propose | BarrierRequest | Subscribe | Call | Credit | Cancel | Watch
+class Awaited(Struct, array_like=True, tag=8, frozen=True):
+    """Says that a read waits for `revision`, so that the node commits at once if it has applied it."""
+
+    revision: int
+
+
+WorkerMessage = Hello | Propose | BarrierRequest | Subscribe | Call | Credit | Cancel | Watch | Awaited
 
 
 class Welcome(Struct, array_like=True, tag=0, frozen=True):

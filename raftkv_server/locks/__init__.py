@@ -9,11 +9,11 @@ claims hold the name: one for a lock, every shared claim before the first exclus
 places. Clients of etcd use the same layout, so they and RaftKV's clients exclude each other.
 
     claims.py   claim, hold, release, read
-    layout.py   names, keys and values
+    layout.py   names, keys and values, and the command that makes a claim
     waiting.py  waiting until older claims are gone
 """
 
 from raftkv_server.locks.claims import CLAIMS_MAX, Claims, Held
-from raftkv_server.locks.layout import Claim, HolderInfo, holding
+from raftkv_server.locks.layout import Claim, HolderInfo, holding, listed_claims, put_and_list
 
-__all__ = ["CLAIMS_MAX", "Claim", "Claims", "Held", "HolderInfo", "holding"]
+__all__ = ["CLAIMS_MAX", "Claim", "Claims", "Held", "HolderInfo", "holding", "listed_claims", "put_and_list"]

@@ -17,10 +17,19 @@ from raftkv_core.commands import Operator, Outcome, Status, Target
 from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.errors import NotApplied, OutcomeUnknown, Overloaded, RaftkvError, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
-from raftkv_core.interfaces.transport import Store
+from raftkv_core.interfaces.transport import Record, Store
 from raftkv_core.values import raise_for_status
-from raftkv_server.locks.layout import Claim, HolderInfo, claim_of, holding, prefix_of
-from raftkv_server.locks.waiting import ClaimWatcher
+from raftkv_server.locks.layout import (
+    Claim,
+    HolderInfo,
+    claim_of,
+    end_of,
+    holding,
+    listed_claims,
+    prefix_of,
+    put_and_list,
+)
+from raftkv_server.locks.waiting import ClaimWatcher, Waiter
 
 __all__ = ["CLAIMS_MAX", "Claims", "Held"]
 
@@ -65,7 +74,7 @@ class Claims:
     async def standing(self, name: str) -> list[Claim]:
         """Return all claims on a name, oldest first. Raises Refused if a key among them is not a claim."""
         prefix = prefix_of(self._kind, name)
-        with self._guard("read", prefix, _end(prefix)):
+        with self._guard("read", prefix, end_of(prefix)):
             claims, _revision = await self._read(prefix)
         return claims
 
@@ -80,7 +89,7 @@ class Claims:
         comes_back: Callable[[BaseException], bool] = lambda _error: False,
     ) -> Claim:
         """Claim a name, and return once the claim holds it. The caller must then keep its lease alive, and release
-        it.
+        it. Stale reads on this node then see all that earlier holders wrote.
 
         Raises Held if that takes longer than `wait_s`, and all errors of the store. After an error or a cancellation,
         the claim is removed.
@@ -91,7 +100,7 @@ class Claims:
         """
         prefix = prefix_of(self._kind, name)
         until = asyncio.get_running_loop().time() + wait_s
-        guard = self._guard("write", prefix, _end(prefix))
+        guard = self._guard("write", prefix, end_of(prefix))
         with guard:
             if not wait_s:
                 claims, _revision = await self._read(prefix)
@@ -101,24 +110,18 @@ class Claims:
         lease = lease or LeaseIdGenerator()()
         key = prefix + b"%x" % lease
         mine = msgspec.structs.replace(who, since=round(time.time(), 3), request=f"{secrets.randbits(64):016x}")
-        command = commands.put(key, msgspec.json.encode(mine), lease=lease, ttl_ms=ttl_ms)
+        command = put_and_list(commands.op_put(key, msgspec.json.encode(mine), lease=lease, ttl_ms=ttl_ms), prefix)
         put = asyncio.ensure_future(self._store.propose(command))
         try:
-            outcome = await asyncio.shield(put)
-            if outcome.status == Status.LEASE_EXISTS:
-                # The lease was not kept alive since the last request was interrupted.
-                await self._store.propose(commands.lease_keepalive([lease]))
-                claims, _revision = await self._read(prefix)
-                claim = await self._record_holder(claims[_place(claims, key)], mine)
-            else:
-                raise_for_status(outcome)
-                claim = Claim(key, lease, outcome.revision, mine)
-            keeping = asyncio.ensure_future(self._keep_alive(lease, ttl_ms))
-            try:
+            with self._changes.of(prefix) as waiter:
+                claim, claims, revision = await self._find_place(prefix, key, lease, mine, await asyncio.shield(put))
+                waiter.token = claim.token
                 with guard:
-                    return await self._hold(name, prefix, claim, until, keeping)
-            finally:
-                keeping.cancel()
+                    if _ahead(claims, claim):
+                        await self._wait_for_turn(name, claim, claims, revision, waiter, until=until, ttl_ms=ttl_ms)
+                        claim = await self._record_holder(claim, claim.who)
+                    await self._whole_store.raise_floor(claim.token)
+                return claim
         except BaseException as error:
             if not comes_back(error):
                 self._spawn(self._remove(key, mine.request, ttl_ms, put))
@@ -134,34 +137,60 @@ class Claims:
         """Wait up to `wait_s` until the holder's token differs from `token` (0: none). Return the name's claims."""
         prefix = prefix_of(self._kind, name)
         until = asyncio.get_running_loop().time() + wait_s
-        with self._guard("read", prefix, _end(prefix)):
+        with self._guard("read", prefix, end_of(prefix)), self._changes.of(prefix, token) as waiter:
             claims, revision = await self._read(prefix)
-            if _first_token(claims) != token:
-                return claims
-            with self._changes.of(prefix, token + 1 if token else 0, revision) as waiter:
-                while True:
-                    claims, revision = await self._read_shared(prefix, revision)
-                    if _first_token(claims) != token or not await self._wait_until(until, waiter.changes(revision)):
-                        return claims
+            while _first_token(claims) == token:
+                since = self._changes.watch_from(revision)
+                if since <= revision and not await self._wait_until(until, waiter.changes(revision)):
+                    break
+                claims, revision = await self._read_shared(prefix, max(since, revision))
+            return claims
 
     # ---------------------------------------------------------------- steps
 
-    async def _hold(
-        self, name: str, prefix: bytes, claim: Claim, until: float, keeping: asyncio.Future[None]
-    ) -> Claim:
-        """Wait until there is a free place for this claim."""
-        claims, revision = await self._read(prefix, level="stale", min_revision=claim.token)
-        if not _ahead(claims, claim):
-            return claim
-        with self._changes.of(prefix, claim.token, revision) as waiter:
+    async def _find_place(
+        self, prefix: bytes, key: bytes, lease: int, who: HolderInfo, outcome: Outcome
+    ) -> tuple[Claim, list[Claim], int]:
+        """Return the claim that a write made or found, all claims on its name, and the revision of that state."""
+        if outcome.status == Status.LEASE_EXISTS:
+            # The lease was not kept alive since the last request was interrupted.
+            if not raise_for_status(await self._store.propose(commands.lease_keepalive([lease]))).payload[0]:
+                raise _lost()
+            claims, revision = await self._read(prefix)
+            return await self._record_holder(claims[_place(claims, key)], who), claims, revision
+        claim = Claim(key, lease, raise_for_status(outcome).revision, who)
+        if (rows := listed_claims(outcome)) is None:
+            return claim, *await self._read(prefix, level="stale", min_revision=claim.token)
+        return claim, _claims_of(prefix, rows), claim.token
+
+    async def _wait_for_turn(
+        self,
+        name: str,
+        claim: Claim,
+        claims: list[Claim],
+        revision: int,
+        waiter: Waiter,
+        *,
+        until: float,
+        ttl_ms: int,
+    ) -> None:
+        """Wait until there is a free place for the claim, and keep it alive. `claims` are those at `revision`."""
+        keeping = asyncio.ensure_future(self._keep_alive(claim.lease, ttl_ms))
+        try:
             while not keeping.done():
-                claims, revision = await self._read(prefix, level="stale", min_revision=revision)
-                ahead = _ahead(claims, claim)
-                if not ahead:
-                    return await self._record_holder(claim, claim.who)
+                if (since := self._changes.watch_from(revision)) > revision:
+                    claims, revision = await self._read(
+                        prefix_of(self._kind, name), level="stale", min_revision=since
+                    )
+                    continue
+                claims = waiter.remaining(claims)
+                if not (ahead := _ahead(claims, claim)):
+                    return
                 if not await self._wait_until(until, waiter.changes(revision, ahead), keeping):
-                    raise _held(name, holding(claims))
-        raise _lost()
+                    raise _held(name, holding(waiter.remaining(claims) or claims))
+            raise _lost()
+        finally:
+            keeping.cancel()
 
     async def _wait_until(self, until: float, *awaited: asyncio.Future[None]) -> bool:
         """Wait until `until` for any of the futures. Returns whether one is done. Raises Unavailable if the node is
@@ -188,16 +217,15 @@ class Claims:
     ) -> tuple[list[Claim], int]:
         """Read the claims on a name. Callers share reads, so a separate guard checks each caller's right."""
         found = await self._whole_store.range(
-            prefix, _end(prefix), level=level, min_revision=min_revision, limit=CLAIMS_MAX
+            prefix, end_of(prefix), level=level, min_revision=min_revision, limit=CLAIMS_MAX
         )
         if found.more:
             raise Overloaded(f"this name has more than {CLAIMS_MAX} claims; retry later")
-        claims = [claim_of(prefix, key, record) for key, record in found.rows]
-        return sorted(claims, key=lambda claim: claim.token), found.info.revision
+        return _claims_of(prefix, found.rows), found.info.revision
 
     async def _read_shared(self, prefix: bytes, revision: int) -> tuple[list[Claim], int]:
         """Read the claims from this node, at `revision` or later. All observers of the same change share one read.
-        Waiters for the lock read on their own: sharing a read that waits for a newer revision would delay them."""
+        Waiters for the lock seldom read, and do so on their own."""
 
         async def read() -> tuple[list[Claim], int]:
             try:
@@ -255,9 +283,9 @@ class Claims:
         task.add_done_callback(self._tasks.discard)
 
 
-def _end(prefix: bytes) -> bytes:
-    """Return the end of the keys below a prefix that ends in `/`."""
-    return prefix[:-1] + b"0"
+def _claims_of(prefix: bytes, rows: list[tuple[bytes, Record]]) -> list[Claim]:
+    """Return the claims in these rows, oldest first."""
+    return sorted((claim_of(prefix, key, record) for key, record in rows), key=lambda claim: claim.token)
 
 
 def _first_token(claims: list[Claim]) -> int:

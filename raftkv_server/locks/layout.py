@@ -9,15 +9,29 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
+from raftkv_core import commands, limits
+from raftkv_core.commands import Operation, Outcome, decode_record
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.transport import Record
 from raftkv_core.limits import KEY_BYTES_MAX
 
-__all__ = ["Claim", "HolderInfo", "claim_of", "holding", "is_claim", "prefix_of"]
+__all__ = [
+    "Claim",
+    "HolderInfo",
+    "claim_of",
+    "end_of",
+    "holding",
+    "is_claim",
+    "listed_claims",
+    "prefix_of",
+    "put_and_list",
+]
 
 LEASE_DIGITS_MAX = 16
 VALUE_BYTES_MAX = 1024
 """Size limit for a claim's value, which holds names and addresses."""
+LISTED_MAX = limits.COMMAND_REPLACED_BYTES_MAX // limits.VALUE_BYTES_MAX - 2
+"""Limit on the claims that the write of a claim lists. Whatever their size, the store does not refuse that many."""
 
 
 class HolderInfo(Struct, omit_defaults=True):
@@ -71,6 +85,23 @@ def prefix_of(kind: bytes, name: str) -> bytes:
             code="name_too_long",
         )
     return prefix
+
+
+def end_of(prefix: bytes) -> bytes:
+    """Return the end of the keys below a prefix that ends in `/`."""
+    return prefix[:-1] + b"0"
+
+
+def put_and_list(put: Operation, prefix: bytes) -> bytes:
+    """Build a transaction that puts a claim and lists the claims below `prefix`. A separate read would have to wait
+    for a storage commit."""
+    return commands.txn([], [put, commands.op_get(prefix, end_of(prefix), limit=LISTED_MAX)])
+
+
+def listed_claims(outcome: Outcome) -> list[tuple[bytes, Record]] | None:
+    """Return the keys and records from the outcome of `put_and_list`; None if there may be more."""
+    _succeeded, (_previous, rows) = outcome.payload
+    return [(key, decode_record(row)) for key, row in rows] if len(rows) < LISTED_MAX else None
 
 
 def is_claim(key: bytes, value: bytes, lease: int) -> bool:

@@ -1,19 +1,21 @@
 """Waits until older claims are gone, for any number of tasks with a single watch.
 
-Each waiter counts the older claims that end, and reads the claims again only when it may be its turn. So releasing a
-lock, or a place of a semaphore, wakes one waiter, however many there are.
+Each waiter notes the older claims that end, and wakes only when it may be its turn. So releasing a lock, or a place
+of a semaphore, wakes one waiter, however many there are, and that one need not read the claims again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 from collections import defaultdict
 from collections.abc import Iterator
 
 from raftkv_core.errors import RaftkvError
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Change
+from raftkv_server.locks.layout import Claim
 
 __all__ = ["ClaimWatcher", "Waiter"]
 
@@ -22,50 +24,50 @@ RETRY_INTERVAL_S = 0.2
 
 
 class Waiter:
-    """Counts changes to the claims on one name: the end of claims older than a token, or with token 0, new claims."""
+    """Notes changes to the claims on one name: the end of claims up to `token`, or with token 0, new claims."""
 
     def __init__(self, token: int) -> None:
-        self._token = token
-        self._count: list[int] = []
-        """Revisions of the counted changes, in order."""
+        self.token = token
+        self._noted: dict[bytes, int] = {}
+        """The revision of each key's newest change."""
         self._awaited = 0
-        self._may_have_missed = False
         self._enough: asyncio.Future[None] | None = None
+
+    def remaining(self, claims: list[Claim]) -> list[Claim]:
+        """Return the claims that have not ended since the last call."""
+        ended, self._noted = self._noted, {}
+        return [claim for claim in claims if ended.get(claim.key, 0) <= claim.token]
 
     def changes(self, after: int, count: int = 1) -> asyncio.Future[None]:
         """Return a future that is done after `count` changes since revision `after`, which the caller has read. It
         may be done earlier."""
-        self._count = [revision for revision in self._count if revision > after]
-        self._awaited = 0 if self._may_have_missed else count
-        self._may_have_missed = False
+        self._noted = {key: revision for key, revision in self._noted.items() if revision > after}
+        self._awaited = count
         self._enough = asyncio.get_running_loop().create_future()
         self._check()
         return self._enough
 
     def notify(self, change: Change) -> None:
         if change.record is not None:
-            counts = not self._token
+            counts = not self.token
         else:
-            counts = change.previous is None or change.previous.create_revision < self._token
+            counts = change.previous is None or change.previous.create_revision <= self.token
         if counts:
-            self._count.append(change.revision)
+            self._noted[change.key] = change.revision
             self._check()
 
     def wake(self) -> None:
-        """Make the waiter read the claims again, because it may have missed changes."""
-        if self._enough is None or self._enough.done():  # it is reading, perhaps an older state
-            self._may_have_missed = True
         self._awaited = 0
         self._check()
 
     def _check(self) -> None:
-        if self._enough is not None and not self._enough.done() and len(self._count) >= self._awaited:
+        if self._enough is not None and not self._enough.done() and len(self._noted) >= self._awaited:
             self._enough.set_result(None)
 
 
 class ClaimWatcher:
-    """Watches claims for waiters. Inside `with changes.of(prefix, token, after) as waiter:`, read the claims, then
-    await `waiter.changes(...)`."""
+    """Watches claims for waiters. Inside `with watcher.of(prefix) as waiter:`, learn the claims. Then, before each
+    wait for `waiter.changes(...)`, ask `watch_from` whether they are new enough."""
 
     def __init__(self, store: Store, start: bytes, end: bytes) -> None:
         """Watch keys with start <= key < end."""
@@ -74,14 +76,14 @@ class ClaimWatcher:
         self._end = end
         self._waiting: defaultdict[bytes, set[Waiter]] = defaultdict(set)
         self._watching: asyncio.Task[None] | None = None
+        self._since = 0
+        """The revision after which the watch began, or went on after a failure."""
 
     @contextlib.contextmanager
-    def of(self, prefix: bytes, token: int, after: int) -> Iterator[Waiter]:
-        """Register a waiter on the claims below `prefix`. `after` is a revision that the caller has read."""
+    def of(self, prefix: bytes, token: int = sys.maxsize) -> Iterator[Waiter]:
+        """Register a waiter on the claims below `prefix`. This starts no watch."""
         waiter = Waiter(token)
         self._waiting[prefix].add(waiter)
-        if self._watching is None:
-            self._watching = asyncio.ensure_future(self._watch(after))
         try:
             yield waiter
         finally:
@@ -92,6 +94,14 @@ class ClaimWatcher:
                 self._watching.cancel()
                 self._watching = None
 
+    def watch_from(self, revision: int) -> int:
+        """Start the watch after `revision`, unless it runs. Returns the revision after which waiters learn of all
+        changes; one that knows only older claims must read them again."""
+        if self._watching is None:
+            self._since = revision
+            self._watching = asyncio.ensure_future(self._watch(revision))
+        return self._since
+
     async def _watch(self, after: int) -> None:
         while True:
             try:
@@ -100,7 +110,7 @@ class ClaimWatcher:
                         for waiter in self._waiting.get(change.key.rpartition(b"/")[0] + b"/", ()):
                             waiter.notify(change)
             except RaftkvError:  # the watch fell behind, the node is unreachable, or storage dropped the snapshot
-                after = await self._present()
+                after = self._since = await self._present()
                 for waiters in self._waiting.values():
                     for waiter in waiters:
                         waiter.wake()

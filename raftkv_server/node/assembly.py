@@ -201,7 +201,9 @@ class Assembly:
             thread=self.env.thread,
             snapshot_file=snapshot_file,
         )
-        self.notifier = RevisionNotifier(machine.revision, on_watched=self.committer.watch)
+        self.notifier = RevisionNotifier(
+            machine.revision, on_watched=self.committer.watch, on_awaited=self.committer.show
+        )
         self.watched = WatchRegistry(machine.revision, lambda: machine.revision, self.committer.commit_soon)
         self.committer.on_visible = self._on_visible
         self.committer.on_durable = self._on_durable

@@ -39,6 +39,7 @@ from raftkv_server.ipc.messages import (
     FRAME_BYTES_MAX,
     PROTOCOL,
     Applied,
+    Awaited,
     BarrierRequest,
     Call,
     Cancel,
@@ -133,6 +134,8 @@ class NodeServer:
         cleaned. Without it, a removed socket is not replaced.
         """
         self._acknowledged = IndexPublisher()
+        self._publish_floor(self._services.watched.floor)
+        self._services.watched.on_floor = self._publish_floor
         await self._listen(path)
         if prepare is not None:
             self._watching = asyncio.get_running_loop().create_task(self._keep_reachable(path, prepare))
@@ -188,6 +191,10 @@ class NodeServer:
         if self._acknowledged is not None:
             self._acknowledged.publish(index)
 
+    def _publish_floor(self, revision: int) -> None:
+        if self._acknowledged is not None:
+            self._acknowledged.publish_floor(revision)
+
     def show(self, index: int, term: int, generation: int) -> bool:
         """Publish what storage shows now. Returns whether it is another store; then all workers are notified at once,
         because they must open it."""
@@ -232,6 +239,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             BarrierRequest: self._barrier,
             Subscribe: self._subscribe,
             Watch: self._watch,
+            Awaited: lambda message: services.notifier.on_awaited(message.revision),
             Call: self._call,
             Credit: self._credit,
             Cancel: self._cancel,
@@ -382,7 +390,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self.send(News(self._services.notifier.revision))
 
     def _watch(self, message: Watch) -> None:
-        self._services.watched.subscribe(self, message.begin, message.end, message.is_early, message.wants_progress)
+        self._services.watched.subscribe(self, message.begin, message.end, message.wants_progress)
 
     def watching(self, revision: int, applied: int) -> None:
         """Implement `Watcher`. The worker concludes that it knows all changes up to `revision`, so these go first."""

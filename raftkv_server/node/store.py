@@ -80,8 +80,11 @@ class LocalStore(ReadingStore):
     ) -> None:
         self._feed = Feed(lambda *subscription: watched.subscribe(self._feed, *subscription), notifier.hurry)
         super().__init__(
-            ReadScheduler(StorageViews(storage), barrier.reach, notifier), self._feed, timeout_s=timeout_s
+            ReadScheduler(StorageViews(storage), barrier.reach, notifier, floor=lambda: watched.floor),
+            self._feed,
+            timeout_s=timeout_s,
         )
+        self._watched = watched
         self._loop = asyncio.get_running_loop()
         self._admission = admission
         self._engine = engine
@@ -136,6 +139,9 @@ class LocalStore(ReadingStore):
     async def status(self) -> dict[str, Any]:
         status = self._status()
         return {**status, "figures": {**status["figures"], "transports": dict(self._transports)}}
+
+    async def raise_floor(self, revision: int) -> int:
+        return self._watched.raise_floor(revision)
 
     def leader_monitor(self) -> Monitor:
         return self._leader_monitor

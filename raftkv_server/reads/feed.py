@@ -3,8 +3,8 @@
 The node reports which watched ranges changed at which revisions (`node.reads.watch_registry`). The feed reads these
 changes once and passes each to the watches of its key; other watches are not woken, and no compaction concerns them.
 Watches of the same range get the same page object, so a transport can encode it once. A watch reads storage itself
-until it has caught up, and again if it fell too far behind the feed. Early watches also take pages that the node
-sends ahead of storage (`node.reads.watch_fast_path`), and the feed does not read those changes for them again.
+until it has caught up, and again if it fell too far behind the feed. Most changes arrive sooner, as early pages that
+the node sends ahead of storage (`node.reads.watch_fast_path`), and the feed does not read those again.
 
     feed = Feed(subscribe, notifier.hurry)
     feed.changes = store.changes
@@ -43,6 +43,12 @@ MATCHES_MAX: Final = 2_000_000
 WAKE_COST: Final = 20
 """The work of waking a watch that then sends a page, in the units of `Pacer`."""
 
+EARLY_WATCHES_MAX: Final = 16
+"""More watches of one range wait for a storage commit, so that a busy range wakes them once for many changes."""
+
+RECENT_PAGES: Final = 64
+"""Early pages that are kept until storage shows them, for watches that begin or catch up meanwhile."""
+
 LINGER_S: Final = 1.0
 """How long a range stays subscribed after its last watch, because a long poll is usually followed by another."""
 
@@ -61,7 +67,7 @@ class ReadChanges(Protocol):
 class _Subscription:
     """One range that the node is asked to report."""
 
-    __slots__ = ("is_confirmed", "last", "watches")
+    __slots__ = ("is_confirmed", "last", "lingering", "watches")
 
     def __init__(self) -> None:
         self.watches: dict[WatchPosition, None] = {}
@@ -69,6 +75,8 @@ class _Subscription:
         """The node has confirmed it on the current connection."""
         self.last: int | None = None
         """The range has no change above this revision, up to the feed's. None until the first confirmation."""
+        self.lingering: asyncio.TimerHandle | None = None
+        """Ends the subscription. Set while it has no watches."""
 
 
 class Feed:
@@ -80,11 +88,11 @@ class Feed:
 
     def __init__(
         self,
-        subscribe: Callable[[Sequence[Range], Sequence[Range], bool, bool], None],
+        subscribe: Callable[[Sequence[Range], Sequence[Range], bool], None],
         hurry: Callable[[], None],
         check: Callable[[], object] = lambda: None,
     ) -> None:
-        """`subscribe(begin, end, is_early, wants_progress)` calls `WatchRegistry.subscribe`, which confirms each call
+        """`subscribe(begin, end, wants_progress)` calls `WatchRegistry.subscribe`, which confirms each call
         with `watching`. `hurry` asks for a storage commit, when a watch did not get an early page. `check` raises
         Unavailable while the node cannot be reached."""
         self._subscribe = subscribe
@@ -100,14 +108,14 @@ class Feed:
         self._asked: deque[tuple[list[Range], list[asyncio.Future[int]]]] = deque()
         """Calls of `subscribe` without a confirmation, in order."""
         self._connections = 0
-        self._is_early = False
-        """This process has had an early watch, so new subscriptions ask for early pages."""
         self._reported = 0
         """The node has reported all watched changes up to this revision."""
         self._delivered = RevisionNotifier(check=check)
         """The feed has delivered all changes up to its revision."""
         self._ahead = 0
         """The revision of the newest early page."""
+        self._recent: deque[tuple[Range, int, ChangesPage]] = deque(maxlen=RECENT_PAGES)
+        """The arguments of the newest calls of `applied`."""
         self._due = RevisionSpans()
         self._reading: asyncio.Task[None] | None = None
         self._delivered_bytes = 0
@@ -117,10 +125,10 @@ class Feed:
     # ---------------------------------------------------------------- watches
 
     async def follow(
-        self, after: int, start: bytes, end: bytes | None, *, is_patient: bool, heartbeat_s: float, is_early: bool
+        self, after: int, start: bytes, end: bytes | None, *, is_patient: bool, heartbeat_s: float
     ) -> AsyncIterator[ChangesPage]:
         """Yield pages of changes, without end. This is the whole of a watch."""
-        watch = self._join(after, (start, end), is_patient=is_patient, is_early=is_early)
+        watch = self._join(after, (start, end), is_patient=is_patient)
         try:
             while True:
                 since = watch.since
@@ -165,18 +173,34 @@ class Feed:
             return after
         return max(after, self._delivered.revision)
 
-    def _join(self, after: int, wanted: Range, *, is_patient: bool, is_early: bool) -> WatchPosition:
-        self._is_early |= is_early
+    def _join(self, after: int, wanted: Range, *, is_patient: bool) -> WatchPosition:
         if (subscription := self._subscriptions.get(wanted)) is None:
             subscription = self._subscriptions[wanted] = _Subscription()
             self._ranges.add(wanted)
             self._send_soon()
             self._begin.append(wanted)
-        since = self._reported if subscription.is_confirmed else None
-        watch = WatchPosition(after, since, is_patient=is_patient, is_early=is_early)
+        elif subscription.lingering is not None:
+            subscription.lingering.cancel()
+            subscription.lingering = None
+        watch = WatchPosition(after, self._reported if subscription.is_confirmed else None, is_patient=is_patient)
         subscription.watches[watch] = None
+        self._queue_recent(watch, wanted)
         self._hurry_for(watch)
         return watch
+
+    def _queue_recent(self, watch: WatchPosition, wanted: Range) -> None:
+        """Queue the early pages that the watch lacks, as one page, as far as none is missing. Without this, a watch
+        of a busy range that once fell back to storage would stay there."""
+        reached = max(watch.after, watch.queued)
+        if reached >= self._ahead or not watch.is_live:
+            return
+        changes: list[Change] = []
+        for its_range, after, page in self._recent:
+            if its_range == wanted and after <= reached < page.revision and len(changes) < PAGE_CHANGES:
+                changes += [change for change in page.changes if change.revision > reached]
+                reached = page.revision
+        if changes:
+            self._queue(watch, ChangesPage(changes, reached))
 
     def _leave(self, watch: WatchPosition, wanted: Range) -> None:
         watch.close()
@@ -184,19 +208,19 @@ class Feed:
         watches = self._subscriptions[wanted].watches
         del watches[watch]
         if not watches:
-            asyncio.get_running_loop().call_later(LINGER_S, self._forget, wanted)
+            self._forget_later(wanted)
+
+    def _forget_later(self, wanted: Range) -> None:
+        self._subscriptions[wanted].lingering = asyncio.get_running_loop().call_later(LINGER_S, self._forget, wanted)
 
     def _forget(self, wanted: Range) -> None:
-        subscription = self._subscriptions.get(wanted)
-        if subscription is None or subscription.watches:
-            return
-        if subscription.is_confirmed:
+        if self._subscriptions[wanted].is_confirmed:
             del self._subscriptions[wanted]
             self._ranges.remove(wanted)
             self._send_soon()
             self._end.append(wanted)
         else:  # otherwise a confirmation of this subscription could be taken for one of the next
-            asyncio.get_running_loop().call_later(LINGER_S, self._forget, wanted)
+            self._forget_later(wanted)
 
     def _take(self, watch: WatchPosition) -> ChangesPage:
         _delivered_bytes, page = watch.pages.popleft()
@@ -226,7 +250,7 @@ class Feed:
         end, self._end = self._end, []
         progress_requests, self._progress_requests = self._progress_requests, []
         self._asked.append((begin, progress_requests))
-        self._subscribe(begin, end, self._is_early, bool(progress_requests))
+        self._subscribe(begin, end, bool(progress_requests))
 
     def connected(self) -> None:
         """Subscribe all ranges again, at a node that does not know them yet."""
@@ -238,7 +262,7 @@ class Feed:
             subscription.is_confirmed = False
         if self._subscriptions:
             self._asked.append(([*self._subscriptions], []))
-            self._subscribe([*self._subscriptions], [], self._is_early, False)
+            self._subscribe([*self._subscriptions], [], False)
 
     def watching(self, revision: int, applied: int) -> None:
         ranges, progress_requests = self._asked.popleft()
@@ -261,6 +285,8 @@ class Feed:
 
     def changed(self, revision: int, spans: Sequence[RevisionSpan]) -> None:
         self._reported = revision
+        if revision >= self._ahead:
+            self._recent.clear()
         for span in spans:
             self._due.add(span)
         if self._reading is not None:
@@ -272,18 +298,24 @@ class Feed:
 
     def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
         self._ahead = page.revision
+        self._recent.append((wanted, after, page))
+        watches = self._watches_of(wanted)
+        if len(watches) > EARLY_WATCHES_MAX:
+            self._hurry()
+            return
         self._delivered_bytes += sum(map(bytes_of, page.changes))
         follows_on = after <= self._delivered.revision
-        for watch in self._watches_of(wanted):
-            if watch.is_early and watch.is_live and (follows_on or not watch.needs(after)):
+        for watch in watches:
+            if watch.is_live and (follows_on or not watch.needs(after)):
                 self._queue(watch, page)
             else:
+                self._queue_recent(watch, wanted)
                 self._hurry_for(watch)
         self._drop_slow_watches()
 
     def _hurry_for(self, watch: WatchPosition) -> None:
         """Ask for a commit if the watch may lack an early page, because the node does not hurry with those."""
-        if self._ahead > max(watch.after, self._reported):
+        if self._ahead > max(watch.after, watch.queued, self._reported):
             self._hurry()
 
     def fail(self, error: Exception, *, also_patient: bool = True) -> None:
@@ -371,9 +403,11 @@ class Feed:
         for wanted, some in found.items():
             page, last = ChangesPage(some, revision), some[-1].revision
             self._note_change(wanted, last)
-            for watch in self._watches_of(wanted):
+            for watch in (watches := self._watches_of(wanted)):
                 if watch.needs(last):
                     self._queue(watch, page)
+                    if len(watches) <= EARLY_WATCHES_MAX:
+                        self._queue_recent(watch, wanted)
                     if pacer.is_due(WAKE_COST):
                         await asyncio.sleep(0)
         await asyncio.sleep(0)  # prompt watches take their pages

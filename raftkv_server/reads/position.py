@@ -13,9 +13,9 @@ __all__ = ["WatchPosition"]
 class WatchPosition:
     """The feed changes the fields and calls `wake`; the watch's own task waits in `woken`."""
 
-    __slots__ = ("_due", "_loop", "_timer", "after", "is_early", "is_patient", "pages", "queued", "since", "waiter")
+    __slots__ = ("_due", "_loop", "_timer", "after", "is_patient", "pages", "queued", "since", "waiter")
 
-    def __init__(self, after: int, since: int | None, *, is_patient: bool, is_early: bool) -> None:
+    def __init__(self, after: int, since: int | None, *, is_patient: bool) -> None:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._due = 0.0
@@ -25,7 +25,6 @@ class WatchPosition:
         """The feed delivers all changes above this revision, and the watch reads those up to it. None until the node
         has confirmed the subscription."""
         self.is_patient = is_patient
-        self.is_early = is_early
         self.pages: deque[tuple[int, ChangesPage]] = deque()
         """Each with the number of bytes that the feed had delivered, this page included."""
         self.queued = 0

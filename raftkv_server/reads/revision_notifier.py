@@ -25,12 +25,15 @@ class RevisionNotifier:
         revision: int = 0,
         *,
         on_watched: Callable[[bool], None] = lambda _watched: None,
+        on_awaited: Callable[[int], None] = lambda _revision: None,
         check: Callable[[], object] = lambda: None,
     ) -> None:
         """`on_watched` is called with True for the first listener, and with False when there has been none for a
-        while. `check` raises Unavailable while no announcements can arrive."""
+        while. `on_awaited` is called with the revision that a read begins to wait for, once for reads that follow
+        each other. `check` raises Unavailable while no announcements can arrive."""
         self.revision = revision
         self._on_watched = on_watched
+        self.on_awaited = on_awaited
         self._check = check
         self._callbacks: list[Callable[[int], None]] = []
         self._waiters: dict[asyncio.Future[None], int] = {}
@@ -77,9 +80,12 @@ class RevisionNotifier:
             return
         self._check()
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        is_new = revision != next(reversed(self._waiters.values()), None)
         self._waiters[waiter] = revision
         limit(waiter)
         self._note()
+        if is_new:
+            self.on_awaited(revision)
         try:
             await waiter
         finally:

@@ -4,6 +4,8 @@ A read that must be fresh waits for a barrier, and one read transaction then ser
 barrier. The transaction must have reached the barrier's index. If it has not, because a snapshot was installed and
 this process still has the old store open, the store is reopened once.
 
+A stale read must reach the node's read floor (`Store.raise_floor`), and waits for a storage commit if it does not.
+
 A stale read with a staleness limit is served at once if the newest barrier of this process is recent enough.
 Otherwise it waits for a new barrier, from which later reads benefit.
 
@@ -13,8 +15,8 @@ Reads that may take long (old revisions, large pages) continue in a thread (`slo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
@@ -62,9 +64,14 @@ class ReadScheduler:
         barrier: Callable[[Level, float], asyncio.Future[int]],
         notifier: RevisionNotifier,
         acknowledged: Callable[[], int] = lambda: 0,
+        *,
+        floor: Callable[[], int | None] = lambda: 0,
+        ask_floor: Callable[[], Awaitable[int]] | None = None,
     ) -> None:
         """`acknowledged()` returns the index that a linearizable read must see, if that is known without a barrier;
-        otherwise 0."""
+        otherwise 0. `floor()` returns the revision that a stale read must see, or None if only `ask_floor` can."""
+        self._floor = floor
+        self._ask_floor = ask_floor
         self._acknowledged = acknowledged
         self._loop = asyncio.get_running_loop()
         self._views = views
@@ -83,10 +90,21 @@ class ReadScheduler:
         the time since then."""
 
     def now(self, function: Callable[[ReadTransaction], ResultT]) -> tuple[ResultT, State]:
-        """Run a quick, stale read."""
+        """Run a quick read of what storage shows, which may be below the read floor."""
         self._check_open()
         with self._views.read() as txn:
             return function(txn), read_state(txn)
+
+    def meets_floor(self, state: State) -> bool:
+        """Return whether a view is known to be new enough for a stale read."""
+        return (floor := self._floor()) is not None and state.revision >= floor
+
+    async def _asked_floor(self) -> int:
+        """Ask the node for the read floor. Stale reads go on while it is down."""
+        assert self._ask_floor is not None
+        with suppress(Unavailable):
+            return await self._ask_floor()
+        return 0
 
     def at_once(self, function: Callable[[ReadTransaction], ResultT], level: Level) -> tuple[ResultT, State] | None:
         """Run a quick read at `level` if that is possible without a barrier; otherwise return None."""
@@ -135,6 +153,9 @@ class ReadScheduler:
         self._check_open()
         deadline = self._loop.time() + timeout_s
         first: ReadFunction = _nothing if slow else function
+        if level == "stale":
+            floor = self._floor()
+            min_revision = max(min_revision or 0, await self._asked_floor() if floor is None else floor)
         if level == "stale" and max_lag_s is not None:
             result, state = await self._not_behind(first, max_lag_s, timeout_s)
         elif level == "stale":

@@ -61,7 +61,8 @@ class ReadingStore:
                 record, state = self._reading.at_once(newest, level) or await self._reading.after_barrier(
                     newest, level, self._resolve_timeout(timeout_s)
                 )
-            return record, ReadInfo(level, state.revision, state.index)
+            if level != "stale" or self._reading.meets_floor(state):
+                return record, ReadInfo(level, state.revision, state.index)
         return await self._reading.run(
             lambda txn: reads.get(txn, key, revision),
             level=level,
@@ -209,9 +210,9 @@ class ReadingStore:
         end: bytes | None = None,
         is_patient: bool = True,
         heartbeat_s: float = 15.0,
-        is_early: bool = False,
+        is_early: bool = False,  # noqa: ARG002 - all watches are
     ) -> AsyncIterator[ChangesPage]:
-        return self._feed.follow(after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s, is_early=is_early)
+        return self._feed.follow(after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s)
 
     def _resolve_timeout(self, timeout_s: float | None) -> float:
         return self._timeout_s if timeout_s is None else timeout_s

@@ -209,6 +209,7 @@ def test_a_claim_that_is_given_up_is_gone(db: Client, served: Any, monkeypatch: 
         raise KeyboardInterrupt
         yield
 
+    monkeypatch.setattr(holding, "UNRENEWED_MIN", 1.0)
     monkeypatch.setattr(holding, "renew", interrupted)
     with pytest.raises(KeyboardInterrupt), db.lock("a", ttl=TTL_S):
         pass
@@ -275,6 +276,38 @@ def test_time_does_not_count_from_an_answer(monkeypatch: pytest.MonkeyPatch) -> 
     assert hold.has_ended()
 
 
+def test_a_lock_and_its_release_are_two_writes(db: Client, served: Any) -> None:
+    """The node reads nothing for them, and the client sends no renewal."""
+    db.get("known")
+    served.call(served.store.reset)
+    before = len(served.store.commands)
+    with db.lock("a", ttl=3_600):
+        pass
+    assert len(served.store.commands) - before == 2
+    assert "range" not in dict(served.store.asked)
+
+
+@pytest.mark.parametrize(("waited", "renewals"), [(3.0, 0), (4.0, 1), (60.0, 1)])
+def test_a_claim_is_renewed_first_if_it_waited_long(
+    monkeypatch: pytest.MonkeyPatch, waited: float, renewals: int
+) -> None:
+    """Otherwise its time counts from when it was sent."""
+    now = 0.0
+    monkeypatch.setattr(holding, "clock", lambda: now)
+    operations = Operations(Nodes("http://a", None, None, None), 30.0)
+    claim = holding.Claim(operations, "locks", "a", holder="me", ttl=10.0, wait=None)
+    steps = claim.acquire()
+    next(steps)
+    now = waited
+    answer = Response()
+    answer.feed(b'HTTP/1.1 200 OK\r\n\r\n{"lease": "1f", "leases": [{"lease": "1f", "ttl_s": 10}]}')
+    for _ in range(renewals):
+        assert steps.send(answer)[1].startswith(b"POST /v1/leases/keepalive")
+    with pytest.raises(StopIteration):
+        steps.send(answer)
+    assert claim.until == renewals * waited + 10.0
+
+
 @pytest.mark.parametrize("is_gone", [True, False])
 def test_the_block_begins_under_a_claim_that_lives(
     db: Client, served: Any, monkeypatch: pytest.MonkeyPatch, is_gone: bool
@@ -292,6 +325,7 @@ def test_the_block_begins_under_a_claim_that_lives(
         served.request("DELETE", f"/v1/kv/locks/a/{lost[0]}")
         yield from renew(operations, holds)
 
+    monkeypatch.setattr(holding, "UNRENEWED_MIN", 1.0)
     monkeypatch.setattr(holding, "renew", late)
     with db.lock("a", ttl=TTL_S, wait=DEADLINE_S) as lock:
         assert claims(served) == (1, 0)

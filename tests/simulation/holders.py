@@ -168,7 +168,7 @@ class Holder(Client):
         host, ttl_s, wait_s = self._pick(), self._random.choice(TTLS_S), self._random.choice((0.0, 2.0, 5.0))
         if host is None:
             return
-        who = HolderInfo(holder=self._name)
+        who, sent_s = HolderInfo(holder=self._name), self._now()
         try:
             claim = await host.calls(
                 lambda parts: _claims(parts).claim(LOCK, who, ttl_ms=round(ttl_s * 1_000), wait_s=wait_s)
@@ -179,6 +179,9 @@ class Holder(Client):
             return
         self._world.trace(self._name, "lock", host.node_id, claim.token)
         self._all.claim(claim.token, claim.lease)
+        self._all.keep(claim.lease, sent_s + ttl_s)
+        if self._now() < sent_s + ttl_s / 3:  # it may begin without a renewal
+            self._all.believe(self._name, sent_s + ttl_s)
         await self._work(claim.lease, claim.token, ttl_s)
         self._all.give_up(self._name)
         self._all.let_go(claim.lease)

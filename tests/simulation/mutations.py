@@ -592,6 +592,11 @@ def _() -> Patches:
     return [(Progress, "_advance", at_once)]
 
 
+@bug("no-floor", "a stale read does not wait for the events that were sent", seeds=5, **STORE_WATCHERS)
+def _() -> Patches:
+    return [(WatchRegistry, "raise_floor", lambda *_revision: 0)]
+
+
 @bug("always-quiet", "a range counts as unchanged while its pages wait to be taken", seeds=5, **STORE_WATCHERS)
 def _() -> Patches:
     return [(Feed, "_note_change", lambda *_change: None)]

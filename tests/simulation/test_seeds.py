@@ -33,6 +33,7 @@ RISKY_FOR_WATCHES = (
     "early pages",
     "faults in delivery",
     "progress requests answered",
+    "stale reads after early pages",
     "watches ended by compaction",
 )
 REGRESSIONS = [

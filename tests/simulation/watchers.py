@@ -1,6 +1,7 @@
-"""Watchers, early and not, and what the model of `changes.py` demands for each.
+"""Watchers, and what the model of `changes.py` demands for each.
 
 - Every change comes once and in order, with its record and the previous one.
+- A stale read at the node sees every change that a watch has got there.
 - A watch reports a revision only after all its changes up to there.
 - `compacted` ends only a watch that would miss a change, or whose node cannot know whether it would.
 - When the faults are over, every watch reaches the newest revision.
@@ -36,6 +37,8 @@ CAUGHT_UP_S = 10.0
 HEARTBEATS_S = (0.2, 1.0, 4.0)
 SUBSCRIBED_S = 1e-6
 """A watch subscribes at its node within some turns of the loop, which take no simulated time."""
+STALE_READS = 0.1
+"""Fraction of the early pages that a stale read follows. It is small, because each causes a storage commit."""
 FAILING = 0.01
 """Fraction of the changes that a node fails to read for an early page."""
 
@@ -237,12 +240,13 @@ class Watcher:
 
 
 class StoreWatcher(Watcher):
-    """Uses `Store.watch`, as transports do. It may be early, and it may be slow to take its pages."""
+    """Uses `Store.watch`, as transports do. It may be slow to take its pages, and it may poll: begin a
+    new watch after each page."""
 
     def __init__(self, watchers: Watchers, name: str) -> None:
         super().__init__(watchers)
         self.watches = [Watch(watchers, name, self._random)]
-        self._is_early = self._random.random() < 0.5
+        self._polls = self._random.random() < 0.4
         self._is_slow = self._random.random() < 0.25
 
     async def _watch(self, host: Host, parts: Assembly) -> None:
@@ -270,7 +274,7 @@ class StoreWatcher(Watcher):
         while True:
             watch.reads_history(host, parts)
             pages: Any = parts.store.watch(
-                watch.reached, start=start, end=end, heartbeat_s=choice.choice(HEARTBEATS_S), is_early=self._is_early
+                watch.reached, start=start, end=end, heartbeat_s=choice.choice(HEARTBEATS_S)
             )
             try:
                 async with aclosing(pages):
@@ -278,11 +282,23 @@ class StoreWatcher(Watcher):
                         watch.got(page.changes, page.revision)
                         if page.revision > parts.machine.visible_revision and page.changes:
                             self._watchers.seen["early pages"] += 1
+                            if choice.random() < STALE_READS:
+                                await self._read_stale(parts, page.changes[-1])
+                        if self._polls:
+                            break
                         if self._is_slow:
                             await asyncio.sleep(choice.uniform(0, 0.3))
+                if self._is_slow:
+                    await asyncio.sleep(choice.uniform(0, 0.3))
             except Compacted as error:
                 watch.compacted(error.compacted)
                 await asyncio.sleep(0.001)
+
+    async def _read_stale(self, parts: Assembly, change: Change) -> None:
+        _record, info = await parts.store.get(change.key, level="stale")
+        if info.revision < change.revision:
+            self.watches[0].complain(f"reads revision {info.revision} after the event of {change.revision}")
+        self._watchers.seen["stale reads after early pages"] += 1
 
 
 def _shown(changes: Sequence[Change]) -> list[str]:

@@ -1,8 +1,10 @@
 """Tracks the key ranges watched on this node, so that each change notifies only its watchers.
 
-A change to an unwatched key notifies nobody, and storage commits it at its own pace. A change to a watched key is
-committed soon, and once storage shows it, its watchers learn which of their ranges changed at which revisions. A
-change that all its watchers got early (`watch_fast_path.py`) needs no such commit, unless one of them asks for it.
+A change to an unwatched key notifies nobody, and storage commits it at its own pace. Small changes to watched keys
+go to their watchers at once, as early pages (`watch_fast_path.py`); others are committed soon. Once storage shows a
+change, its watchers learn which of their ranges changed at which revisions.
+
+An early page raises the read floor first: the revision that stale reads on this node must see.
 
 A fault in here is logged and never ends the node. Watchers then read from storage what they may have missed.
 """
@@ -54,8 +56,7 @@ class _Subscriber:
     """What the node knows about one watcher."""
 
     def __init__(self, reported: int) -> None:
-        self.ranges: dict[Range, bool] = {}
-        """Its ranges, and whether it wants early pages for them."""
+        self.ranges: dict[Range, None] = {}
         self.due = RevisionSpans()
         """The changes not reported yet."""
         self.reported = reported
@@ -86,20 +87,29 @@ class WatchRegistry:
         self._index = Ranges()
         self._subscribers: dict[Watcher, _Subscriber] = {}
         self._report_timer: asyncio.TimerHandle | None = None
+        self.floor = 0
+        """Stale reads must see this revision, because clients may know of it."""
+        self.on_floor: Callable[[int], None] = lambda _floor: None
+        """Called with each new `floor`, before any client can learn of it."""
+
+    def raise_floor(self, revision: int) -> int:
+        """Implement `Store.raise_floor`."""
+        if (revision := min(revision, self._applied())) > self.floor:
+            self.floor = revision
+            self.on_floor(revision)
+        return self.floor
 
     # ---------------------------------------------------------------- watchers
 
-    def subscribe(
-        self, watcher: Watcher, begin: Sequence[Range], end: Sequence[Range], is_early: bool, wants_progress: bool
-    ) -> None:
-        """Remove the ranges `end` from those of `watcher`, add the ranges `begin`, and confirm it. With `is_early`,
-        it also gets early pages for the new ranges. With `wants_progress`, the newest revision is reported to it
-        soon."""
+    def subscribe(self, watcher: Watcher, begin: Sequence[Range], end: Sequence[Range], wants_progress: bool) -> None:
+        """Remove the ranges `end` from those of `watcher`, add the ranges `begin`, and confirm it. With
+        `wants_progress`, the newest revision is reported to it soon."""
         subscriber = self._subscribers.setdefault(watcher, _Subscriber(self._shown))
         if subscriber.due and subscriber.reported < self._shown:  # the confirmation must not overtake a failed report
             self._notify(watcher, subscriber)
         for wanted in end:
-            if subscriber.ranges.pop(wanted, None) is not None:
+            if wanted in subscriber.ranges:
+                del subscriber.ranges[wanted]
                 subscriber.due.discard(wanted)
                 self._remove(watcher, wanted)
         applied = self._applied()
@@ -109,7 +119,7 @@ class WatchRegistry:
                 self._index.add(wanted)
             watched = self.ranges[wanted]
             watched.watchers[watcher] = subscriber
-            subscriber.ranges[wanted] = is_early
+            subscriber.ranges[wanted] = None
             subscriber.due.add(RevisionSpan(wanted, self._shown, watched.last))  # these changes were not noted for it
         if wants_progress:
             subscriber.awaited = applied
@@ -148,11 +158,12 @@ class WatchRegistry:
             if places is None:
                 self._note(self._search(changes), {})
             elif places:
-                early = {wanted: some for wanted, some in places.items() if self._wants_early(wanted)}
                 spans = {
                     wanted: spans_of(wanted, [changes[place][0] for place in some]) for wanted, some in places.items()
                 }
-                self._note(spans, fast_path_pages(changes, early, read))
+                if pages := fast_path_pages(changes, places, read):
+                    self.raise_floor(changes[-1][0])
+                self._note(spans, pages)
         except Exception:
             _logger.exception("changes were not passed to watches, which read them from storage instead")
             self._note_unknown(after, self._applied())
@@ -186,23 +197,17 @@ class WatchRegistry:
                 found[wanted] = spans_of(wanted, sorted(revisions[low:high]))
         return found
 
-    def _wants_early(self, wanted: Range) -> bool:
-        return any(subscriber.ranges[wanted] for subscriber in self.ranges[wanted].watchers.values())
-
     def _note(self, spans: dict[Range, list[RevisionSpan]], pages: dict[Range, ChangesPage]) -> None:
         """Keep the spans for the next report, and send the early pages."""
-        needs_commit = False
         for wanted, some in spans.items():
             watched, page = self.ranges[wanted], pages.get(wanted)
             after, watched.last = watched.last, max(watched.last, some[-1].last)
             for watcher, subscriber in watched.watchers.items():
                 for span in some:
                     subscriber.due.add(span)
-                if page is not None and subscriber.ranges[wanted]:
+                if page is not None:
                     watcher.applied(wanted, after, page)
-                else:
-                    needs_commit = True
-        if needs_commit:
+        if len(pages) < len(spans):
             self._commit_soon()
 
     def _note_unknown(self, after: int, last: int) -> None:

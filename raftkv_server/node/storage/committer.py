@@ -2,8 +2,8 @@
 
 A commit covers everything applied so far. It begins on the event loop, writes in the writer thread and ends on the
 loop. It starts at once when a caller waits for it or the buffer is half full, and otherwise `commit_delay_s` after
-the first pending change. Changes applied during a commit go into the next one. A change to a watched key is committed
-soon, but only after a short pause: back-to-back commits would halve the speed of a single client.
+the first pending change. Changes applied during a commit go into the next one. A change that watches wait for is
+committed soon, but only after a short pause: back-to-back commits would halve the speed of a single client.
 
 Waiting for commits:
 
@@ -159,8 +159,13 @@ class Committer:
         if watched:
             self._start_soon()
 
+    def show(self, revision: int) -> None:
+        """Commit at once if `revision` is applied but not visible, because a read waits for it."""
+        if self._machine.visible_revision < revision <= self._machine.revision:
+            self.visible(self._machine.applied.index)
+
     def commit_soon(self) -> None:
-        """Commit the applied changes soon, because one of them is to a watched key."""
+        """Commit the applied changes soon, because a watch waits for one of them."""
         if self._is_due_soon:
             return
         self._is_due_soon = True

@@ -14,6 +14,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Op, Status
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Refused, StorageError, Unavailable
 from raftkv_server.locks import Claim, Claims, Held, HolderInfo
+from raftkv_server.locks.layout import LISTED_MAX
 from raftkv_testing.machine_store import MachineStore
 from raftkv_testing.simulation.virtual import run_virtual
 
@@ -329,23 +330,54 @@ def test_a_long_line_costs_little(monkeypatch: pytest.MonkeyPatch) -> None:
     on_a_store(work)
 
 
-def test_a_place_that_becomes_free_while_a_claim_looks_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The claim's read is older than the release, and the release arrives before the claim starts to wait."""
+@pytest.mark.parametrize("watch_begins_s", [None, -1, 2], ids=["no watch", "it runs", "it begins later"])
+def test_a_place_that_becomes_free_during_a_claims_answer_is_taken(
+    monkeypatch: pytest.MonkeyPatch, watch_begins_s: int | None
+) -> None:
+    """The claim's outcome is older than the release, and the release arrives before the claim starts to wait. A
+    waiter for another name may have started the shared watch, before the release or after it."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
-        held = await claim(claims)
-        look = store.range
+        held, _other = await claim(claims), await claim(claims, "b")
+        propose = store.propose
 
-        async def slow(*arguments: Any, **options: Any) -> Any:
-            found = await look(*arguments, **options)
-            await asyncio.sleep(5)
-            return found
+        async def slow(command: bytes, **options: Any) -> Any:
+            outcome = await propose(command, **options)
+            await asyncio.sleep(5 if b"locks/a0" in command else 0)
+            return outcome
 
-        monkeypatch.setattr(store, "range", slow)
+        async def wait_for_b() -> None:
+            await asyncio.sleep(1e9 if watch_begins_s is None else 2 + watch_begins_s)
+            await claim(claims, "b")
+
+        monkeypatch.setattr(store, "propose", slow)
+        other = asyncio.ensure_future(wait_for_b())
+        await asyncio.sleep(2)
         waiting = asyncio.ensure_future(claim(claims))
-        await asyncio.sleep(7)  # its second read is in progress
+        await asyncio.sleep(1)
         await claims.release("a", held.lease)
         await asyncio.wait_for(waiting, 30)
+        other.cancel()
+
+    on_a_store(work)
+
+
+def test_a_line_longer_than_a_write_lists_keeps_its_order() -> None:
+    """A claim that sorts before all others by its key still waits for them."""
+
+    async def work(_store: MachineStore, claims: Claims) -> None:
+        leases, got = range(0xFF, 0xFF - 2 * LISTED_MAX, -1), []
+
+        async def take(lease: int) -> None:
+            await claims.claim("a", HolderInfo(), ttl_ms=9_000, wait_s=1_000, lease=lease)
+            got.append(lease)
+
+        tasks = [asyncio.ensure_future(take(lease)) for lease in leases]
+        for count, lease in enumerate(leases, 1):
+            await asyncio.sleep(0.1)
+            assert got == [*leases[:count]]
+            await claims.release("a", lease)
+        await asyncio.gather(*tasks)
 
     on_a_store(work)
 

@@ -148,14 +148,13 @@ class World:
             return len(self.history) == until and not self.between(after, until, wanted)
 
         while not is_whole():
-            options = {"is_patient": random.random() < 0.5, "is_early": random.random() < 0.7}
-            pages = self.feed.follow(after, *wanted, heartbeat_s=self.delay_s(), **options)
+            pages = self.feed.follow(after, *wanted, heartbeat_s=self.delay_s(), is_patient=random.random() < 0.5)
             with suppress(Unavailable):
                 async with aclosing(pages):
                     async for page in pages:
                         assert page.changes == self.between(after, page.revision, wanted)
                         is_early = bool(page.changes) and page.revision > self.shown
-                        assert options["is_early"] or not is_early
+                        assert not is_early or page.changes[-1].revision <= self.watched.floor
                         self.fast_path_pages += is_early
                         after = page.revision
                         self.check_quiet(after, wanted)
@@ -181,6 +180,8 @@ def test_no_page_skips_a_change(monkeypatch: pytest.MonkeyPatch, seeds: range) -
     """Each page, also an empty one, has all changes up to its revision, and every watch reaches the last change."""
     monkeypatch.setattr(feed, "HELD_BYTES", 3 * feed.CHANGE_BYTES)
     monkeypatch.setattr(feed, "LINGER_S", 0.1)
+    monkeypatch.setattr(feed, "EARLY_WATCHES_MAX", 1)
+    monkeypatch.setattr(feed, "RECENT_PAGES", 6)
     monkeypatch.setattr(early, "CHANGES_MAX", 2)
     monkeypatch.setattr(watch_registry, "LOOKUPS_MAX", 2)
     monkeypatch.setattr(feed, "MATCHES_MAX", 12)
@@ -195,9 +196,7 @@ async def compact_under_watches(seed: int) -> Counter[str]:
 
     async def follow(wanted: Range) -> None:
         try:
-            async for page in world.feed.follow(
-                0, *wanted, is_patient=True, heartbeat_s=1e9, is_early=random.random() < 0.5
-            ):
+            async for page in world.feed.follow(0, *wanted, is_patient=True, heartbeat_s=1e9):
                 assert page.changes == world.between(reached[wanted], page.revision, wanted)
                 reached[wanted] = page.revision
         except Compacted:
@@ -221,8 +220,9 @@ async def compact_under_watches(seed: int) -> Counter[str]:
     return fates + Counter(survived=len(reached) - 2)
 
 
-def test_a_compaction_ends_only_watches_that_miss_a_change() -> None:
+def test_a_compaction_ends_only_watches_that_miss_a_change(monkeypatch: pytest.MonkeyPatch) -> None:
     """Quiet ranges between changed keys go on. Progress names the newest revision, and all watches reach it."""
+    monkeypatch.setattr(early, "CHANGES_MAX", 1)
     fates = sum((run_virtual(compact_under_watches(seed)) for seed in range(100)), Counter[str]())
     assert min(fates["ended"], fates["survived"]) > 20
 
@@ -232,9 +232,7 @@ def test_watches_of_a_range_share_their_pages_and_get_heartbeats_on_time() -> No
 
     async def watch(world: World) -> list[tuple[float, ChangesPage]]:
         clock, got = asyncio.get_running_loop().time, []
-        async with aclosing(
-            world.feed.follow(0, b"", None, is_patient=True, heartbeat_s=100.0, is_early=False)
-        ) as pages:
+        async with aclosing(world.feed.follow(0, b"", None, is_patient=True, heartbeat_s=100.0)) as pages:
             for _ in range(3):
                 page = await anext(pages)
                 got.append((clock(), page))
@@ -258,10 +256,31 @@ def test_watches_of_a_range_share_their_pages_and_get_heartbeats_on_time() -> No
 
 async def subscribed(world: World, ranges: Sequence[Range]) -> list[asyncio.Future[ChangesPage]]:
     """Begin a watch of each range. Return the futures of their first pages."""
-    options = {"is_patient": True, "heartbeat_s": 1e9, "is_early": False}
+    options = {"is_patient": True, "heartbeat_s": 1e9}
     pages = [asyncio.ensure_future(anext(world.feed.follow(0, *wanted, **options))) for wanted in ranges]
     await asyncio.sleep(1)
     return pages
+
+
+def test_a_watch_of_a_busy_range_returns_to_early_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a change that only storage has, it does not wait for another commit to get those that followed."""
+
+    async def run() -> None:
+        world = World(1)
+        pages = world.feed.follow(0, b"", None, is_patient=True, heartbeat_s=1e9)
+        first = asyncio.ensure_future(anext(pages))
+        await asyncio.sleep(1)
+        with monkeypatch.context() as patch:
+            patch.setattr(early, "CHANGES_MAX", 0)
+            await world.write(1)
+        await world.write(3)
+        await asyncio.sleep(1)
+        world.shown = 1
+        world.watched.shown(1)
+        assert (await first).changes == world.history[:1]
+        assert (await anext(pages)).changes == world.history[1:]
+
+    run_virtual(run())
 
 
 @pytest.mark.parametrize("compacted", [3, 4])
@@ -282,7 +301,7 @@ def test_a_snapshot_ends_a_quiet_watch_only_if_it_skips_compacted_revisions(comp
         else:
             assert await page == ([], 3)
             with pytest.raises(Compacted):
-                await anext(world.feed.follow(3, b"quiet", b"quiet0", is_patient=True, heartbeat_s=1, is_early=False))
+                await anext(world.feed.follow(3, b"quiet", b"quiet0", is_patient=True, heartbeat_s=1))
 
     run_virtual(run())
 
@@ -325,7 +344,7 @@ def test_nested_ranges_do_not_multiply_the_nodes_work(monkeypatch: pytest.Monkey
         watcher = Mock(changed=lambda _revision, stretches: reported.extend(stretches))
         node = WatchRegistry(0, lambda: 0, lambda: None)
         nested = [(b"a%d" % number, b"c%d" % number) for number in range(2_000)]
-        node.subscribe(watcher, [*nested, (b"a", b"b")], [], False, False)
+        node.subscribe(watcher, [*nested, (b"a", b"b")], [], False)
         node.changed(0, lambda _after: [(1, b"b%d" % number) for number in range(500)], Mock())
         node.shown(1)
         assert reported == [RevisionSpan(wanted, 0, 1) for wanted in nested]

@@ -17,7 +17,7 @@ from raftkv_core.errors import Compacted, InvalidRequest, Overloaded, Refused, R
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Outcome, Record, raise_for_status
 from raftkv_server.auth import LimitedStore
-from raftkv_server.locks import CLAIMS_MAX
+from raftkv_server.locks import CLAIMS_MAX, listed_claims, put_and_list
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.leases import Leases
 from raftkv_transport_etcd.services.node import Node
@@ -104,30 +104,39 @@ class Locks:
         store.require_range("write", name + b"/", name + b"0")
         lease = lease or (await self._leases.grant(store, pb.LeaseGrantRequest(TTL=SESSION_S))).ID
         key = name + b"/%x" % lease
-        put = asyncio.ensure_future(store.propose(commands.put(key, value, lease=lease, want_previous=True)))
+        command = put_and_list(commands.op_put(key, value, lease=lease, want_previous=True), name + b"/")
+        put = asyncio.ensure_future(store.propose(command))
         has_waited = False
         try:
             outcome = raise_for_status(await asyncio.shield(put))
-            token = outcome.revision if outcome.payload is None else decode_record(outcome.payload).create_revision
+            token, rows = _earlier_token(outcome) or outcome.revision, listed_claims(outcome)
+            claims, revision = await _read_claims(store, name) if rows is None else (dict(rows), outcome.revision)
             while True:
-                claims, revision = await _read_claims(store, name)
                 if key not in claims or claims[key].create_revision != token:
                     raise Refused("the claim was removed, or its lease ended, while it waited", code="claim_lost")
                 older = [
                     (each.create_revision, other) for other, each in claims.items() if each.create_revision < token
                 ]
                 if not older:
+                    await store.raise_floor(revision)
                     store.require_range("write", name + b"/", name + b"0")
                     return pb.LeaderKey(name=name, key=key, rev=token, lease=lease), revision
                 has_waited = True
                 await _until_deleted(store, max(older)[1], revision)
+                claims, revision = await _read_claims(store, name)
         except (RequestError, asyncio.CancelledError):
             with suppress(RequestError):  # then the claim ends with its lease
                 outcome = raise_for_status(await put)
-                if has_waited or outcome.payload is None:
+                if has_waited or not _earlier_token(outcome):
                     is_ours = commands.compare(key, Target.MOD, Operator.EQUAL, outcome.revision)
                     await self._node.store.propose(commands.txn([is_ours], [commands.op_delete(key)]))
             raise
+
+
+def _earlier_token(outcome: Outcome) -> int:
+    """Return the token of the claim that a write found and replaced; 0 if it made a new one."""
+    _succeeded, (previous, _rows) = outcome.payload
+    return 0 if previous is None else decode_record(previous).create_revision
 
 
 async def _read_claims(store: Store, name: bytes) -> tuple[dict[bytes, Record], int]:

@@ -199,9 +199,7 @@ class WatchGroups:
         (start, end), pacer = span, Pacer()
         future = group.revision if is_ahead else -1
         try:
-            pages = store.watch(
-                group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s, is_early=True
-            )
+            pages = store.watch(group.revision, start=start, end=end, is_patient=False, heartbeat_s=self._progress_s)
             async for page in pages:
                 if not group.watches:  # before Python 3.12, a store that waits with a timeout may miss a cancellation
                     return

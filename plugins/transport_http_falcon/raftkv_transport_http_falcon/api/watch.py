@@ -39,8 +39,6 @@ _CHANGES_LIMIT: Final = 100
 _SEARCH_S: Final = 1.0
 """How long to search a long history for the next change. The client continues from there with its next request."""
 _RETRY: Final = b"retry: 1000\n\n"
-_LEVELS: Final[tuple[Level, ...]] = ("stale", "linearizable")
-"""How to look up the present revision: first on this node, which usually has it, then in the cluster."""
 
 
 class WatchResource(Resource):
@@ -95,7 +93,7 @@ class ChangesResource(Resource):
 
     @reads(
         "list changes page by page, or wait for the next ones",
-        document(schemas.Changes, "Raftkv-Revision"),
+        document(schemas.Changes, "Raftkv-Revision", "Raftkv-Epoch"),
         *(*RANGE, "after.revision", "previous", "limit.some", "wait_s"),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
@@ -111,12 +109,14 @@ class ChangesResource(Resource):
         if wait_s is not None and page.revision <= after:
             store.leader_monitor().raise_if_cut_off()
         await _check_reached(req.store, start, end, after, page)
-        if not page.changes and page.revision > after:  # there may be changes after this page
-            current = await _current_revision(req.store, start, end, "stale")
-            clock = asyncio.get_running_loop().time
-            until = clock() + _SEARCH_S
-            while not page.changes and page.revision < current and clock() < until:
-                page = await store.changes(page.revision, start=start, end=end, limit=limit)
+        if wait_s is None and not page.changes:  # storage may lack a change that watches have already got
+            await _current_revision(store, start, end, "stale")
+            after = -1
+        clock = asyncio.get_running_loop().time
+        until = clock() + _SEARCH_S
+        while not page.changes and page.revision > after and clock() < until:  # there may be changes after this page
+            after = page.revision
+            page = await store.changes(after, start=start, end=end, limit=limit)
         if wait_s is not None and not page.changes:
             pages = store.watch(page.revision, start=start, end=end, is_patient=False, heartbeat_s=wait_s)
             with store.leader_monitor().guard():
@@ -125,6 +125,7 @@ class ChangesResource(Resource):
         with_previous = query.flag("previous")
         rows = (change_row(change, binary=binary, with_previous=with_previous) for change in page.changes)
         resp.set_header("raftkv-revision", str(page.revision))
+        resp.set_header("raftkv-epoch", store.standing().history_id.hex())
         await respond_with(req, resp, page, lambda: {"revision": page.revision, "changes": [*rows]})
 
 
@@ -143,10 +144,11 @@ async def _check_reached(store: Store, start: bytes, end: bytes | None, after: i
     if page.revision > after:
         return
     try:
-        for level in _LEVELS:
-            current = await _current_revision(store, start, end, level)
-            if current >= after:
-                return
+        if (
+            await store.raise_floor(after) >= after
+            or (current := await _current_revision(store, start, end)) >= after
+        ):
+            return
     except NotApplied:
         return
     raise InvalidRequest(

@@ -12,15 +12,15 @@ import pytest
 from raftkv_core import commands
 from raftkv_core.errors import Compacted
 from raftkv_core.values import ChangesPage
-from raftkv_server.node.reads import watch_registry
+from raftkv_server.node.reads import watch_fast_path, watch_registry
 
 
 class Collected:
     """Runs a watch from revision 0, and collects its changes as revision and value."""
 
-    def __init__(self, store: Any, key: bytes, *, is_early: bool) -> None:
+    def __init__(self, store: Any, key: bytes) -> None:
         self.changes: list[tuple[int, bytes | None]] = []
-        pages = store.watch(0, start=key, end=key + b"z", is_early=is_early, heartbeat_s=3_600.0)
+        pages = store.watch(0, start=key, end=key + b"z", heartbeat_s=3_600.0)
         self.task = asyncio.ensure_future(self._collect(pages))
 
     async def _collect(self, pages: AsyncIterator[ChangesPage]) -> None:
@@ -29,8 +29,8 @@ class Collected:
                 self.changes += [(each.revision, each.record and each.record.value) for each in page.changes]
 
 
-async def subscribed(store: Any, *keys: bytes, is_early: bool) -> list[Collected]:
-    watches = [Collected(store, key, is_early=is_early) for key in keys]
+async def subscribed(store: Any, *keys: bytes) -> list[Collected]:
+    watches = [Collected(store, key) for key in keys]
     await asyncio.sleep(0)
     await store.progress()
     return watches
@@ -42,14 +42,14 @@ async def in_one_entry(store: Any, *batch: bytes) -> None:
 
 @pytest.mark.parametrize("forgetting", [commands.compact(1), commands.settings({"history_revisions": 1})])
 @pytest.mark.parametrize("last", [b"3", None], ids=["put", "delete"])
-def test_an_early_watch_gets_changes_that_are_compacted_at_once(
+def test_a_watch_gets_changes_that_are_compacted_at_once(
     run: Any, connected: Any, eventually: Any, *, forgetting: bytes, last: bytes | None
 ) -> None:
     """Each arrives once, with the value that it wrote, and the watch goes on."""
 
     async def work() -> None:
         async with connected() as (_node, store):
-            [watch] = await subscribed(store, b"k", is_early=True)
+            [watch] = await subscribed(store, b"k")
             change = commands.put(b"k", last) if last else commands.delete(b"k")
             await in_one_entry(store, commands.put(b"k", b"1"), forgetting, commands.put(b"other", b""), change)
             await store.progress()
@@ -67,10 +67,12 @@ def test_a_fault_in_delivery_is_logged_and_loses_nothing(
 ) -> None:
     """The node goes on, and the watch gets the change from storage."""
     monkeypatch.setattr(watch_registry, "QUIET_S", 0.01)
+    if part == "report":
+        monkeypatch.setattr(watch_fast_path, "CHANGES_MAX", 0)
 
     async def work() -> None:
         async with connected() as (node, store):
-            [watch] = await subscribed(store, b"k", is_early=part != "report")
+            [watch] = await subscribed(store, b"k")
             [connection] = node.parts.server.connections
             owner, name = (connection, "changed") if part == "report" else (node.parts.machine, part)
 
@@ -91,13 +93,14 @@ def test_a_fault_in_delivery_is_logged_and_loses_nothing(
 
 @pytest.mark.parametrize("width", [1, 1_500], ids=["few", "many"])
 def test_a_compaction_with_the_change_ends_only_watches_that_miss_it(
-    run: Any, connected: Any, eventually: Any, width: int
+    run: Any, connected: Any, eventually: Any, monkeypatch: Any, width: int
 ) -> None:
     """Ranges beside and between the changed keys go on, and so does one that changes only after the compaction."""
+    monkeypatch.setattr(watch_fast_path, "CHANGES_MAX", 0)
 
     async def work() -> None:
         async with connected() as (_node, store):
-            first, between, last, later = await subscribed(store, b"a", b"b", b"c", b"d", is_early=False)
+            first, between, last, later = await subscribed(store, b"a", b"b", b"c", b"d")
             keys = [b"a", *(b"c%d" % number for number in range(width))]
             parts = [keys[first : first + 1_000] for first in range(0, len(keys), 1_000)]
             puts = [commands.txn([], commands.op_puts(part, part)) for part in parts]

@@ -38,7 +38,7 @@ async def followed(store: Store, wanted: Range, after: int, until: list[int], ra
     changes: list[Change] = []
     while True:
         with contextlib.suppress(Unavailable):  # the node went away while it was asked
-            async for page in store.watch(after, start=wanted[0], end=wanted[1], is_early=random.random() < 0.5):
+            async for page in store.watch(after, start=wanted[0], end=wanted[1]):
                 changes += page.changes
                 after = page.revision
                 if until and changes and changes[-1].revision == until[0]:
@@ -92,7 +92,7 @@ def test_every_watch_gets_all_changes_of_its_range_once(
 
 
 def test_a_change_is_read_once_and_wakes_only_its_watches(run: Run, connected: Any, eventually: Any) -> None:
-    """Watches of other keys cost a write nothing, and many of the same key little more than one."""
+    """Watches of other keys cost a write nothing, and many of the same large value little more than one."""
 
     async def work() -> None:
         async with connected() as (node, store):
@@ -112,7 +112,7 @@ def test_a_change_is_read_once_and_wakes_only_its_watches(run: Run, connected: A
                 await node.store.propose(commands.put(b"elsewhere", b"%d" % number))
             await node.store.get(b"elsewhere")
             assert read == []
-            await node.store.propose(commands.put(b"7/a", b"1"))
+            await node.store.propose(commands.put(b"7/a", bytes(early.BYTES_MAX)))
             done, waiting = await asyncio.wait(pages, return_when=asyncio.FIRST_COMPLETED)
             while len(done) < 3:
                 more, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -141,7 +141,7 @@ def test_storage_commits_soon_only_what_is_watched(run: Run, start_node: Any) ->
                 await node.store.propose(commands.put(b"elsewhere", b"%d" % number))
             assert (await anext(watch)).changes == []
             assert committer.metrics()["commits"] == before
-            await node.store.propose(commands.put(b"a", b"1"))
+            await node.store.propose(commands.put(b"a", bytes(early.BYTES_MAX)))
             while not (await anext(watch)).changes:
                 pass
             await watch.aclose()
@@ -149,13 +149,13 @@ def test_storage_commits_soon_only_what_is_watched(run: Run, start_node: Any) ->
     run(work())
 
 
-def test_an_early_watch_needs_no_commit(run: Run, connected: Any, eventually: Any) -> None:
-    """It gets whole records from the write buffer. A later watch or a large value still causes a commit."""
+def test_a_watch_needs_no_commit(run: Run, connected: Any, eventually: Any) -> None:
+    """It gets whole records from the write buffer. So does a later watch. A large value needs a commit."""
 
     async def work() -> None:
         async with connected() as (node, store):
             committer = node.parts.committer
-            watch = store.watch(0, start=b"a", end=b"b", is_early=True)
+            watch = store.watch(0, start=b"a", end=b"b")
             first = asyncio.ensure_future(anext(watch))
             await eventually(lambda: [each for each in store._client.feed._all() if each.since is not None])
             committer._delay_s = 3_600.0
@@ -170,6 +170,7 @@ def test_an_early_watch_needs_no_commit(run: Run, connected: Any, eventually: An
             assert node.parts.machine.visible_revision == 0
             async with contextlib.aclosing(store.watch(0, start=b"a", end=b"b", heartbeat_s=3_600.0)) as later:
                 assert (await anext(later)).changes == changes
+            assert node.parts.machine.visible_revision == 0
             await node.store.propose(commands.put(b"a", bytes(early.BYTES_MAX)))
             assert (await anext(watch)).revision == node.parts.machine.visible_revision == 4
             await watch.aclose()

@@ -1,0 +1,210 @@
+"""Events and locks wait for no storage commit, and stale reads through any worker still see them.
+
+Storage commits here only when somebody asks for it, so each test can count what an operation costs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftkv_core import commands
+from raftkv_core.errors import Unavailable
+from raftkv_server.frontend import worker
+from raftkv_server.ipc.acknowledged import IndexReader
+from raftkv_server.ipc.messages import Call
+from raftkv_server.locks import Claims, HolderInfo
+from raftkv_server.node.storage import committer
+from raftkv_server.reads import feed
+
+
+class Bench:
+    """A node, and workers that count their messages to it."""
+
+    def __init__(self, node: Any, layout: Any, stack: AsyncExitStack) -> None:
+        self.node, self._layout, self._stack = node, layout, stack
+        self._sent: Counter[str] = Counter()
+        self._commits = 0
+
+    async def worker(self, kind: str = "shared") -> Any:
+        config = worker.resolved_config(self._layout.resolved_file)
+        reader: Any = SimpleNamespace(read=self.node.parts.storage.read, close=lambda: None)
+        store = (
+            worker.SocketStore(config, self._layout)
+            if kind == "socket"
+            else worker.SharedStore(config, self._layout, lambda: reader)
+        )
+        await store.start()
+        self._stack.push_async_callback(store.close)
+        return store
+
+    def count_messages(self) -> None:
+        def counting(handler: Any) -> Any:
+            def counted(message: Any) -> None:
+                self._sent[message.method if isinstance(message, Call) else type(message).__name__] += 1
+                handler(message)
+
+            return counted
+
+        for connection in self.node.parts.server.connections:
+            connection._handlers.update({kind: counting(each) for kind, each in connection._handlers.items()})
+        self.cost()
+
+    def cost(self) -> dict[str, int]:
+        """Return the workers' messages by kind, and the storage commits, since the last call."""
+        before, self._commits = self._commits, self.node.parts.committer.metrics()["commits"]
+        sent, self._sent = self._sent, Counter()
+        return dict(sent + Counter(commits=self._commits - before))
+
+
+@pytest.fixture
+def bench(start_node: Any, layout: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """`async with bench() as at`. A wait for the pause between commits would never end."""
+    monkeypatch.setattr(committer, "WATCHED_PAUSE_S", 3_600.0)
+    monkeypatch.setattr(feed, "LINGER_S", 3_600.0)
+
+    @asynccontextmanager
+    async def start() -> AsyncIterator[Bench]:
+        async with start_node() as node, AsyncExitStack() as stack:
+            node.parts.committer._delay_s = 3_600.0
+            await node.store.propose(commands.put(b"first", b""))
+            await node.store.get(b"first")
+            yield Bench(node, layout, stack)
+
+    return start
+
+
+async def subscribe(store: Any, start: bytes, end: bytes) -> None:
+    """Leave the worker subscribed to a range, as an earlier watch does."""
+    async with aclosing(store.watch(1, start=start, end=end, heartbeat_s=0.001)) as pages:
+        await anext(pages)
+        await store.progress()
+
+
+async def poll(store: Any, after: int) -> Any:
+    async with aclosing(store.watch(after, start=b"a", end=b"b", heartbeat_s=3_600.0)) as pages:
+        return await anext(pages)
+
+
+@pytest.mark.parametrize("kind", ["shared", "socket", "node", "unmapped"])
+def test_a_stale_read_sees_the_event_of_another_worker(run: Any, bench: Any, monkeypatch: Any, kind: str) -> None:
+    """So do reads of ranges and of other keys, also in a worker that cannot map the node's memory."""
+
+    def refuse(*_place: Any) -> None:
+        raise PermissionError
+
+    async def work() -> None:
+        async with bench() as at:
+            watching = await at.worker()
+            if kind == "unmapped":
+                monkeypatch.setattr(IndexReader, "begin", refuse)
+            reading = at.node.store if kind == "node" else await at.worker(kind)
+            await subscribe(watching, b"a", b"b")
+            for read in (
+                lambda: reading.get(b"a", level="stale"),
+                lambda: reading.get(b"other", level="stale", max_lag_s=3_600.0),
+                lambda: reading.get_many([b"a"], level="stale"),
+                lambda: reading.range(b"", None, level="stale", limit=1_000),
+            ):
+                await reading.get(b"a")
+                revision = (await watching.propose(commands.put(b"a", b""))).revision
+                assert (await poll(watching, revision - 1)).revision == revision
+                assert at.node.parts.machine.visible_revision < revision
+                assert (await read())[-1].revision == revision
+
+    run(work())
+
+
+def test_a_stale_read_fails_rather_than_go_back_while_the_node_is_away(run: Any, bench: Any, eventually: Any) -> None:
+    """It goes on if storage shows all events."""
+
+    async def work() -> None:
+        async with bench() as at:
+            store = await at.worker()
+            await subscribe(store, b"a", b"b")
+            await store.propose(commands.put(b"a", b"1"))
+            await poll(store, 1)
+            await at.node.parts.server.close()
+            await eventually(lambda: not store._client.connected)
+            with pytest.raises(Unavailable, match="not connected"):
+                await store.get(b"a", level="stale")
+            await at.node.store.get(b"a")
+            assert (await store.get(b"a", level="stale"))[0].value == b"1"
+
+    run(work())
+
+
+def test_an_event_costs_only_its_put(run: Any, bench: Any) -> None:
+    """It may come during a long poll or between two. Writes that nobody watches cost stale reads nothing."""
+
+    async def work() -> None:
+        async with bench() as at:
+            store = await at.worker()
+            await subscribe(store, b"a", b"b")
+            at.count_messages()
+            waiting = asyncio.ensure_future(poll(store, 1))
+            await store.propose(commands.put(b"a", b"1"))
+            assert (await waiting).revision == await store.raise_floor(2) == 2
+            for value in b"2", b"3":
+                await store.propose(commands.put(b"a", value))
+            await store.status()  # its answer follows the last event
+            assert [change.record.value for change in (await poll(store, 2)).changes] == [b"2", b"3"]
+            assert at.cost() == {"Propose": 3, "status": 1}
+            await store.get(b"a", level="stale")
+            assert at.cost() == {"Subscribe": 1, "Awaited": 1, "commits": 1}
+            await store.propose(commands.put(b"unwatched", b""))
+            assert (await store.get(b"unwatched", level="stale"))[0] is None
+            assert at.cost() == {"Propose": 1}
+
+    run(work())
+
+
+def test_a_crowd_of_watches_is_woken_once_for_many_changes(run: Any, bench: Any) -> None:
+    """They share the page of one storage commit."""
+
+    async def work() -> None:
+        async with bench() as at:
+            store = await at.worker()
+            await subscribe(store, b"a", b"b")
+            crowd = asyncio.gather(*(poll(store, 1) for _ in range(feed.EARLY_WATCHES_MAX + 1)))
+            await store.propose(commands.put(b"a", b""))
+            pages = await crowd
+            assert [page.revision for page in pages] == [at.node.parts.machine.visible_revision] * len(pages)
+            assert len({id(page) for page in pages}) == 1
+
+    run(work())
+
+
+def test_a_lock_and_a_hand_over_need_no_commit(run: Any, bench: Any, eventually: Any) -> None:
+    """The winner's stale reads see what the last holder wrote, through another worker too."""
+
+    async def take(claims: Claims) -> Any:
+        return await claims.claim("a", HolderInfo(), ttl_ms=3_600_000, wait_s=3_600.0)
+
+    async def work() -> None:
+        async with bench() as at:
+            one, other, reader = await at.worker(), await at.worker(), await at.worker()
+            first, second = Claims(one, b"locks"), Claims(other, b"locks")
+            await first.release("a", (await take(first)).lease)  # the first lease raises the store's format
+            await one.propose(commands.put(b"work", b"1"))
+            at.count_messages()
+            held = await take(first)
+            assert at.cost() == {"Propose": 1, "raise_floor": 1}
+            assert (await reader.get(b"work", level="stale"))[0].value == b"1"
+            await subscribe(other, b"locks/", b"locks0")
+            at.cost()
+            waiting = asyncio.ensure_future(take(second))
+            await eventually(lambda: at.node.parts.machine.revision > held.token)
+            await one.propose(commands.put(b"work", b"2"))
+            await first.release("a", held.lease)
+            await waiting
+            assert at.cost() == {"Propose": 4}  # the claim, the work, the release, and the new holder's record
+            assert (await reader.get(b"work", level="stale"))[0].value == b"2"
+
+    run(work())
