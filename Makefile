@@ -40,6 +40,7 @@ soak: $(TOX) ## test for long under faults: make soak ARGS="--minutes 60 --engin
 bench: $(INSTALLED) ## compare speed with etcd, on one node and three, then measure the cost of a growing store
 	@$(VENV)/bin/python -m benchmarks.versus_etcd
 	@$(VENV)/bin/python -m benchmarks.versus_etcd --nodes 3
+	@$(VENV)/bin/python -m benchmarks.workloads
 	@exec $(VENV)/bin/python -m benchmarks.growth
 
 sidecar: $(TOX) ## build the Go program of the consensus engine "sidecar", if its sources have changed

@@ -7,7 +7,7 @@ have conflicting requirements (python-etcd3 needs an old protobuf), so they come
     ../clients/bin/pip install etcd3 redis "protobuf<3.21"
     python -m benchmarks.clients --python ../clients/bin/python
 
-Redis acknowledges writes from memory and syncs a second later; the others sync first. Needs `etcd` and
+Redis acknowledges writes from memory and syncs a second later; the others sync first. Needs Go and
 `redis-server`.
 
 `--alone` needs none of this: it measures the processor time of `raftkv_client` itself, with constant answers.
@@ -121,7 +121,7 @@ def main() -> None:
     if arguments.alone:
         alone(arguments.rounds)
         return
-    need("etcd", "redis-server")
+    need("redis-server")
     rates: dict[str, list[list[float]]] = defaultdict(list)
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name, ExitStack() as stack:
         folder = Path(name)

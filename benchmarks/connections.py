@@ -22,7 +22,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.growth import load
-from benchmarks.peers import Measured, answer, median, need, raftkv, wrk
+from benchmarks.peers import Measured, answer, median, need, progress, raftkv, wrk
 from benchmarks.processes import members, own_memory_mib
 from raftkv_server.process.python_build import this_python
 
@@ -102,10 +102,11 @@ def main() -> int:
         for number in range(arguments.rounds):
             for operation, words in OPERATIONS.items():
                 for count in counts:
-                    print(f"round {number + 1}: {operation}, {count} connections", flush=True)
+                    progress(f"round {number + 1}: {operation}, {count} connections")
                     with sampling(peaks[operation, count], urls, pids):
                         found = wrk(urls[0], "raftkv.lua", *words, seconds=arguments.seconds, connections=count)
                     measured[operation, count].append(found)
+    progress("")
     return 1 if show(measured, peaks, arguments.few) else 0
 
 

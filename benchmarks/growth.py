@@ -24,7 +24,7 @@ import msgpack
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.peers import VALUE, need, raftkv, wrk
+from benchmarks.peers import VALUE, need, progress, raftkv, wrk
 from benchmarks.processes import command_line, own_memory_mib, processes
 from raftkv_server.process.python_build import this_python
 
@@ -132,18 +132,19 @@ def main() -> None:
         folders = {size: Path(name) / str(size) for size in sizes}
         for size, folder in folders.items():
             folder.mkdir()
-            print(f"{size:,} keys", flush=True)
+            progress(f"{size:,} keys")
             with raftkv(folder, "lmdb") as ((url,), _process):
                 load(url, size)
         with ExitStack() as stack:  # new processes, so that both have done the same work when memory is measured
             nodes = {size: stack.enter_context(raftkv(folder, "lmdb")) for size, folder in folders.items()}
             for number in range(arguments.rounds):
                 for size, ((url,), _process) in nodes.items():
-                    print(f"round {number + 1}: {size:,} keys", flush=True)
+                    progress(f"round {number + 1}: {size:,} keys")
                     measured = wrk(
                         url, "raftkv.lua", "put", "-", str(size), seconds=arguments.seconds, connections=64
                     )
                     rates[size].append(measured.rate)
+            progress("")
             for size, (_urls, process) in nodes.items():
                 for what in ("raftkv_server.node", "raftkv_transport_http_falcon"):
                     memory[size, what] = largest_memory_mib(process.pid, what)

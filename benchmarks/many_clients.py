@@ -8,7 +8,7 @@ Each client has a lease, a watch of its own keys, and now and then writes one of
 - how long it takes from a client's write to the event of its watch;
 - what one change costs that all clients watch, and how long it takes until all have heard of it.
 
-Needs `wrk`, and `etcd` unless `--peers raftkv` leaves it out. A client takes a file descriptor here and one in the
+Needs `wrk`, and Go unless `--peers raftkv` leaves etcd out. A client takes a file descriptor here and one in the
 node: see `ulimit -n`.
 """
 
@@ -257,7 +257,7 @@ def main() -> None:
     arguments = parser.parse_args()
     print(this_python(), flush=True)
     names = arguments.peers.split(",")
-    need("wrk", *(name for name in names if name == "etcd"))
+    need("wrk")
     for clients in map(int, arguments.clients.split(",")):
         os.environ["RAFTKV_TRANSPORT__HTTP__CONNECTIONS_MAX"] = str(2 * clients + 1_000)  # also those just closed
         for name in names:

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 import urllib.error
+import urllib.parse
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -20,15 +21,29 @@ from pathlib import Path
 from typing import Any
 
 from raftkv_testing.ports import free_http_port, free_ports
-from tools.go.programs import GoProgram, run_program
+from tools.go.programs import GoProgram, build, run_program
 from tools.packaging.distributions import product
 
-__all__ = ["GRPC", "VALUE", "Measured", "etcd", "etcd_grpc", "median", "need", "raftkv", "wrk"]
+__all__ = [
+    "GRPC",
+    "VALUE",
+    "Measured",
+    "etcd",
+    "etcd_grpc",
+    "etcd_urls",
+    "median",
+    "need",
+    "progress",
+    "raftkv",
+    "wrk",
+]
 
 HERE = Path(__file__).parent
 VALUE = b"v" * 256
 GRPC = GoProgram("etcd_grpc", HERE / "etcd_grpc")
 """Program that measures either server over gRPC."""
+ETCD = GoProgram("etcd", HERE / "etcd_server", "go.etcd.io/etcd/server/v3")
+"""The peer, at the version that its go.mod pins."""
 UNITS_MS = {"us": 0.001, "ms": 1.0, "s": 1000.0}
 
 
@@ -36,7 +51,13 @@ def need(*tools: str) -> None:
     """Exit with the remedy if a tool is missing."""
     missing = [tool for tool in tools if shutil.which(tool) is None]
     if missing:
-        sys.exit(f"not found: {', '.join(missing)}; Debian: apt-get install wrk etcd-server")
+        sys.exit(f"not found: {', '.join(missing)}; Debian: apt-get install {' '.join(missing)}")
+
+
+def progress(step: str) -> None:
+    """Show the current step, on a terminal only. The next one replaces it, and "" removes it."""
+    if sys.stderr.isatty():
+        print(f"\033[K{step}", end="\r", file=sys.stderr, flush=True)
 
 
 def wait_until_answered(url: str, process: subprocess.Popen[bytes], deadline_s: float = 600.0) -> None:
@@ -112,6 +133,12 @@ def raftkv(
         yield sorted(urls, key=lambda url: answer(f"{url}/v1/status")["role"] != "leader"), process
 
 
+def etcd_urls(urls: list[str], etcd_port: int) -> list[str]:
+    """Return the addresses for etcd's clients of the nodes that `raftkv` yielded, in the same order."""
+    ports = [urllib.parse.urlsplit(url).port or 0 for url in urls]
+    return [f"http://127.0.0.1:{etcd_port + port - min(ports)}" for port in ports]
+
+
 def _metadata(source: Path, folder: Path) -> Path:
     """Write the entry points of a copy of this repository, and return a folder for PYTHONPATH. Without it, the copy
     would load the plugins that the installed `raftkv` names."""
@@ -125,8 +152,10 @@ def _metadata(source: Path, folder: Path) -> Path:
 
 
 @contextmanager
-def etcd(folder: Path, nodes: int = 1) -> Iterator[list[str]]:
-    """Run a cluster of etcd. Yields the addresses of its nodes, the leader's first."""
+def etcd(folder: Path, nodes: int = 1, *, installed: bool = False) -> Iterator[list[str]]:
+    """Run a cluster of etcd: the pinned version, which is built when it is first needed, or the one that is
+    `installed`. Yields the addresses of its nodes, the leader's first."""
+    environ = {} if installed else {"PATH": str(build(ETCD).parent)}
     ports = free_ports(2 * nodes)
     urls = [f"http://127.0.0.1:{port}" for port in ports[:nodes]]
     peers = [f"http://127.0.0.1:{port}" for port in ports[nodes:]]
@@ -137,7 +166,7 @@ def etcd(folder: Path, nodes: int = 1) -> Iterator[list[str]]:
             argv += ["--listen-client-urls", url, "--advertise-client-urls", url]
             argv += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", cluster]
             wait = [f"{url}/health" for url in urls] if number == nodes - 1 else []
-            stack.enter_context(running(argv, wait, folder / f"etcd{number}.log"))
+            stack.enter_context(running(argv, wait, folder / f"etcd{number}.log", environ))
 
         def leads(url: str) -> bool:
             status = answer(f"{url}/v3/maintenance/status", b"{}")
@@ -197,7 +226,7 @@ def wrk(url: str, script: str, *arguments: str, seconds: float, connections: int
 
 
 def etcd_grpc(url: str, operation: str, *, seconds: float, workers: int, connections: int) -> Measured:
-    """Run etcd's own client once: `put`, `get` or `watch` by a number of workers that share the connections.
+    """Run etcd's own client once: one of its operations, by a number of workers that share the connections.
     Raises RuntimeError if the program cannot be built or the server does not answer."""
     arguments = {
         "url": url,

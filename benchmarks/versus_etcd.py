@@ -7,7 +7,7 @@ machine that slows down slows both. Each figure is the median of the rounds, and
 
 wrk loads RaftKV, and etcd through its HTTP gateway. In addition, etcd's own client loads both over gRPC
 (`etcd_grpc/`, a Go program that is built when it is first needed). It uses as many workers over 4 connections, as one
-connection for each worker cost both ends half as much again. Without Go or its modules these rows are left out.
+connection for each worker cost both ends half as much again.
 `--grpc-only` leaves out the others. In the row `watch event`, each worker watches one key, which a single client puts
 again as soon as all have the event; the cost of the put is shared among them.
 
@@ -16,7 +16,7 @@ again as soon as all have the event; the cost of the put is shared among them.
 `--engines pysyncobj,sidecar` runs one cluster with each consensus engine (`make sidecar` builds the program of the
 second). `unsynced` has `[log] sync = false`: its writes do not survive a power loss, so do not compare it with the
 rest. RaftKV's results depend on how the interpreter was built: use the one that you deploy on
-(docs/choosing-an-engine.md). Needs `wrk` and `etcd` (Debian: `apt-get install wrk etcd-server`).
+(docs/choosing-an-engine.md). Needs `wrk` (Debian: `apt-get install wrk`), and Go, which builds etcd.
 """
 
 from __future__ import annotations
@@ -39,12 +39,11 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.peers import GRPC, VALUE, Measured, answer, etcd, etcd_grpc, median, need, raftkv, wrk
+from benchmarks.peers import VALUE, Measured, answer, etcd, etcd_grpc, etcd_urls, median, need, progress, raftkv, wrk
 from benchmarks.processes import command_line, cpu_seconds, processes
 from raftkv_core.registry import Registry
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_block
-from tools.go.programs import build
 
 KEYS = 10_000
 VALUE_BASE64 = base64.b64encode(VALUE).decode()
@@ -136,17 +135,6 @@ def rows_for(urls: dict[str, list[str]]) -> list[Row]:
     return rows
 
 
-def can_use_grpc() -> bool:
-    """Build etcd's client; if that fails, print why."""
-    print("building etcd's client", flush=True)
-    try:
-        build(GRPC)
-    except RuntimeError as error:
-        print(f"gRPC is not measured: {error}", flush=True)
-        return False
-    return True
-
-
 def show(rows: list[Row], results: dict[Row, list[Measured]], connections: int) -> int:
     """Print the table; return the number of failed requests."""
     table = Table(title=f"{connections} connections, median of the rounds", caption=f"RaftKV on {this_python()}")
@@ -178,6 +166,7 @@ def show(rows: list[Row], results: dict[Row, list[Measured]], connections: int) 
             f"{result.server_us:.0f}",
             str(result.errors),
         )
+    progress("")
     Console(width=130).print(table)
     return sum(result.errors for result in medians.values())
 
@@ -197,28 +186,24 @@ def main() -> int:
         "--engines", help="consensus engines, each with every storage engine (default: the cluster's own)"
     )
     arguments = parser.parse_args()
-    need("wrk", "etcd")
-    has_grpc = can_use_grpc()
+    need("wrk")
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as path, ExitStack() as stack:
         folder = Path(path)
         urls = {"etcd": stack.enter_context(etcd(folder, arguments.nodes))}
         roots = {"etcd": [pid for pid in processes(os.getpid()) if command_line(pid).startswith("etcd ")]}
-        if has_grpc:
-            urls["etcd gRPC"] = urls["etcd"]
+        urls["etcd gRPC"] = urls["etcd"]
         for peer in (arguments.peers or PEERS[arguments.nodes]).split(","):
             for engine in (arguments.engines or "").split(","):
-                name, port = f"raftkv {peer} {engine}".strip(), free_block(range(arguments.nodes)) if has_grpc else 0
+                name, port = f"raftkv {peer} {engine}".strip(), free_block(range(arguments.nodes))
                 urls[name], process = stack.enter_context(
                     raftkv(folder, peer, arguments.nodes, engine, etcd_port=port)
                 )
                 roots[name] = [process.pid]
-                if has_grpc:
-                    in_order = sorted(urls[name], key=lambda url: urllib.parse.urlsplit(url).port or 0)
-                    urls[f"{name} gRPC"] = [f"http://127.0.0.1:{port + in_order.index(url)}" for url in urls[name]]
+                urls[f"{name} gRPC"] = etcd_urls(urls[name], port)
         rows = rows_for(urls)
         for row in rows:
             if row.name == "put" and row.script:
-                print(f"{row.peer}: {KEYS:,} keys", flush=True)
+                progress(f"{row.peer}: {KEYS:,} keys")
                 preload(row)
         rows = [row for row in rows if not (arguments.grpc_only and row.script)]
         failed = 0
@@ -226,7 +211,7 @@ def main() -> int:
             results: dict[Row, list[Measured]] = defaultdict(list)
             for round_number in range(arguments.rounds):
                 for row in sorted(rows, key=lambda row: row.name):  # rows that are compared run close in time
-                    print(f"round {round_number + 1}: {row.peer} {row.name}", flush=True)
+                    progress(f"round {round_number + 1}: {row.peer} {row.name}")
                     measured = row.measure(
                         roots[row.peer.removesuffix(" gRPC")],
                         seconds=arguments.seconds,

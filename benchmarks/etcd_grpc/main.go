@@ -1,9 +1,10 @@
-// Command etcd_grpc puts, reads or watches keys over gRPC, with etcd's own client, and reports the speed.
+// Command etcd_grpc loads a server over gRPC, with etcd's own client, and reports the speed.
 //
 //	etcd_grpc -url http://127.0.0.1:2379 -operation put -seconds 5 -workers 64 -connections 4 -keys 10000
 //
 // Each worker has one open request at a time; the workers share the connections evenly. The result is printed as a
-// JSON object. Reads are linearizable, which is the client's default.
+// JSON object. Reads are linearizable, which is the client's default. workloads.go has the operations; those that
+// list keys need an earlier run of -operation fill.
 //
 // With -operation watch, each worker watches the same key instead. One client puts it again as soon as all workers
 // have the event. Each event counts as an operation, and its latency begins with the put.
@@ -26,7 +27,7 @@ import (
 
 const (
 	valueBytes = 256
-	patience   = 10 * time.Second // for one request, and for connecting
+	patience   = time.Minute // for one request, and for connecting
 )
 
 // measured is the printed result. Failed requests count only in Failed.
@@ -41,33 +42,19 @@ type measured struct {
 // request is one operation on a key.
 type request func(ctx context.Context, client *clientv3.Client, key string) error
 
-var requests = map[string]request{
-	"put": func(ctx context.Context, client *clientv3.Client, key string) error {
-		_, err := client.Put(ctx, key, value)
-		return err
-	},
-	"get": func(ctx context.Context, client *clientv3.Client, key string) error {
-		answer, err := client.Get(ctx, key)
-		if err == nil && len(answer.Kvs) != 1 {
-			return fmt.Errorf("%s does not exist", key)
-		}
-		return err
-	},
-}
-
 var value = strings.Repeat("v", valueBytes)
 
 func main() {
 	url := flag.String("url", "http://127.0.0.1:2379", "address of the member to measure")
-	operation := flag.String("operation", "put", "put, get or watch")
+	operation := flag.String("operation", "put", "fill, watch, or one of workloads.go")
 	seconds := flag.Float64("seconds", 5, "duration of the measurement")
 	workers := flag.Int("workers", 64, "number of workers, each with one open request")
 	connections := flag.Int("connections", 4, "connections shared by the workers")
 	keys := flag.Int("keys", 10_000, "number of keys, bench/00000 and so on, chosen at random")
 	flag.Parse()
-	send, known := requests[*operation]
-	if (!known && *operation != "watch") || *workers < 1 || *connections < 1 || *keys < 1 {
-		fail(fmt.Errorf("the operation must be put, get or watch; workers, connections and keys must be at least 1"))
+	prepare, known := workloads[*operation]
+	if (!known && *operation != "watch" && *operation != "fill") || *workers < 1 || *connections < 1 || *keys < 1 {
+		fail(fmt.Errorf("the operation must be one that -help names; workers, connections and keys must be at least 1"))
 	}
 	clients := make([]*clientv3.Client, *connections)
 	for i := range clients {
@@ -76,10 +63,14 @@ func main() {
 	}
 	duration := time.Duration(*seconds * float64(time.Second))
 	var found measured
-	if known {
-		found = run(send, clients, *workers, *keys, duration)
-	} else {
+	switch *operation {
+	case "fill":
+		fill(clients[0])
+		return
+	case "watch":
 		found = watch(clients, *workers, duration)
+	default:
+		found = run(prepare, clients, *workers, *keys, duration)
 	}
 	if err := json.NewEncoder(os.Stdout).Encode(found); err != nil {
 		fail(err)
@@ -101,9 +92,13 @@ func connect(url string) *clientv3.Client {
 }
 
 // run lets the workers send requests until the time is over, then waits for open ones.
-func run(send request, clients []*clientv3.Client, workers, keys int, duration time.Duration) measured {
+func run(prepare workload, clients []*clientv3.Client, workers, keys int, duration time.Duration) measured {
 	latencies := make([][]time.Duration, workers)
 	failed := make([]int, workers)
+	sends := make([]request, workers)
+	for i := range sends {
+		sends[i] = prepare(clients[i%len(clients)], i)
+	}
 	began := time.Now()
 	end := began.Add(duration)
 	var group sync.WaitGroup
@@ -114,7 +109,7 @@ func run(send request, clients []*clientv3.Client, workers, keys int, duration t
 			client, random := clients[i%len(clients)], rand.New(rand.NewSource(int64(i)))
 			for sent := time.Now(); sent.Before(end); sent = time.Now() {
 				ctx, cancel := context.WithTimeout(context.Background(), patience)
-				err := send(ctx, client, fmt.Sprintf("bench/%05d", random.Intn(keys)))
+				err := sends[i](ctx, client, fmt.Sprintf("bench/%05d", random.Intn(keys)))
 				cancel()
 				if err == nil {
 					latencies[i] = append(latencies[i], time.Since(sent))

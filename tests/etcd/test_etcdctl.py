@@ -163,7 +163,7 @@ def test_members_and_their_state(etcdctl: Etcdctl) -> None:
 def test_a_mirror_copies_and_follows(etcdctl: Etcdctl, tmp_path: Path) -> None:
     """make-mirror, from etcd to RaftKV."""
     node = etcdctl.nodes[0]
-    with etcd(tmp_path) as urls:
+    with etcd(tmp_path, installed=True) as urls:
         source = etcdctl.at(*urls)
         source("put", "mirror/old", "1")
         with source.running("make-mirror", "--prefix=mirror/", "--dest-prefix=copy/", node.url):

@@ -65,7 +65,7 @@ def served_by(folder: Path, engine: str) -> Iterator[Node]:
 def test_random_requests_get_the_same_answers(tmp_path: Path, engine: str, seed: int, steps: int) -> None:
     """Status, error and every field agree, revisions included; so do the events of a watch."""
     with (
-        etcd(tmp_path) as (url,),
+        etcd(tmp_path, installed=True) as (url,),
         served_by(tmp_path / "raftkv", engine) as node,
         closing(Gateway(url)) as theirs,
         closing(Gateway(node.url)) as ours,
@@ -106,7 +106,7 @@ def test_random_requests_get_the_same_answers(tmp_path: Path, engine: str, seed:
 def test_only_we_send_the_deletes_of_the_compacted_revision(tmp_path: Path) -> None:
     """An intended difference: etcd 3.4 skips them in silence, and etcd 3.7 sends them."""
     found = []
-    with etcd(tmp_path) as (url,), served_by(tmp_path / "raftkv", "solo") as node:
+    with etcd(tmp_path, installed=True) as (url,), served_by(tmp_path / "raftkv", "solo") as node:
         for each in url, node.url:
             with closing(Gateway(each)) as gateway:
                 gateway.post("/v3/kv/range", {"key": EDGE})

@@ -1,0 +1,181 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
+)
+
+// The lists read what `-operation fill` wrote: list/00000 to list/49999, with values of 1 KiB.
+const (
+	listKeys  = 50_000
+	listStart = "list/"
+	listEnd   = "list0"
+	pageKeys  = 500
+	batchPuts = 100
+)
+
+// workload prepares one worker, outside the measured time.
+type workload func(client *clientv3.Client, worker int) request
+
+var workloads = map[string]workload{
+	"put":             shared(put),
+	"get":             shared(get),
+	"page":            reads(listStart, fixed(listEnd), pageKeys, listKeys, clientv3.WithLimit(pageKeys)),
+	"first-page":      reads(listStart, unusedEnd, pageKeys, listKeys, clientv3.WithLimit(pageKeys)),
+	"count":           reads(listStart, fixed(listEnd), 0, listKeys, clientv3.WithCountOnly()),
+	"first-count":     reads(listStart, unusedEnd, 0, listKeys, clientv3.WithCountOnly()),
+	"keys":            reads(listStart, fixed(listKey(10_000)), 10_000, 10_000, clientv3.WithKeysOnly()),
+	"list":            reads(listStart, fixed(listKey(10_000)), 10_000, 10_000),
+	"short-list":      reads(listKey(100), fixed(listKey(120)), 20, 20),
+	"all-pages":       shared(allPages),
+	"reading-txn":     shared(readingTxn),
+	"batch":           batch,
+	"compare-and-set": compareAndSet,
+	"keep-alive":      keepAlive,
+	"lock":            lock,
+}
+
+func shared(send request) workload {
+	return func(*clientv3.Client, int) request { return send }
+}
+
+func listKey(number int) string {
+	return fmt.Sprintf("%s%05d", listStart, number)
+}
+
+func fixed(end string) func() string {
+	return func() string { return end }
+}
+
+// unusedEnd returns a new bound above all keys of the list, so that no server can remember the range's count.
+func unusedEnd() string {
+	return fmt.Sprint(listEnd, time.Now().UnixNano())
+}
+
+func fill(client *clientv3.Client) {
+	large := strings.Repeat("v", 1024)
+	for first := 0; first < listKeys; first += batchPuts {
+		puts := make([]clientv3.Op, batchPuts)
+		for i := range puts {
+			puts[i] = clientv3.OpPut(listKey(first+i), large)
+		}
+		must(client.Txn(context.Background()).Then(puts...).Commit())
+	}
+}
+
+func put(ctx context.Context, client *clientv3.Client, key string) error {
+	_, err := client.Put(ctx, key, value)
+	return err
+}
+
+func get(ctx context.Context, client *clientv3.Client, key string) error {
+	answer, err := client.Get(ctx, key)
+	if err == nil && len(answer.Kvs) != 1 {
+		return fmt.Errorf("%s does not exist", key)
+	}
+	return err
+}
+
+// reads asks for a range, and fails unless the answer has these numbers of rows and of keys in all.
+func reads(start string, end func() string, rows, count int, options ...clientv3.OpOption) workload {
+	return shared(func(ctx context.Context, client *clientv3.Client, _ string) error {
+		answer, err := client.Get(ctx, start, append([]clientv3.OpOption{clientv3.WithRange(end())}, options...)...)
+		if err != nil {
+			return err
+		}
+		return expect(answer, rows, count)
+	})
+}
+
+func expect(answer *clientv3.GetResponse, rows, count int) error {
+	if len(answer.Kvs) != rows || answer.Count != int64(count) {
+		return fmt.Errorf("got %d rows of %d instead of %d of %d", len(answer.Kvs), answer.Count, rows, count)
+	}
+	return nil
+}
+
+// allPages lists as Kubernetes does: each page begins after the last one, at the revision of the first.
+func allPages(ctx context.Context, client *clientv3.Client, _ string) error {
+	start, end, revision := listStart, clientv3.WithRange(unusedEnd()), int64(0)
+	for left := listKeys; left > 0; left -= pageKeys {
+		page, err := client.Get(ctx, start, end, clientv3.WithLimit(pageKeys), clientv3.WithRev(revision))
+		if err != nil {
+			return err
+		}
+		if err := expect(page, pageKeys, left); err != nil {
+			return err
+		}
+		if revision == 0 {
+			revision = page.Header.Revision
+		}
+		start = string(page.Kvs[pageKeys-1].Key) + "\x00"
+	}
+	return nil
+}
+
+func readingTxn(ctx context.Context, client *clientv3.Client, _ string) error {
+	answer, err := client.Txn(ctx).Then(clientv3.OpGet(listKey(1)), clientv3.OpGet(listKey(2))).Commit()
+	if err != nil {
+		return err
+	}
+	return expect((*clientv3.GetResponse)(answer.Responses[1].GetResponseRange()), 1, 1)
+}
+
+func batch(_ *clientv3.Client, worker int) request {
+	puts := make([]clientv3.Op, batchPuts)
+	for i := range puts {
+		puts[i] = clientv3.OpPut(fmt.Sprintf("batch/%d/%d", worker, i), value)
+	}
+	return func(ctx context.Context, client *clientv3.Client, _ string) error {
+		_, err := client.Txn(ctx).Then(puts...).Commit()
+		return err
+	}
+}
+
+func compareAndSet(client *clientv3.Client, worker int) request {
+	key := fmt.Sprint("own/", worker)
+	revision := must(client.Put(context.Background(), key, value)).Header.Revision
+	return func(ctx context.Context, client *clientv3.Client, _ string) error {
+		unchanged := clientv3.Compare(clientv3.ModRevision(key), "=", revision)
+		answer, err := client.Txn(ctx).If(unchanged).Then(clientv3.OpPut(key, value)).Else(clientv3.OpGet(key)).Commit()
+		if err != nil {
+			return err
+		}
+		if !answer.Succeeded {
+			return fmt.Errorf("%s has changed since revision %d", key, revision)
+		}
+		revision = answer.Header.Revision
+		return nil
+	}
+}
+
+func keepAlive(client *clientv3.Client, _ int) request {
+	lease := must(client.Grant(context.Background(), int64(patience.Seconds()))).ID
+	return func(ctx context.Context, client *clientv3.Client, _ string) error {
+		_, err := client.KeepAliveOnce(ctx, lease)
+		return err
+	}
+}
+
+// lock takes and releases the one mutex that all workers share.
+func lock(client *clientv3.Client, _ int) request {
+	mutex := concurrency.NewMutex(must(concurrency.NewSession(client)), "mutex")
+	return func(ctx context.Context, _ *clientv3.Client, _ string) error {
+		if err := mutex.Lock(ctx); err != nil {
+			return err
+		}
+		return mutex.Unlock(ctx)
+	}
+}
+
+func must[T any](result T, err error) T {
+	if err != nil {
+		fail(err)
+	}
+	return result
+}
