@@ -32,7 +32,7 @@ class RangeResource(Resource):
 
     @reads(
         "[list a range of keys](#ranges)",
-        document(schemas.Page, *READ_HEADERS),
+        document(schemas.Page, *READ_HEADERS, "Raftkv-Epoch"),
         *(*RANGE, "limit", "after", "keys_only", "count", "reverse", "delimiter", *READ),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
@@ -75,6 +75,7 @@ class RangeResource(Resource):
             put_bytes(answer, "after", last, binary=binary)
             answer["next"] = _next_link(query, last, as_of)
         resp.set_headers(read_headers(page.info))
+        resp.set_header("raftkv-epoch", req.store.standing().history_id.hex())
         await respond_with(req, resp, page.rows, lambda: answer)
 
     on_head = on_get
