@@ -120,3 +120,14 @@ def test_a_plain_transaction_has_the_limits_of_a_wide_one(server, etcd):
     deleted = etcd("KV/Txn", compare=compares, success=[*map(delete, keys[:20])])
     assert [each.response_delete_range.deleted for each in deleted.responses] == [1] * 20
     assert deleted.header.revision == 52
+
+
+def test_a_few_gets_are_answered_like_any_transaction(server, etcd):
+    """They need no command, and get the same response as behind a compare that holds."""
+    server.put(b"a", b"b")
+    options = [{"key": b"a"}, {"key": b"none"}, {"key": b"b", "keys_only": True}, {"key": b"a", "count_only": True}]
+    gets = [{"request_range": each} for each in [*options, {"key": b"a", "min_mod_revision": 2}]]
+    expected = etcd("KV/Txn", compare=[{"key": b"none", "version": 0}], success=gets)
+    server.store.asked.clear()
+    assert etcd("KV/Txn", success=gets) == expected
+    assert [what for what, _options in server.store.asked] == ["get_many"]

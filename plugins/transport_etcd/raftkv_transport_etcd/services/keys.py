@@ -125,12 +125,24 @@ class Keys:
         return response
 
     async def txn(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse:
+        if self._node.newest_sent and (gets := transactions.plain_gets(request)):
+            return await self._get_all(store, gets)
         command = transactions.command_of(request)
         if not self._node.newest_sent:  # Go's locks wait for ever if their key has revision 1
             await self._node.revision()
         outcome = await transactions.execute(store.query if only_reads(command) else store.propose, command)
         header = self._node.header(outcome.revision)
         return await build_from(outcome.payload, partial(transactions.response_to, request, outcome.payload, header))
+
+    async def _get_all(self, store: Store, gets: list[pb.RangeRequest]) -> pb.TxnResponse:
+        records, info = await store.get_many([each.key for each in gets])
+        response = pb.TxnResponse(header=self._node.header(info.revision), succeeded=True)
+        for request, record in zip(gets, records, strict=True):
+            answer = response.responses.add().response_range
+            answer.header.revision = info.revision
+            rows = [] if record is None else [(request.key, record)]
+            fill(answer, request, rows, len(rows))
+        return response
 
     async def compact(self, store: LimitedStore, request: pb.CompactionRequest) -> pb.CompactionResponse:
         store.require("admin")

@@ -21,10 +21,12 @@ from raftkv_transport_etcd.services.rows import (
     span_of,
 )
 
-__all__ = ["command_of", "delete", "execute", "put", "response_to"]
+__all__ = ["command_of", "delete", "execute", "plain_gets", "put", "response_to"]
 
 OPERATIONS_MAX: Final = 128
 """etcd's default. Nested transactions get what the enclosing ones leave."""
+PLAIN_GETS_MAX: Final = 8
+"""So few values can be read and encoded on the event loop, however large they are."""
 
 _TARGETS: Final = {
     pb.Compare.VERSION: (Target.VERSION, "version"),
@@ -41,6 +43,19 @@ _OPERATORS: Final = {
 }
 
 # ---------------------------------------------------------------- requests
+
+
+def plain_gets(request: pb.TxnRequest) -> list[pb.RangeRequest]:
+    """Return the operations if the transaction does nothing but get a few keys; otherwise []. Such a transaction
+    needs no command. Raises InvalidRequest."""
+    if request.compare or request.failure or len(request.success) > PLAIN_GETS_MAX:
+        return []
+    gets = [each.request_range for each in request.success]
+    if not all(each.key and _is_one_key(each) for each in gets):  # other operations show an empty range
+        return []
+    for each in gets:
+        check_range(each)
+    return gets
 
 
 def command_of(request: pb.TxnRequest) -> bytes:
