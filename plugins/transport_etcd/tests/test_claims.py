@@ -35,6 +35,14 @@ def test_a_lock_goes_to_its_waiters_in_order(server, etcd):
     assert next(second).header.revision == revoked
 
 
+def test_a_free_lock_is_one_write_and_no_read(server, etcd):
+    """A read would wait for a quorum and for a storage commit."""
+    server.call(server.store.reset)
+    etcd("Lock/Lock", name=b"locks/x", lease=1)
+    asked = [method for method, _options in server.store.asked]
+    assert (asked.count("propose"), asked.count("range")) == (1, 0)
+
+
 def test_etcds_locks_and_ours_exclude_each_other(server, etcd):
     """Each kind of lock blocks the other."""
     ours, run = Claims(server.store, b"locks"), server.host.loop.run
