@@ -27,7 +27,7 @@ import pytest
 from raftkv_testing.deployment import Answer, Deployment, wait_for
 from tests.released.archives import unpack
 from tests.released.release import JSON, for_gateway
-from tests.robustness.cluster import PATIENCE_S, Node
+from tests.robustness.cluster import PATIENCE_S, Cluster, Node
 from tests.robustness.faults import Run
 from tests.robustness.run import Outcome, run
 from tools.go.programs import build
@@ -283,3 +283,34 @@ def test_a_cluster_is_upgraded_node_by_node(
     outcome = run(tmp_path, upgrade, engine=engine, storage=storage, enter=then, etcd=code == "code-4")
     report(outcome)
     assert outcome.faults == []
+
+
+@pytest.mark.pysyncobj
+@pytest.mark.long
+def test_a_new_cluster_with_a_released_member_gets_times_only_from_its_admin(tmp_path: Path) -> None:
+    """Our node bootstraps it. History and revert work all along, and afterwards all members show the same times."""
+    cluster = Cluster(tmp_path, engine="pysyncobj")
+    first, _second, old = nodes = list(cluster.nodes.values())
+    old.enter = released("code-4", tmp_path / "released", "pysyncobj")
+
+    def finish_upgrade() -> Answer:
+        return first.request("POST", "/v1/upgrade", port=first.management_port)
+
+    def times(node: Deployment) -> list[str | None]:
+        return [each.get("time") for each in node.served("GET", "/v1/history/a").json()["versions"]]
+
+    with cluster.started():
+        wait_for(lambda: finish_upgrade().json()["code"] == "upgrade_first", "a refusal", PATIENCE_S)
+        first.served("PUT", "/v1/kv/a", b"1")
+        revision = first.served("DELETE", "/v1/kv/a").headers["raftkv-revision"]
+        path = f"/v1/revert?prefix=a&to={int(revision) - 1}&revision={revision}"
+        assert first.served("POST", path, headers={"Idempotency-Key": "undo"}).status == 200
+        assert (old.served("GET", "/v1/kv/a").body, cluster.differences()) == (b"1", [])
+        old.stop()
+        old.enter = ()
+        cluster.start()
+        assert [node.status()["format"] < 5 for node in nodes] == [True] * 3
+        wait_for(lambda: finish_upgrade().status == 204, "the new format", PATIENCE_S)
+        first.served("PUT", "/v1/kv/a", b"2")
+        time = wait_for(lambda: times(first)[0], "the time of the put", PATIENCE_S)
+        assert [(times(node)[0], times(node)[-1]) for node in nodes] == [(time, None)] * 3
