@@ -13,6 +13,7 @@ from __future__ import annotations
 import http.client
 import itertools
 import json
+import shutil
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
@@ -138,6 +139,9 @@ def released(code: str, folder: Path, engine: str) -> tuple[str, ...]:
     unpack(RELEASED / f"{code}.tar.xz", folder)
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
     (folder / "raftkv_core/__init__.py").write_text(f"__version__ = {THEN!r}\n")
+    (folder / "raftkv_server").mkdir()  # a deployment starts `raftkv_server.cli`, which was `raftkv_core.cli`
+    (folder / "raftkv_server/__init__.py").touch()
+    shutil.copy(folder / "raftkv_core/cli/__main__.py", folder / "raftkv_server/cli.py")
     about = folder / "raftkv.dist-info"
     about.mkdir()
     (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: raftkv\nVersion: {project['version']}\n")
