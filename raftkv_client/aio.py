@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, overload
+from typing import Any, Literal, TypeVar, overload
 
 from raftkv_client import batches, bulk, history
 from raftkv_client.async_handles import AsyncFlag, AsyncLease, AsyncLock, AsyncStream
 from raftkv_client.async_pool import AsyncPool
+from raftkv_client.async_view import AsyncView
+from raftkv_client.following import Follower
 from raftkv_client.history import RevertPlan, Time, Version
 from raftkv_client.holding import Claim, Hold
 from raftkv_client.keeping import Renewer, Renewers
@@ -18,7 +20,9 @@ from raftkv_client.operations import Level, Operations
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Change, Data, Entry, Leased, Line, Seconds, Transacted
 
-__all__ = ["AsyncClient", "AsyncFlag", "AsyncLease", "AsyncLock", "AsyncStream"]
+__all__ = ["AsyncClient", "AsyncFlag", "AsyncLease", "AsyncLock", "AsyncStream", "AsyncView"]
+
+V = TypeVar("V")
 
 
 def _start(pool: AsyncPool, renewer: Renewer) -> Callable[[], object]:
@@ -265,6 +269,18 @@ class AsyncClient:
     async def revert(self, plan: RevertPlan, *, in_parts: bool = False, timeout: float | None = None) -> int:
         """Write the old state of a plan as a new change. Returns the revision. See `Client.revert`."""
         return await self._pool.run(history.revert(self._operations, plan, in_parts=in_parts, timeout=timeout))
+
+    @overload
+    def view(self, prefix: Data = "", *, interval: Seconds = 2.0) -> AsyncView[str]: ...
+
+    @overload
+    def view(self, prefix: Data = "", *, decode: Callable[[bytes], V], interval: Seconds = 2.0) -> AsyncView[V]: ...
+
+    def view(
+        self, prefix: Data = "", *, decode: Callable[[bytes], Any] = bytes.decode, interval: Seconds = 2.0
+    ) -> AsyncView[Any]:
+        """A read-only mapping of the keys with a prefix, kept current in an `async with` block. See `Client.view`."""
+        return AsyncView(Follower(self._operations, prefix, decode, interval))
 
     def lock(
         self,

@@ -10,9 +10,9 @@ from raftkv_client.attempts import Call, Pause, Steps, attempts, clock
 from raftkv_client.errors import Compacted, RequestError
 from raftkv_client.operations import Level, Operations, query
 from raftkv_client.values import Change, Data, Entry, entry_of, field_of, octets
-from raftkv_client.wire import Request, document
+from raftkv_client.wire import Request, Response, document
 
-__all__ = ["PAGE", "Batches", "Pages", "bounds", "range", "watch"]
+__all__ = ["PAGE", "RETRY_INTERVAL_S", "WAIT_S", "Batches", "Pages", "bounds", "change_of", "range", "watch"]
 
 T = TypeVar("T")
 PAGE: Final = 1_000
@@ -52,6 +52,8 @@ class Pages:
         self._target: str | None = ""
         self.revision = 0
         self.has_begun = False
+        self.epoch = ""
+        """The epoch of that revision; empty if the node did not say."""
         self._first: list[Entry] | None = None
 
     def begin(self) -> Steps[None]:
@@ -65,7 +67,7 @@ class Pages:
         if self._target is None or (self._left == 0 and self.has_begun):
             return None
         target = self._target or f"/v1/kv{query(**self._options, limit=min(self._left or PAGE, PAGE))}"
-        call = Call(Request("GET", target), document, timeout=self._timeout)
+        call = Call(Request("GET", target), self._read_page, timeout=self._timeout)
         page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
         entries = [entry_of(row) for row in page["rows"]][: self._left]
         self.revision, self.has_begun = page["revision"], True
@@ -73,6 +75,13 @@ class Pages:
         if self._left is not None:
             self._left -= len(entries)
         return entries
+
+    def _read_page(self, answer: Response) -> Any:
+        epoch = answer.headers.get("raftkv-epoch", "")
+        if epoch and self.epoch and epoch != self.epoch:
+            raise Compacted("the store was replaced between two pages; read the range again", code="compacted")
+        self.epoch = epoch or self.epoch
+        return document(answer)
 
 
 class WatchBatches:
@@ -85,8 +94,8 @@ class WatchBatches:
         self._operations = operations
         self._bounds = bounds
         self._catch_up = catch_up
-        self._keys: set[str] | None = None
-        """The keys that exist at `revision`: those missing from a later list were deleted."""
+        self._keys: dict[str, int] | None = None
+        """The keys that exist at `revision`, and when each last changed. A later list is compared with them."""
         self.revision = after or 0
         self.has_begun = after is not None
         self._next = self.revision
@@ -127,10 +136,10 @@ class WatchBatches:
 
     def _begin(self, timeout: float | None = None) -> Steps[None]:
         if self.has_begun and self.revision == 0:  # the store was empty
-            self._keys = set()
+            self._keys = {}
             return
         entries, revision = yield from self._list(self.revision if self.has_begun else None, timeout, keys_only=True)
-        self._keys = {entry.key for entry in entries} if self._catch_up else None
+        self._keys = {entry.key: entry.revision for entry in entries} if self._catch_up else None
         self.revision = self._next = revision
         self.has_begun = True
 
@@ -152,22 +161,26 @@ class WatchBatches:
         timeout = min(wait + self._operations.timeout, left + ANSWER_S)
         call = Call(request(wait), document, timeout=timeout, waits=wait, with_wait=request)
         page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
-        changes = [_change(row) for row in page["changes"]]
+        changes = [change_of(row) for row in page["changes"]]
         if self._keys is not None:
             for change in changes:
-                (self._keys.add if change.type == "put" else self._keys.discard)(change.key)
+                if change.type == "put":
+                    self._keys[change.key] = change.revision
+                else:
+                    self._keys.pop(change.key, None)
         self._next = page["revision"]
         return changes
 
     def _difference(self, timeout: float | None) -> Steps[list[Change]]:
         """Compare two lists to replace the changes that are no longer kept."""
         entries, revision = yield from self._list(None, timeout, keys_only=False)
-        keys = {entry.key for entry in entries}
-        gone = [Change("delete", key, b"", revision, True) for key in sorted((self._keys or set()) - keys)]
-        put = [
-            Change("put", each.key, each.value, each.revision, True)
+        keys = {entry.key: entry.revision for entry in entries}
+        known = self._keys or {}
+        gone = [Change("delete", key, b"", revision, True) for key in sorted(known.keys() - keys.keys())]
+        put = [  # a restore brings back older versions; they count as changed now
+            Change("put", each.key, each.value, each.revision if each.revision > self.revision else revision, True)
             for each in entries
-            if each.revision > self.revision
+            if each.revision != known.get(each.key)
         ]
         self._keys = keys
         self._next = revision
@@ -218,6 +231,7 @@ def bounds(prefix: Data, start: Data | None, end: Data | None) -> dict[str, byte
     return {name: octets(bound) for name, bound in (("start", start), ("end", end)) if bound}
 
 
-def _change(row: dict[str, Any]) -> Change:
+def change_of(row: dict[str, Any]) -> Change:
+    """Convert a row of `/v1/changes`."""
     key = field_of(row, "key").decode("utf-8", "surrogateescape")
     return Change(row["type"], key, field_of(row, "value"), row["revision"])

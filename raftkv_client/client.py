@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from raftkv_client import batches, bulk, history
 from raftkv_client.handles import Flag, Lease, Lock, Stream, Watch
@@ -21,7 +21,12 @@ from raftkv_client.sockets import BlockingPool
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Change, Data, Entry, Leased, Line, Seconds, Transacted
 
+if TYPE_CHECKING:
+    from raftkv_client.view import View
+
 __all__ = ["Client", "Flag", "Lease", "Lock", "Stream", "Watch"]
+
+V = TypeVar("V")
 
 
 class _Stop(Exception):
@@ -321,6 +326,28 @@ class Client:
             plan has the rest. `timeout` is for each.
         """
         return self._pool.run(history.revert(self._operations, plan, in_parts=in_parts, timeout=timeout))
+
+    @overload
+    def view(self, prefix: Data = "", *, interval: Seconds = 2.0) -> View[str]: ...
+
+    @overload
+    def view(self, prefix: Data = "", *, decode: Callable[[bytes], V], interval: Seconds = 2.0) -> View[V]: ...
+
+    def view(
+        self, prefix: Data = "", *, decode: Callable[[bytes], Any] = bytes.decode, interval: Seconds = 2.0
+    ) -> View[Any]:
+        """Read the keys with a prefix into a read-only mapping, which a thread keeps current until it is closed.
+
+        Its keys are without the prefix. Reading it sends no request.
+
+        decode: converts each value from bytes, by default to text; `json.loads` reads JSON. If it fails,
+            the key keeps its last good value.
+        interval: seconds between the checks that the view is current. Its `age` is about that much at most.
+        """
+        from raftkv_client.following import Follower  # noqa: PLC0415 - `logging` would slow down every start
+        from raftkv_client.view import View  # noqa: PLC0415
+
+        return View(Follower(self._operations, prefix, decode, interval))
 
     def lock(
         self,

@@ -130,6 +130,21 @@ def test_changes_that_are_gone_are_told_by_what_they_came_to(db: Client, served:
         next(strict)
 
 
+def test_a_watch_reports_the_older_versions_that_a_restore_brings_back(serve: Any) -> None:
+    """Their revisions are below the watch's, but they differ from what it reported last."""
+    lost, restored = serve(), serve()
+    lost.call(lambda: [lost.store.put(key, value) for key, value in ((b"a", b"old"), (b"b", b"1"), (b"a", b"new"))])
+    restored.call(lambda: restored.store.set_up(a=b"old", b=b"1", x=b"", y=b"", z=b""))
+    restored.store.compact(5)
+    with Client([f"127.0.0.1:{each.port}" for each in (lost, restored)], timeout=DEADLINE_S) as db:
+        watch = db.watch(end="c")
+        lost.close()
+        assert watch.wait(DEADLINE_S) == Change("put", "a", b"old", 5, True)
+        db.put("b", "2")
+        assert next(watch) == Change("put", "b", b"2", 6)
+        watch.close()
+
+
 def test_another_thread_ends_a_watch(db: Client, served: Any) -> None:
     """`close()` ends a watch that is waiting for a change. The client's other calls continue."""
     watch = db.watch("a/")

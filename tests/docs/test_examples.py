@@ -15,6 +15,7 @@ ELSEWHERE = {"docs/plugins.md": "tests/packaging/test_outside_plugin.py"}
 """Pages that install things, and who follows them."""
 
 LONG = (
+    "recipes.md",
     "clustering.md",
     "import-export.md",
     *("tutorial.md", "operations.md", "http-api.md"),

@@ -1,0 +1,130 @@
+"""The view that `AsyncClient.view` returns, which a task keeps current."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from inspect import isawaitable
+from typing import TypeVar
+
+from raftkv_client.async_pool import AsyncPool
+from raftkv_client.base_view import BaseView
+from raftkv_client.following import Follower
+from raftkv_client.snapshots import Snapshot
+
+__all__ = ["AsyncView"]
+
+V = TypeVar("V")
+
+
+class AsyncView(BaseView[V]):
+    """A read-only mapping that follows the store inside `async with`. Reads are not awaited; callbacks may be async.
+
+    If its event loop has ended, or belongs to the parent process, it continues in the next loop that uses it.
+    """
+
+    def __init__(self, follower: Follower[V]) -> None:
+        self._has_begun = False
+        self._is_beginning = False
+        self._task: asyncio.Task[None] | None = None
+        self._callback: asyncio.Task[None] | None = None
+        self._waiters: set[asyncio.Future[None]] = set()
+        self._inherited: list[object] = []
+        super().__init__(follower)
+
+    async def begin(self) -> AsyncView[V]:
+        """Do what `async with` does on entry: read the keys and start following. Raises RequestError."""
+        if self._is_closed or self._is_beginning:
+            raise RuntimeError("the view is closed, or another task is starting it; get a new one from the client")
+        if not self._has_begun:
+            pool = AsyncPool()
+            self._is_beginning = True
+            try:
+                await pool.run(self._follower.begin())
+            finally:
+                self._is_beginning = False
+                pool.close()
+            self._announced, self._has_begun = self._follower.state, True
+        self._resume()
+        return self
+
+    async def __aenter__(self) -> AsyncView[V]:
+        return await self.begin()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Stop following. The view can still be read, and its age grows."""
+        self._is_closed = True
+        self._wake()
+        if self._task is not None and self._task.get_loop() is asyncio.get_running_loop() and self._task.cancel():
+            await asyncio.wait([self._task])
+        await asyncio.sleep(0)  # the loop closes the connection in its next iteration
+
+    def snapshot(self) -> Snapshot[V]:
+        """See `View.snapshot`. Raises RuntimeError before the view has begun, as every read does."""
+        if not self._has_begun:
+            raise RuntimeError("the view has not read its keys yet; use it in `async with`, or await `begin()`")
+        self._resume()
+        return super().snapshot()
+
+    async def wait_for(self, revision: int | None = None, timeout: float = 30.0) -> None:
+        """Wait until the view shows a revision, and its callbacks have run. See `View.wait_for`."""
+        self.snapshot()
+        is_reached = self._goal(revision, is_in_callback=asyncio.current_task() is self._callback)
+        loop = asyncio.get_running_loop()
+        until = loop.time() + timeout
+        while not is_reached():
+            if loop.time() >= until:
+                raise self._timeout_error(timeout)
+            waiter = loop.create_future()
+            self._waiters.add(waiter)
+            try:
+                await asyncio.wait([waiter], timeout=until - loop.time())
+            finally:
+                self._waiters.discard(waiter)
+
+    def _after_fork(self) -> None:
+        # Freeing the parent's task would take its socket out of the epoll set that both processes share.
+        self._inherited.append(self._task)
+        self._task, self._waiters = None, set()
+
+    def _resume(self) -> None:
+        has_stopped = self._task is None or self._task.done() or self._task.get_loop().is_closed()
+        if has_stopped and self._has_begun and not self._is_closed:
+            with suppress(RuntimeError):  # this thread has no event loop
+                self._task = asyncio.get_running_loop().create_task(self._follow())
+
+    async def _follow(self) -> None:
+        pool = AsyncPool()
+        try:
+            while not self._is_closed:
+                await self._announce()
+                await pool.run(self._follower.advance())
+        finally:
+            pool.close()
+
+    async def _announce(self) -> None:
+        state = self._follower.state
+        for callback in self._due_callbacks(state):
+            # In a task of its own, so that a CancelledError from the callback does not end the view.
+            self._callback = asyncio.ensure_future(self._call(callback, state.changed))
+            try:
+                await asyncio.wait([self._callback])
+            finally:
+                self._callback.cancel()
+        self._announced = state
+        self._wake()
+
+    async def _call(self, callback: Callable[[frozenset[str]], object], names: frozenset[str]) -> None:
+        try:
+            if isawaitable(result := callback(names)):
+                await result
+        except Exception as error:  # noqa: BLE001 - the caller's function may raise anything
+            self._log_failure(callback, error)
+
+    def _wake(self) -> None:
+        while self._waiters:
+            self._waiters.pop().set_result(None)

@@ -1,0 +1,167 @@
+"""The part of a view that both clients share: the mapping, its health and its callbacks."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from abc import abstractmethod
+from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
+from typing import Any, Final, TypeVar, cast
+from weakref import WeakValueDictionary
+
+from raftkv_client.attempts import clock
+from raftkv_client.errors import RequestError, Unavailable
+from raftkv_client.following import Follower, State, log
+from raftkv_client.snapshots import Snapshot
+
+__all__ = ["BaseView"]
+
+V = TypeVar("V")
+F = TypeVar("F", bound=Callable[[frozenset[str]], object])
+
+_VIEWS: Final[WeakValueDictionary[int, BaseView[Any]]] = WeakValueDictionary()
+
+
+def _after_fork() -> None:
+    for view in list(_VIEWS.values()):
+        view._after_fork()
+
+
+os.register_at_fork(after_in_child=_after_fork)
+
+
+class BaseView(Mapping[str, V]):
+    """A read-only mapping of the keys with a prefix, by the rest of their names. Any thread may read it.
+
+    Each read shows one revision, and so do iteration, `items()`, `dict(view)` and `**view`. Two reads may show two
+    revisions; take a `snapshot()` for values that belong together.
+    """
+
+    def __init__(self, follower: Follower[V]) -> None:
+        self._follower = follower
+        self._callbacks: tuple[Callable[[frozenset[str]], object], ...] = ()
+        self._announced: State = follower.state
+        """The last state whose callbacks have all returned."""
+        self._is_closed = False
+        self._copying = threading.local()
+        _VIEWS[id(self)] = self
+
+    def __repr__(self) -> str:
+        follower = self._follower
+        return f"<{type(self).__name__} of {follower.prefix!r} at revision {follower.state.snapshot.revision}>"
+
+    def snapshot(self) -> Snapshot[V]:
+        """Return the keys as they are now, as a mapping that never changes. Nothing is copied."""
+        return cast("Snapshot[V]", self._follower.state.snapshot)
+
+    def __getitem__(self, name: str) -> V:
+        # `dict(view)` and `**view` call `keys()`, and then this method for each key, all within one instruction of
+        # the caller. They get the snapshot that `keys()` took; otherwise they could mix revisions.
+        if source := getattr(self._copying, "source", None):
+            instruction, snapshot = source
+            if instruction == _calling_instruction():
+                return cast("V", snapshot[name])
+            self._copying.source = None
+        return self.snapshot()[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.snapshot())
+
+    def __len__(self) -> int:
+        return len(self.snapshot())
+
+    def keys(self) -> KeysView[str]:
+        snapshot = self.snapshot()
+        self._copying.source = _calling_instruction(), snapshot
+        return snapshot.keys()
+
+    def items(self) -> ItemsView[str, V]:
+        return self.snapshot().items()
+
+    def values(self) -> ValuesView[V]:
+        return self.snapshot().values()
+
+    @property
+    def revision(self) -> int:
+        """The revision of the store that the view shows."""
+        return self.snapshot().revision
+
+    @property
+    def errors(self) -> Mapping[str, Exception]:
+        """For each name whose stored value cannot be decoded, the exception that `decode` raised."""
+        return self.snapshot().errors
+
+    @property
+    def age(self) -> float:
+        """How many seconds old the view may be: it has every write that was acknowledged longer ago than that."""
+        self._resume()
+        return self._follower.age
+
+    @property
+    def connected(self) -> bool:
+        """Whether the view follows the store. False at the latest when its age is five seconds above `interval`."""
+        self._resume()
+        return not self._is_closed and self._follower.is_connected
+
+    @property
+    def last_error(self) -> RequestError | None:
+        """Why the view lost the store; None again once it has caught up."""
+        return self._follower.error
+
+    def on_change(self, callback: F) -> F:
+        """Call `callback(names)` after keys were set or removed. Returns the callback, so this works as a decorator.
+
+        One call may cover several revisions, but never a part of one. The view stands still until the callback has
+        returned. Its exceptions are logged.
+        """
+        if not callable(callback):
+            raise TypeError(f"expected a function that takes the changed names, not {callback!r}")
+        self._callbacks += (callback,)
+        return callback
+
+    @abstractmethod
+    def _after_fork(self) -> None:
+        """Replace what belongs to the parent process, without touching its connections."""
+
+    def _resume(self) -> None:
+        """Follow the store again if that has stopped, and only a reader can restart it."""
+
+    def _due_callbacks(self, state: State) -> Iterator[Callable[[frozenset[str]], object]]:
+        if state is not self._announced and state.changed:
+            yield from (callback for callback in self._callbacks if not self._is_closed)
+
+    def _log_failure(self, callback: object, error: BaseException) -> None:
+        log.error("callback %r of the view of %r failed", callback, self._follower.prefix, exc_info=error)
+
+    def _goal(self, revision: int | None, *, is_in_callback: bool) -> Callable[[], bool]:
+        """Return the condition that `wait_for` waits for. It raises RuntimeError if waiting cannot help."""
+        if revision is not None and (isinstance(revision, bool) or not isinstance(revision, int)):
+            raise TypeError(f"expected a revision, not {revision!r}; for a delete, pass it return_revision=True")
+        if is_in_callback:
+            raise RuntimeError("a callback cannot wait for its view, which stands still until the callback returns")
+        began = clock()
+
+        def is_reached() -> bool:
+            state = self._announced
+            if state.fresh_at >= began if revision is None else state.snapshot.revision >= revision:
+                return True
+            if self._is_closed:
+                raise RuntimeError("the view is closed")
+            return False
+
+        return is_reached
+
+    def _timeout_error(self, timeout: float) -> Unavailable:
+        cause = f": {self.last_error}" if self.last_error else ""
+        return Unavailable(
+            f"the view of {self._follower.prefix!r} is still at revision {self.revision} after {timeout:g} s{cause}",
+            code="view_behind",
+            retryable=True,
+        )
+
+
+def _calling_instruction() -> tuple[object, int]:
+    """Identify the instruction that called the caller of this function."""
+    frame = sys._getframe(2)
+    return frame.f_code, frame.f_lasti

@@ -1,0 +1,75 @@
+"""The decoded keys of a prefix at one revision, and how a view makes the next such snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from types import MappingProxyType
+from typing import Generic, TypeVar
+
+__all__ = ["Draft", "Snapshot"]
+
+V = TypeVar("V")
+
+
+class Snapshot(Mapping[str, V]):
+    """The keys of a view at one revision, without their prefix. It never changes."""
+
+    def __init__(
+        self, revision: int, values: Mapping[str, V], stored: Mapping[str, bytes], errors: Mapping[str, Exception]
+    ) -> None:
+        self.revision = revision
+        self.errors = errors
+        """For each name whose stored value cannot be decoded, the exception that `decode` raised."""
+        self._values = values
+        self._stored = stored
+
+    def __getitem__(self, name: str) -> V:
+        return self._values[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def __repr__(self) -> str:
+        return f"<Snapshot of {len(self)} keys at revision {self.revision}>"
+
+    def _at(self, revision: int) -> Snapshot[V]:
+        """Return the same keys for a later revision, without copying them."""
+        return Snapshot(revision, self._values, self._stored, self.errors)
+
+
+class Draft(Generic[V]):
+    """A copy of a snapshot that takes changes. Readers see none of them before `finish`."""
+
+    def __init__(self, base: Snapshot[V], decode: Callable[[bytes], V]) -> None:
+        self._decode = decode
+        self._values = dict(base._values)
+        self._errors = dict(base.errors)
+        self.stored = dict(base._stored)
+        self.changed: set[str] = set()
+        """The names that got another value, or lost theirs."""
+
+    def put(self, name: str, value: bytes) -> None:
+        """Set a key. If its value cannot be decoded, it keeps the last one that could."""
+        if self.stored.get(name) == value:
+            return
+        self.stored[name] = value
+        try:
+            self._values[name] = self._decode(value)
+        except Exception as error:  # noqa: BLE001 - the caller's function may raise anything
+            self._errors[name] = error
+        else:
+            self._errors.pop(name, None)
+            self.changed.add(name)
+
+    def delete(self, name: str) -> None:
+        self.stored.pop(name, None)
+        self._errors.pop(name, None)
+        if name in self._values:
+            del self._values[name]
+            self.changed.add(name)
+
+    def finish(self, revision: int) -> Snapshot[V]:
+        return Snapshot(revision, self._values, self.stored, MappingProxyType(self._errors))

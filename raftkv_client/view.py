@@ -1,0 +1,91 @@
+"""The view that `Client.view` returns, which a thread keeps current."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from typing import TypeVar
+
+from raftkv_client.base_view import BaseView
+from raftkv_client.following import Follower
+from raftkv_client.sockets import BlockingPool, Stopped
+
+__all__ = ["View"]
+
+V = TypeVar("V")
+
+
+class View(BaseView[V]):
+    """A read-only mapping that follows the store until it is closed. A forked child follows it too."""
+
+    def __init__(self, follower: Follower[V]) -> None:
+        """Read the keys and start following. Raises RequestError."""
+        pool = BlockingPool()
+        try:
+            pool.run(follower.begin())
+        except BaseException:
+            pool.close()
+            raise
+        super().__init__(follower)
+        self._start(pool)
+
+    def __enter__(self) -> View[V]:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Stop following. The view can still be read, and its age grows."""
+        self._is_closed = True
+        self._pool.stop()
+        with self._progress:
+            self._progress.notify_all()
+
+    def wait_for(self, revision: int | None = None, timeout: float = 30.0) -> None:
+        """Wait until the view shows a revision, and its callbacks have run. Raises Unavailable at the timeout.
+
+        revision: what a write returned. Without it, wait for every write that was acknowledged before this call. That
+            takes up to the view's `interval`, and so does a revision that changed no key of the view.
+        """
+        is_reached = self._goal(revision, is_in_callback=threading.current_thread() is self._thread)
+        with self._progress:
+            if not self._progress.wait_for(is_reached, min(timeout, threading.TIMEOUT_MAX)):
+                raise self._timeout_error(timeout)
+
+    def _start(self, pool: BlockingPool) -> None:
+        self._pool = pool
+        self._progress = threading.Condition()
+        self._thread = threading.Thread(target=self._follow, name=f"view of {self._follower.prefix!r}", daemon=True)
+        if not self._is_closed:
+            self._thread.start()
+
+    def _after_fork(self) -> None:
+        """Start at once, not at the next read: a worker may be idle for hours before its first request."""
+        self._start(BlockingPool())
+
+    def _follow(self) -> None:
+        pool = self._pool
+        try:
+            with suppress(Stopped):
+                while not self._is_closed:
+                    self._announce()
+                    pool.run(self._follower.advance(), self._pause)
+        finally:
+            pool.close()
+
+    def _announce(self) -> None:
+        state = self._follower.state
+        for callback in self._due_callbacks(state):
+            try:
+                callback(state.changed)
+            except BaseException as error:  # noqa: BLE001 - even `sys.exit` would only end this thread
+                self._log_failure(callback, error)
+        with self._progress:
+            self._announced = state
+            self._progress.notify_all()
+
+    def _pause(self, seconds: float) -> None:
+        with self._progress:
+            if self._progress.wait_for(lambda: self._is_closed, seconds):
+                raise Stopped

@@ -1,0 +1,346 @@
+"""A view shows only states that the store had, and says how old it may be. `test_view_faults.py` uses real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from queue import Queue
+from typing import Any
+
+import pytest
+
+from raftkv_client import AsyncClient, Client, Compacted, Forbidden, Unavailable, batches, following
+from raftkv_client import transactions as t
+from raftkv_client.attempts import clock
+from raftkv_client.following import Follower
+from raftkv_client.sockets import BlockingPool
+from raftkv_core import errors
+from raftkv_core.values import Standing
+from raftkv_testing.deployment import DEADLINE_S, wait_for
+
+pytestmark = pytest.mark.http
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(following, "ANSWER_S", DEADLINE_S)
+
+
+@contextmanager
+def stepped(db: Client, decode: Callable[[bytes], Any] = bytes.decode) -> Iterator[tuple[Follower[Any], Any]]:
+    """Yield a follower of `f/`, and a function that advances it once and returns its keys."""
+    follower, pool = Follower(db._operations, "f/", decode, 0.01), BlockingPool()
+
+    def advance() -> dict[str, Any]:
+        pool.run(follower.advance(), lambda _seconds: None)
+        return dict(follower.state.snapshot)
+
+    try:
+        pool.run(follower.begin())
+        yield follower, advance
+    finally:
+        pool.close()
+
+
+def test_a_view_is_a_mapping_that_follows_its_prefix(db: Client, served: Any) -> None:
+    """It shows one's own writes after `wait_for`, cannot be changed, and can be read without the store."""
+    db.put_many({"f/a": "1", "f/b": "[2]", b"f/\xff": "null", "g": "4"})
+    with db.view("f/", decode=json.loads) as flags:
+        before = flags.snapshot()
+        assert flags == {"a": 1, "b": [2], "\udcff": None}
+        flags.wait_for(db.put("f/c", json=True))
+        flags.wait_for(revision := db.delete("f/a", return_revision=True))
+        assert (flags.get("a", "none"), "c" in flags, flags.revision, flags.connected) == (
+            "none",
+            True,
+            revision,
+            True,
+        )
+        with pytest.raises(TypeError):
+            flags["a"] = 1
+    served.close()
+    assert (flags["c"], flags.connected, before["a"], before.revision) == (True, False, 1, 1)
+    with pytest.raises(RuntimeError, match="closed"):
+        flags.wait_for(revision + 1)
+
+
+def test_waiting_needs_no_revision(db: Client) -> None:
+    """That serves writes that return none. A revision that never comes ends at the timeout, and a bool at once."""
+    with db.view("f/", interval=0.01) as flags:
+        db.add("f/a", 5)
+        flags.wait_for()
+        assert flags == {"a": "5"}
+        flags.wait_for(db.put("elsewhere", "1"))
+        with pytest.raises(Unavailable, match="still at revision 2"):
+            flags.wait_for(3, timeout=0.01)
+        with pytest.raises(TypeError, match="return_revision"):
+            flags.wait_for(db.delete("f/a"))
+
+
+def test_wrong_arguments_and_addresses_fail_at_once(db: Client, served: Any) -> None:
+    """No view is made that could never have data."""
+    with pytest.raises(TypeError, match="decode"):
+        db.view(decode="json")
+    with pytest.raises(ValueError, match="interval"):
+        db.view(interval=0)
+    served.close()
+    with pytest.raises(Unavailable, match="nothing answers"):
+        Client(f"127.0.0.1:{served.port}", timeout=0.01).view()
+
+
+def test_callbacks_see_whole_transactions_and_may_fail(
+    db: Client, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A failure is logged, and stops neither the other callbacks nor the view. An equal value is no change."""
+    monkeypatch.setattr(following, "PAGE", 1)
+    seen = []
+    with db.view("f/") as flags:
+        flags.on_change(lambda _names: sys.exit("broken"))
+        flags.on_change(lambda _names: flags.wait_for(1))
+        flags.on_change(lambda names: seen.append((names, dict(flags))))
+        db.txn(then=[t.put("f/a", "1"), t.put("f/b", "1")])
+        db.put("f/a", "1")
+        flags.wait_for(db.txn(then=[t.delete("f/a"), t.put("f/b", "2")]).revision)
+    assert seen == [({"a", "b"}, {"a": "1", "b": "1"}), ({"a", "b"}, {"b": "2"})]
+    assert [record.exc_info[0] for record in caplog.records] == [SystemExit, RuntimeError] * 2
+
+
+def test_a_bad_value_keeps_the_last_good_one(db: Client, caplog: pytest.LogCaptureFixture) -> None:
+    """It is logged once, without the value, and is listed in `errors` until it is corrected or removed."""
+    db.put_many({"f/a": "1", "f/never": "secret"})
+    with db.view("f/", decode=int) as flags:
+        db.put("f/a", "2")
+        db.put("f/a", "secret")
+        flags.wait_for(db.put("f/b", "3"))
+        assert (flags, sorted(flags.errors)) == ({"a": 2, "b": 3}, ["a", "never"])
+        assert isinstance(flags.errors["a"], ValueError)
+        flags.wait_for(db.txn(then=[t.put("f/a", "4"), t.delete("f/never")]).revision)
+        assert (flags, flags.errors) == ({"a": 4, "b": 3}, {})
+    assert [message.split("'")[1] for message in caplog.messages] == ["f/never", "f/a"]
+    assert "secret" not in caplog.text
+
+
+def test_a_copy_of_a_view_shows_one_revision(db: Client) -> None:
+    """`dict()` and `**` read key by key; here the view changes after each read. Later reads are current again."""
+    db.put_many({"f/a": "0", "f/b": "0"})
+    with db.view("f/") as flags:
+        read = type(flags).__getitem__.__code__
+
+        def change(frame: Any, event: str, _argument: Any) -> None:
+            if event == "return" and frame.f_code is read:
+                flags.wait_for(db.txn(then=[t.add("f/a"), t.add("f/b")]).revision)
+
+        sys.setprofile(change)
+        try:
+            copies = dict(flags), {**flags}
+        finally:
+            sys.setprofile(None)
+        assert copies == ({"a": "0", "b": "0"}, {"a": "2", "b": "2"})
+        assert flags["a"] == "4"
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_pages_are_of_one_revision(
+    db: Client, served: Any, monkeypatch: pytest.MonkeyPatch, *, is_compacted: bool
+) -> None:
+    """If that revision is compacted between two pages, the view reads all of them again."""
+    monkeypatch.setattr(batches, "PAGE", 1)
+    db.put_many({"f/a": "old", "f/b": "old"})
+
+    def decode(value: bytes) -> str:
+        if served.store.revision == 1:
+            db.put_many({"f/a": "new", "f/b": "new"})
+            if is_compacted:
+                served.store.compact(2)
+        return value.decode()
+
+    with stepped(db, decode) as (follower, _advance):
+        assert [*follower.state.snapshot.values()] == ["new" if is_compacted else "old"] * 2
+
+
+def test_catching_up_after_a_compaction_is_one_step(db: Client, served: Any) -> None:
+    """Deletions are found, and unchanged keys do not count as changed."""
+    db.put_many({"f/gone": "1", "f/same": "1", "f/set": "1"})
+    with stepped(db) as (follower, advance):
+        db.delete("f/gone")
+        served.store.compact(db.put("f/set", "2"))
+        assert advance() == {"gone": "1", "same": "1", "set": "1"}
+        assert advance() == {"same": "1", "set": "2"}
+        assert (follower.state.changed, follower.error) == ({"gone", "set"}, None)
+
+
+@pytest.mark.parametrize(("writes", "sign"), [(1, "none"), (3, "failure"), (3, "epoch")])
+def test_the_changes_of_another_store_are_not_mixed_in(serve: Any, writes: int, sign: str) -> None:
+    """That store may have fewer revisions, or more; then a failed request or its epoch gives it away."""
+    old, new = serve(), serve()
+    old.call(lambda: [old.store.put(b"f/old", b"1") for _ in range(2)])
+    new.call(lambda: [new.store.put(b"f/new", b"1") for _ in range(writes)])
+    with Client([f"127.0.0.1:{each.port}" for each in (old, new)]) as db, stepped(db) as (_follower, advance):
+        if sign == "failure":
+            old.close()
+        else:
+            db._operations.nodes.leave(db._operations.nodes.current)
+        if sign == "epoch":
+            new.store.standing = lambda: Standing(1, b"n" * 16)
+        assert [advance(), advance()] == [{"old": "1"}, {"new": "1"}]
+
+
+def test_pages_of_two_epochs_are_refused(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another store may have a revision of the same number."""
+    monkeypatch.setattr(batches, "PAGE", 1)
+    db.put_many({"a": "1", "b": "1"})
+    entries = db.range()
+    next(entries)
+    served.store.standing = lambda: Standing(1, b"n" * 16)
+    with pytest.raises(Compacted, match="replaced"):
+        next(entries)
+
+
+def test_only_a_reached_revision_makes_a_view_younger(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Answers alone do not, while the view is behind the revision that the store reported."""
+    monkeypatch.setattr(following, "PAGE", 1)
+    with stepped(db) as (follower, advance):
+        written_at = clock()
+        for number in range(4):
+            db.put("f/a", str(number))
+        follower._check_at = 0.0
+        while advance() != {"a": "3"}:
+            assert follower.state.fresh_at < written_at
+        assert follower.state.fresh_at > written_at
+
+
+def test_a_lost_store_is_logged_and_ages_the_view(
+    db: Client, served: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The view keeps its values, logs the loss once, and catches up."""
+    db.put("f/a", "1")
+    with stepped(db) as (follower, advance):
+        served.store.error = errors.Unavailable("no quorum")
+        lost_at = clock()
+        with monkeypatch.context() as hasty:
+            hasty.setattr(following, "ANSWER_S", 0.01)
+            assert advance() == advance() == {"a": "1"}
+        assert clock() - lost_at <= follower.age
+        assert not follower.is_connected
+        served.store.error = None
+        db.put("f/a", "2")
+        assert (advance(), follower.is_connected) == ({"a": "2"}, True)
+    assert ["lost the store" in message for message in caplog.messages] == [True, False]
+
+
+def test_a_silent_store_ends_connected(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No request needs to fail for that."""
+    with db.view("f/", interval=0.01) as flags:
+        served.call(served.store.hold)
+        wait_for(lambda: served.call(lambda: served.store.held), "a request that gets no answer")
+        monkeypatch.setattr(following, "ANSWER_S", 0.0)
+        wait_for(lambda: not flags.connected, "the view is too old")
+        assert flags.last_error is None
+        served.call(served.store.release)
+
+
+def test_a_view_needs_only_its_prefix_and_outlasts_a_withdrawn_right(
+    serve: Any, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It reports the refusal, and continues when the right is back."""
+    monkeypatch.setattr(following, "REFUSED_RETRY_S", 0.01)
+    (tmp_path / "tokens").write_text("boss")
+    served = serve(token_file=str(tmp_path / "tokens"))
+    token = served.add_name("app", read=["f/*", "other"])["Authorization"].split()[1]
+    with Client(f"127.0.0.1:{served.port}", token=token) as db, db.view("f/", interval=0.01) as flags:
+        flags.wait_for()
+        served.remove_name("app", read=["f/*"])
+        wait_for(lambda: isinstance(flags.last_error, Forbidden), "the refusal")
+        assert not flags.connected
+        served.management.request(
+            "POST",
+            "/v1/names/app",
+            b'{"read": ["f/*"]}',
+            {"Authorization": "Bearer boss", "Content-Type": "application/json"},
+        )
+        wait_for(lambda: flags.connected, "the view follows again")
+
+
+def test_closing_ends_the_thread_even_from_a_callback(db: Client) -> None:
+    """No callback begins afterwards."""
+    threads: Queue[threading.Thread] = Queue()
+    flags = db.view("f/")
+    flags.on_change(lambda _names: (flags.close(), threads.put(threading.current_thread())))
+    flags.on_change(lambda _names: threads.put(threading.current_thread()))
+    db.put("f/a", "1")
+    thread = threads.get(timeout=DEADLINE_S)
+    thread.join(DEADLINE_S)
+    assert (thread.is_alive(), threads.empty()) == (False, True)
+
+
+def test_a_view_for_asyncio(db: Client, served: Any, run_loop: Any, caplog: pytest.LogCaptureFixture) -> None:
+    """Callbacks may be coroutines, and may fail or be cancelled. No task is left afterwards."""
+    db.put("f/a", "1")
+    seen = []
+
+    async def cancelled(_names: frozenset[str]) -> None:
+        raise asyncio.CancelledError
+
+    async def main() -> None:
+        async with AsyncClient(f"127.0.0.1:{served.port}") as client:
+            flags = client.view("f/", decode=json.loads, interval=0.01)
+            with pytest.raises(RuntimeError, match="async with"):
+                flags.get("a")
+            async with flags:
+                flags.on_change(cancelled)
+                flags.on_change(lambda _names: flags.wait_for(1))
+
+                @flags.on_change
+                async def record(names: frozenset[str]) -> None:
+                    await asyncio.sleep(0)
+                    seen.append((names, dict(flags)))
+
+                await flags.wait_for(await client.put("f/b", json=2))
+                assert (seen, flags.connected) == ([({"b"}, {"a": 1, "b": 2})], True)
+                await flags.wait_for()
+                with pytest.raises(Unavailable, match="still at revision 2"):
+                    await flags.wait_for(3, timeout=0.01)
+            assert (len(asyncio.all_tasks()), flags.connected) == (1, False)
+
+    run_loop(main())
+    assert [record.exc_info[0] for record in caplog.records] == [RuntimeError]
+
+
+FORKING = """
+import asyncio, os, sys, threading
+from raftkv_client import AsyncClient, Client
+
+db = Client(sys.argv[1])
+flags, changed = db.view("f/"), threading.Event()
+flags.on_change(lambda _names: changed.set())
+
+async def write_and_wait(value):
+    revision = db.put("f/a", value)
+    assert changed.wait(60)  # before any read, which must not be needed to start the thread
+    flags.wait_for(revision)
+    await awaited.wait_for(revision)
+    assert flags == awaited == {"a": value}
+    flags.close()
+    await awaited.close()
+
+loop = asyncio.new_event_loop()
+awaited = loop.run_until_complete(AsyncClient(sys.argv[1]).view("f/").begin())
+loop.run_until_complete(asyncio.sleep(0.01))
+if not os.fork():
+    asyncio.run(write_and_wait("child"))
+    os._exit(0)
+assert os.wait()[1] == 0
+loop.run_until_complete(write_and_wait("parent"))
+"""
+
+
+def test_a_forked_child_follows_on_its_own(served: Any) -> None:
+    """This holds for both kinds of view, and closing them in the child leaves those of the parent running."""
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKING, f"127.0.0.1:{served.port}"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
