@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from codecs import BOM_UTF8
 from collections.abc import Iterator
@@ -18,7 +19,7 @@ from raftkv_client.cli import formats, syncing
 from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
 from raftkv_client.cli.difference import Difference, Yes, confirm, count_differences, print_differences
 from raftkv_client.cli.formats.contents import BadFile, Format, Row, Unfit, check_prefix, key_name
-from raftkv_client.cli.formats.detection import format_of_lines, refuse_other_files
+from raftkv_client.cli.formats.detection import format_of_lines, refuse_other_files, warn_of_base64
 from raftkv_client.cli.past import At, Revision, resolve_revision
 from raftkv_client.cli.printing import print_result, printable, progress, write
 from raftkv_client.cli.streaming import stream_export, stream_import
@@ -105,12 +106,12 @@ def import_keys(
 
     It may be .env, JSON, YAML, TOML, CSV, TSV, or an export of RaftKV, etcd or Consul.
 
-    The whole file is checked first. Only keys that differ are written, in one
-    transaction if they fit. Keys with a time to live or a lease are left alone.
+    Only keys that differ are written, in one transaction if they fit. Keys that
+    have a time to live or a lease in the file are skipped.
 
-    NDJSON without --prefix or --dry-run may have any length: all its lines are
-    written as they arrive. If that fails, the error names the line to continue
-    from; starting over is safe, too.
+    The whole file is checked first, except NDJSON without --prefix or --dry-run.
+    That may have any length, and is written as it arrives. If it fails, the error
+    names the line to continue from; starting over is safe, too.
     """
     if prune and not prefix:
         raise InvalidRequest("--prune needs --prefix, which says where keys may be removed")
@@ -125,7 +126,10 @@ def import_keys(
         db = stack.enter_context(connect())
         parts = _parts(source)
         head = _first_line(parts)
-        if prefix is None and not dry_run and given in (None, Format.ndjson) and _is_ndjson(head):
+        start = head.decode("utf-8-sig", "replace")
+        if prefix is None and not dry_run and given in (None, Format.ndjson) and _node_reads(start):
+            if not given and (warning := warn_of_base64(start)):
+                _note(warning)
             stream_import(db, chain([head], parts), size, as_json=as_json)
             return
         under = os.fsencode(prefix or "")
@@ -194,6 +198,11 @@ def _parts(file: BufferedReader) -> Iterator[bytes]:
         lines += part.count(b"\n")
 
 
+def _node_reads(start: str) -> bool:
+    """Whether a file begins as NDJSON with line breaks that the node knows: a carriage return alone is none."""
+    return format_of_lines(start) is Format.ndjson and not re.search(r"\}\r+\{", start)
+
+
 def _first_line(parts: Iterator[bytes]) -> bytes:
     """Take parts until they contain a whole line that is not empty."""
     head = bytearray()
@@ -202,10 +211,3 @@ def _first_line(parts: Iterator[bytes]) -> bytes:
         if b"\n" in part and b"\n" in head.lstrip(BOM_UTF8 + b" \t\r\n"):
             break
     return bytes(head)
-
-
-def _is_ndjson(head: bytes) -> bool:
-    try:
-        return format_of_lines(head.decode("utf-8-sig", "replace")) is Format.ndjson
-    except BadFile:  # --format may settle it; if not, reading the whole file reports it
-        return False

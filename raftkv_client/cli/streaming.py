@@ -19,6 +19,8 @@ __all__ = ["stream_export", "stream_import"]
 
 _ROW: Final = re.compile(rb'"mod_revision":\d+,"version":\d+[,}]')
 """Matches near the end of an exported key's line. Text cannot contain it, because quotation marks are escaped."""
+_IMPORT_HEADERS: Final = {"content-type": "application/x-ndjson", "raftkv-only-changes": "true"}
+"""A node of 0.1.2 ignores the second, and writes every line."""
 
 
 class _LastLine:
@@ -77,15 +79,18 @@ def stream_import(db: CliClient, parts: Iterable[bytes], size: int, *, as_json: 
     try:
         with progress("importing") as report:
             transfer = Transfer(parts=counted())
-            answer = db.transfer(transfer, "/v1/import", {"content-type": "application/x-ndjson"}, document)
+            answer = db.transfer(transfer, "/v1/import", _IMPORT_HEADERS, document)
     except RequestError as error:
         if (error.code, error.details.get("line")) == ("malformed_body", 1):
             error.args = (f"{error} (read as ndjson; --format chooses another format)",)
         if not (written := error.details.get("written")):
             raise
         kind = OutcomeUnknown if error.outcome == "unknown" else ClientError  # others say that nothing changed
-        raise kind(f"{error}. The {written:,} keys before that line were written") from error
-    print_result(answer, f"{answer['written']:,} keys written, revision {answer['revision']}", as_json=as_json)
+        raise kind(f"{error}. The lines before it were imported, which wrote {written:,} keys") from error
+    unchanged = f", {answer['unchanged']:,} unchanged" if "unchanged" in answer else ""
+    print_result(
+        answer, f"{answer['written']:,} keys written{unchanged}, revision {answer['revision']}", as_json=as_json
+    )
     if skipped := answer.get("skipped"):
         typer.echo(
             f'{skipped:,} keys with a time to live or a lease were skipped; to import them anyway, remove "lease" '

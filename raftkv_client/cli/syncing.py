@@ -52,7 +52,7 @@ class Plan(NamedTuple):
     writes: list[_Write]
     unchanged: int
     leased: int
-    """Keys that are left alone, because they have a lease in the file or in the store."""
+    """Keys that are left alone, because they have a lease in the file, or in the store if the import prunes."""
     revision: int
 
     @property
@@ -106,9 +106,10 @@ def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | N
         entry = stored.pop(key, None)
         options = {"content_type": entry.content_type if entry else "", **row.options}
         expires = "ttl_s" in options
-        if row.is_leased or (entry and entry.lease and not expires):
+        wanted = (row.value, options["content_type"], None)
+        if row.is_leased or (prune_prefix is not None and entry and entry.lease and not expires):
             leased += 1
-        elif entry and not expires and (entry.value, entry.content_type) == (row.value, options["content_type"]):
+        elif entry and not expires and (entry.value, entry.content_type, entry.lease) == wanted:
             unchanged += 1
         else:
             before, changed = (entry.value, entry.revision) if entry else (None, 0)

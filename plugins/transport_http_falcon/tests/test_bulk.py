@@ -253,6 +253,7 @@ class TestLoad:
             ({"Accept": "image/png"}, 406, "not_acceptable"),
             ({"If-None-Match": "*"}, 400, "bad_precondition"),
             ({"Idempotency-Key": "once"}, 400, "bad_precondition"),
+            ({"Raftkv-Only-Changes": "yes"}, 400, "bad_parameter"),
         ],
     )
     def test_what_it_does_not_take(self, served: Any, headers: dict[str, str], status: int, code: str) -> None:

@@ -15,7 +15,7 @@ from types import ModuleType
 from typing import Final
 
 from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, Unfit, key_name
-from raftkv_client.cli.formats.detection import decode, detect
+from raftkv_client.cli.formats.detection import decode, detect, warn_of_base64
 from raftkv_client.errors import ClientError
 
 __all__ = ["read", "write"]
@@ -35,6 +35,8 @@ def read(data: bytes, name: str, given: Format | None) -> Contents:
             line = text.count("\n", 0, text.index("\xa0")) + 1
             hint += f". Line {line} has a no-break space, as text from a web page often does"
         raise BadFile(f"{error}{hint}") from error
+    if found is Format.ndjson and not given and (warning := warn_of_base64(text)):
+        contents.notes.append(warning)
     is_typed = found.is_relative or found.is_line_based  # by a person, unlike an export
     if is_typed and (padded := [row.key for row in contents.rows if _PADDED.search(row.key.decode())]):
         contents.notes.append(f"spaces around a name are part of the key, as in {key_name(padded[0])}")

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from raftkv_client.cli.formats.contents import BadFile, Format
 
-__all__ = ["decode", "detect", "format_of_lines", "refuse_other_files"]
+__all__ = ["decode", "detect", "format_of_lines", "refuse_other_files", "warn_of_base64"]
 
 _OTHER_FILES: Final = (
     (rb"RAFTKVST", "it is a backup of RaftKV; load it into an empty data directory with `raftkv restore`"),
@@ -54,6 +54,8 @@ _FIRST_LINES: Final = (
     (r"[\w.\"'-]+\s+=", Format.toml),
     (r"---|%YAML|[^\s,;=]+:(\s|$)", Format.yaml),
 )
+_ETCD_FIELDS: Final = ["key", "create_revision", "mod_revision", "version"]
+"""The first fields of etcd's rows. Ours have the same names, but the value comes second."""
 _SAMPLE_LINES: Final = 20
 _CHANCE_BYTES_MAX: Final = 5
 """A word may be the base64 of so short a text by chance."""
@@ -94,14 +96,11 @@ def detect(text: str, name: str) -> Format:
 
 
 def format_of_lines(text: str) -> Format | None:
-    """Return whose export begins with `text`, if that has one key on each line. Raises BadFile if it is unclear."""
-    rows = list(_first_objects(text))
-    if not rows:
-        return None
-    first = rows[0]
+    """Return whose export begins with `text`, if that has one key on each line."""
+    first = next(_first_objects(text), {})
     if first.get("end") is True or list(first) == ["error"] or "key_base64" in first:
         return Format.ndjson
-    return _format_of_rows(rows) if "key" in first else None
+    return _format_of_row(first) if "key" in first else None
 
 
 def _first_objects(text: str) -> Iterator[dict[str, Any]]:
@@ -115,27 +114,35 @@ def _first_objects(text: str) -> Iterator[dict[str, Any]]:
         yield row
 
 
-def _format_of_rows(rows: list[dict[str, Any]]) -> Format:
-    """Tell our rows from etcd's, which have the same fields in another order, with base64 in place of text."""
-    fields = list(rows[0])
-    if "flags" in fields:
+def _format_of_row(row: dict[str, Any]) -> Format:
+    if "flags" in row:
         return Format.consul
-    if fields[:3] == ["key", "value", "create_revision"]:
-        return Format.ndjson
+    return Format.etcd if list(row)[:4] == _ETCD_FIELDS and _decoded(row.get("key")) else Format.ndjson
+
+
+def _decoded(field: Any) -> bytes | None:
     try:
-        keys = [b64decode(row["key"], validate=True) for row in rows]
-        for row in rows:
-            b64decode(row.get("value", ""), validate=True)
-    except (KeyError, TypeError, ValueError):
-        return Format.ndjson
-    if fields[:2] == ["key", "create_revision"]:
-        return Format.etcd
-    if all(re.fullmatch(rb"[ -~]+", key) for key in keys) and max(map(len, keys)) > _CHANCE_BYTES_MAX:
-        raise BadFile(
-            f"its keys and values look like base64, as etcd writes them: {rows[0]['key']!r} is {keys[0].decode()!r}. "
-            "Pass --format etcd to decode them, or --format ndjson to store them as they are"
+        return b64decode(field, validate=True)
+    except (TypeError, ValueError):
+        return None
+
+
+def warn_of_base64(text: str) -> str | None:
+    """Return a warning if NDJSON may be etcd's rows with fields removed or sorted. It may also mean what it says."""
+    rows = [row for row in _first_objects(text) if "end" not in row]
+    if not rows or list(rows[0])[:3] == ["key", "value", "create_revision"]:  # our own export
+        return None
+    keys = [_decoded(row.get("key")) or b"" for row in rows]
+    if (
+        all(re.fullmatch(rb"[ -~]+", key) for key in keys)
+        and max(map(len, keys)) > _CHANCE_BYTES_MAX
+        and all("value_base64" not in row and _decoded(row.get("value", "")) is not None for row in rows)
+    ):
+        return (
+            f"the keys and values look like base64, as etcd writes them: {rows[0]['key']!r} is {keys[0].decode()!r}. "
+            "They are taken as they are; pass --format etcd to decode them, or --format ndjson to hide this warning"
         )
-    return Format.ndjson
+    return None
 
 
 def _format_of_start(text: str) -> Format:
@@ -161,8 +168,8 @@ def _format_of_document(text: str) -> Format:
             return Format.consul
         case {"kvs": [{"key": _}, *_]} | {"header": {"cluster_id": _, "revision": _}}:
             return Format.etcd
-        case [dict() as row, *_] if "create_revision" in row and _format_of_rows([row]) is Format.etcd:
+        case [dict() as row, *_] if _format_of_row(row) is Format.etcd:
             return Format.etcd
         case {"key": _} if end < len(text):  # rows that `jq` has indented
-            return _format_of_rows([first])
+            return _format_of_row(first)
     return Format.json

@@ -75,6 +75,7 @@ def test_a_file_is_known_however_it_was_saved(name: str) -> None:
         ("a.csv", 'key, value\na, "x, y"\n', "x, y"),
         ("a.csv", "a;1,5\nb;2\n", "1,5|2"),
         ("-", '{"key":"YWJjZGVm","value":"true","create_revision":1}', "true"),
+        ("-", '{"key":"name","create_revision":1,"value":"true"}', "true"),
     ],
 )
 def test_values_stay_as_typed(name: str, text: str, expected: str) -> None:
@@ -128,7 +129,7 @@ def test_guesses_about_a_file_are_reported() -> None:
         ("a.csv", "key,value\na\n", "line 2: expected a key and a value"),
         ("-", f'{{"kvs":[{ETCD_ROW}],"more":true}}', "without --limit"),
         ("-", '{"kvs":[{"key":"YQ=="}]}', "without --keys-only"),
-        ("-", '{"key":"ZGIvcG9ydA==","value":"NTQzMg=="}', "--format etcd.*--format ndjson"),
+        ("-", f'{ETCD_ROW}\n{{"end":true}}', 'line 2: expected an object with a "key"'),
         ("-", '[{"key":"a","flags":0,"value":"?"}]', "not base64"),
         ("-", '{"key":"a","value":5}', "line 1: value must be text; put it in quotes"),
         ("-", '{"key":"a","value":"1","create_revision":1,"mod_revision":1}\n', "broke off"),

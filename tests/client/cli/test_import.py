@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from base64 import b64encode
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,6 +16,7 @@ from plugins.transport_http_falcon.tests.conftest import Run
 from raftkv_client import Client
 from raftkv_client.cli import syncing
 from raftkv_client.cli.difference import Difference, print_differences
+from raftkv_client.transactions import get
 from raftkv_core import limits
 from raftkv_core.errors import InvalidRequest
 from raftkv_server.cli import main
@@ -43,6 +45,43 @@ def test_only_what_differs_is_written(run: Run, db: Client) -> None:
     assert run(*arguments, stdin=b"a=1\nb=2\nc=3").stdout == b"0 added, 0 changed, 3 unchanged, revision 3\n"
     found = [(entry.key, entry.text, entry.revision, entry.content_type) for entry in db.range()]
     assert found == [("app/a", "1", 3, "text/plain"), ("app/b", "2", 2, ""), ("app/c", "3", 3, "")]
+
+
+def test_streamed_lines_are_written_only_where_they_differ(run: Run, db: Client) -> None:
+    """A content type, a lease and an earlier line for the same key are differences, and a dry run agrees."""
+    db.put_many({"same": "1", "value": "0", "twice": "1"})
+    db.put("type", "1", content_type="text/plain")
+    db.put("lease", "1", ttl=600)
+    file = b"".join(b'{"key":"%b","value":"1"}\n' % key for key in (b"same", b"value", b"type", b"lease", b"twice"))
+    assert b"3 changed, 2 unchanged" in run("import", "--dry-run", stdin=file).stdout
+    result = run("import", stdin=b'{"key":"twice","value":"2"}\n' + file)
+    assert result.stdout == b"5 keys written, 1 unchanged, revision 4\n"
+    found = {(entry.value, entry.content_type, entry.lease) for entry in db.range()}
+    assert (found, db.txn(then=[get("same")]).results[0][0].revision) == ({(b"1", "", None)}, 1)
+    assert json.loads(run("import", "--json", stdin=file).stdout) == {"revision": 4, "written": 0, "unchanged": 5}
+    assert b"5 unchanged" in run("import", stdin=file.replace(b"\n", b"\r")).stdout
+
+
+def test_streamed_lines_are_one_transaction_as_long_as_they_fit(run: Run) -> None:
+    """More lines are written in small parts, which delay other clients less."""
+    for count, revision in ((1_024, 1), (1_025, 6)):
+        file = b"".join(b'{"key":"k%d","value":"%d"}\n' % (number, count) for number in range(count))
+        assert run("import", stdin=file).stdout.decode() == f"{count:,} keys written, revision {revision}\n"
+
+
+@pytest.mark.parametrize("options", [(), ("--prefix", "")])
+def test_keys_that_look_like_base64_stay_as_they_are(run: Run, db: Client, options: tuple[str, ...]) -> None:
+    """An export is never in doubt. Other lines may be etcd's, so they get a warning unless --format decides."""
+    keys = {b64encode(b"user-%04d" % number).decode(): b"\xff" for number in range(21)}
+    db.put_many(keys)
+    exported = run("export").stdout
+    db.delete_range(start="")
+    result = run("import", *options, stdin=exported)
+    assert (result.returncode, result.stderr, stored(db)) == (0, b"", keys)
+    line = b'{"key":"ZGIvcG9ydA==","value":"true"}\n'
+    assert b"--format etcd" in run("import", *options, stdin=line).stderr
+    assert stored(db) == {**keys, "ZGIvcG9ydA==": b"true"}
+    assert run("import", *options, "--format", "ndjson", stdin=line).stderr == b""
 
 
 def test_a_dry_run_shows_what_prune_then_does(run: Run, db: Client) -> None:

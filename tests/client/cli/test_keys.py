@@ -435,7 +435,9 @@ def test_export_and_import(run: Run, served: Any, tmp_path: Path) -> None:
     served.call(lambda: served.store.set_up(**{f"k{number:05}": b"v" * 100 for number in range(1_100)}, other=b"x"))
     exported = run("export", "k").stdout
     assert exported.count(b"\n") == 1_101
-    assert run("import", "-", stdin=exported).stdout.startswith(b"1,100 keys written, revision ")
+    assert run("import", "-", stdin=exported.replace(b'"vv', b'"w')).stdout.startswith(
+        b"1,100 keys written, revision "
+    )
     (tmp_path / "lines").write_bytes(exported)
     assert run("import", str(tmp_path / "lines")).stdout.startswith(b"1,100 keys written")
     assert run("export").stdout.count(b'"version":3') == 1_100
@@ -446,7 +448,7 @@ def test_an_import_counts_the_keys_that_it_skips(run: Run) -> None:
     """Keys with a time to live are not dropped in silence. A byte order mark is accepted, in a transaction too."""
     run("put", "a", "1", "--ttl", "600")
     run("put", "b", "2")
-    result = run("import", stdin=BOM_UTF8 + run("export").stdout)
+    result = run("import", stdin=BOM_UTF8 + run("export").stdout.replace(b'"value":"2"', b'"value":"3"'))
     assert (result.returncode, result.stdout) == (0, b"1 keys written, revision 3\n")
     assert result.stderr.startswith(b"1 keys with a time to live or a lease were skipped")
     assert run("txn", stdin=BOM_UTF8 + b"{}").returncode == 0
@@ -505,7 +507,7 @@ def test_an_export_without_its_last_line(run: Run, served: Any, monkeypatch: pyt
     lines = run("export").stdout.splitlines(keepends=True)
     cut = run("import", stdin=b"".join(lines[:2]))
     assert cut.returncode == ExitCode.ERROR
-    assert b"2 keys written" in cut.stdout
+    assert b"2 unchanged" in cut.stdout
     assert b"keys may be missing" in cut.stderr
     assert run("import", stdin=b"".join(lines[:1]) + b'{"end":true}').returncode == 0
     assert run("import", stdin=b'{"key":"a","value":"1"}').returncode == 0
@@ -534,7 +536,7 @@ def test_an_import_names_the_line_to_go_on_from(run: Run) -> None:
     lines = b'{"key":"a","value":"1"}\n{"key":"b"}\n' + b'{"key":"c","value":"%b"}\n' % (b"v" * 1_000) * 50_000
     result = run("import", stdin=lines)
     assert result.returncode == ExitCode.ERROR, "2 would say that nothing was changed"
-    assert re.search(rb"line 2: .*The 1 keys before that line were written", result.stderr)
+    assert re.search(rb"line 2: .*The lines before it were imported, which wrote 1 keys", result.stderr)
     assert run("import", stdin=b'{"key":"b"}').returncode == ExitCode.CONFIGURATION
     assert run("export").stdout.count(b"\n") == 2
     assert run("import", "nowhere").returncode == ExitCode.CONFIGURATION

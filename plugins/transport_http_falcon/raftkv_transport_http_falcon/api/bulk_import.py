@@ -14,19 +14,20 @@ import asyncio
 import re
 from codecs import BOM_UTF8
 from collections.abc import AsyncIterator
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
 from falcon.asgi import Response
 
 from raftkv_core import commands
-from raftkv_core.commands import Operation
+from raftkv_core.commands import Operation, decode_record
 from raftkv_core.errors import RequestError
-from raftkv_core.limits import TXN_OPERATIONS_MAX
+from raftkv_core.limits import COMMAND_BYTES_MAX, TXN_OPERATIONS_MAX
 from raftkv_core.values import raise_for_status
 from raftkv_server.auth import LimitedStore
 from raftkv_transport_http_falcon.api import schemas
-from raftkv_transport_http_falcon.api.answers import NDJSON, respond, wants_msgpack
+from raftkv_transport_http_falcon.api.answers import CONTENT_TYPE, NDJSON, respond, wants_msgpack
 from raftkv_transport_http_falcon.api.description import document, writes
 from raftkv_transport_http_falcon.api.documents import decode_json
 from raftkv_transport_http_falcon.api.requests import Request
@@ -60,7 +61,10 @@ class ImportResource(Resource):
     _running = 0
 
     @writes(
-        "import an export's lines", document(schemas.Written, "Raftkv-Revision"), "timeout_s", body={NDJSON: None}
+        "import an export's lines",
+        document(schemas.Written, "Raftkv-Revision"),
+        *("timeout_s", "Raftkv-Only-Changes"),
+        body={NDJSON: None},
     )
     async def on_post(self, req: Request, resp: Response) -> None:
         """Import the body. Raises Problem with `line` and `written`."""
@@ -71,6 +75,9 @@ class ImportResource(Resource):
         if b"idempotency-key" in req.fields:
             detail = "an import takes no Idempotency-Key; repeating it writes the same values again"
             raise Problem(400, "bad_precondition", detail)
+        only_changes = req.fields.get(b"raftkv-only-changes")
+        if only_changes not in (None, b"true"):
+            raise Problem(400, "bad_parameter", "Raftkv-Only-Changes must be true, or be left out")
         timeout_s = req.timeout_s
         if self._running >= _IMPORTS_MAX:
             raise Problem(
@@ -78,24 +85,26 @@ class ImportResource(Resource):
             )
         self._running += 1
         try:
-            load = _Import(req.store, timeout_s)
+            load = _Import(req.store, timeout_s, only_changes=bool(only_changes))
             await load.run(_puts(req.scope[STREAMED_BODY], self._service.settings.body_bytes_max))
         finally:
             self._running -= 1
         if not load.written:
             load.revision = (await req.store.get_many([]))[1].revision
         resp.set_header("raftkv-revision", str(load.revision))
-        skipped = {"skipped": load.skipped} if load.skipped else {}
-        respond(req, resp, {"revision": load.revision, "written": load.written, **skipped})
+        others = {name: count for name, count in (("skipped", load.skipped), ("unchanged", load.unchanged)) if count}
+        respond(req, resp, {"revision": load.revision, "written": load.written, **others})
 
 
 class _Import:
     """One import. After a failure, all lines before the one in the error are written."""
 
-    def __init__(self, store: LimitedStore, timeout_s: float | None) -> None:
+    def __init__(self, store: LimitedStore, timeout_s: float | None, *, only_changes: bool) -> None:
         self.written = 0
         self.skipped = 0
+        self.unchanged = 0
         self.revision = 0
+        self._only_changes = only_changes
         self._store = store
         self._timeout_s = timeout_s
         self._waiting: list[tuple[int, Operation]] = []
@@ -117,39 +126,66 @@ class _Import:
                 raise self._stopped(from_error(error), line) from None
             self._waiting.append((line, put))
             size += line_bytes
+            if self._may_be_one_transaction(size):
+                continue
             if len(self._waiting) >= _PUTS or size >= _BYTES:
-                await self._begin()
+                await self._begin(_PUTS)
                 size = 0
         await self._finish()
 
-    async def _begin(self) -> None:
+    def _may_be_one_transaction(self, size: int) -> bool:
+        fits = len(self._waiting) <= TXN_OPERATIONS_MAX and size <= COMMAND_BYTES_MAX
+        return self._only_changes and self._running is None and fits
+
+    async def _begin(self, maximum: int) -> None:
         """Start to write the waiting lines, after the previous transaction. Meanwhile, the next lines are read."""
         if self._running is not None:
             await self._running
         waiting, self._waiting = self._waiting, []
-        self._running = asyncio.ensure_future(self._write(waiting))
+        self._running = asyncio.ensure_future(self._write(waiting, maximum))
 
     async def _finish(self) -> None:
-        await self._begin()
+        await self._begin(TXN_OPERATIONS_MAX)
         assert self._running is not None
         await self._running
 
-    async def _write(self, waiting: list[tuple[int, Operation]]) -> None:
-        """Write lines, in smaller transactions if the store refuses them as too large."""
-        maximum = _PUTS
+    async def _write(self, waiting: list[tuple[int, Operation]], maximum: int) -> None:
+        """Write up to `maximum` lines in each transaction, and fewer if the store refuses them as too large."""
         while waiting:
             part = waiting[:maximum]
+            puts = [put for _line, put in part]
             try:
-                command = commands.txn([], [put for _line, put in part])
-                outcome = raise_for_status(await self._store.propose(command, timeout_s=self._timeout_s))
+                if self._only_changes:
+                    puts = await self._changes(puts)
+                if puts:
+                    outcome = await self._store.propose(commands.txn([], puts), timeout_s=self._timeout_s)
+                    self.revision = raise_for_status(outcome).revision
             except RequestError as error:
-                if error.code == "too_large" and len(part) > 1:
+                if error.code.endswith("too_large") and len(part) > 1:
                     maximum = len(part) // 2
                     continue
                 raise self._stopped(from_error(error), part[0][0]) from error
             del waiting[:maximum]
-            self.written += len(part)
-            self.revision = outcome.revision
+            self.written += len(puts)
+            self.unchanged += len(part) - len(puts)
+
+    async def _changes(self, puts: list[Operation]) -> list[Operation]:
+        """Return the puts that change a key. Unlike `get_many`, a query limits the bytes that it reads."""
+        query = commands.txn([], [commands.op_get(key) for key in {put[1] for put in puts}])
+        _succeeded, results = raise_for_status(await self._store.query(query, timeout_s=self._timeout_s)).payload
+        last: dict[bytes, Operation] = {}
+        for key, row in chain.from_iterable(results):
+            record = decode_record(row)
+            content_type = (record.attributes or {}).get(CONTENT_TYPE)
+            attributes = {CONTENT_TYPE: content_type} if content_type else None
+            if not record.lease:  # a put would take the lease away
+                last[key] = commands.op_put(key, record.value, attributes=attributes)
+        changes = []
+        for put in puts:
+            if last.get(put[1]) != put:
+                last[put[1]] = put
+                changes.append(put)
+        return changes
 
     def _stopped(self, problem: Problem, line: int) -> Problem:
         problem.detail = f"line {line}: {problem.detail}"

@@ -88,6 +88,7 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
         Annotated[str, Meta(min_length=1, max_length=128)],
         "makes retries safe: the change is applied only once",
     ),
+    "Raftkv-Only-Changes": (Literal["true"], "write only keys that differ, in one transaction if they fit"),
     "Last-Event-ID": (Annotated[str, Meta(pattern="^[0-9]{1,18}$")], "the revision to resume after"),
 }
 """Parameters by name. A suffix after a dot distinguishes parameters of the same name; headers are capitalised."""

@@ -74,6 +74,7 @@ class Written(Struct, kw_only=True):
     revision: Number
     written: Number
     skipped: Number | UnsetType = UNSET
+    unchanged: Number | UnsetType = UNSET
 
 
 class Compare(Key, kw_only=True):
