@@ -9,12 +9,22 @@ from typing import Any, NamedTuple
 
 from raftkv_client.attempts import Call, Steps, attempts
 from raftkv_client.batches import PAGE
-from raftkv_client.errors import RequestError
+from raftkv_client.errors import Compacted, RequestError
 from raftkv_client.operations import Operations, query, quoted
 from raftkv_client.values import Data, field_of, octets
 from raftkv_client.wire import Request, document
 
-__all__ = ["KeyRevert", "RevertPlan", "Time", "Version", "history", "plan_revert", "revert", "revision_at"]
+__all__ = [
+    "KeyRevert",
+    "RevertPlan",
+    "Time",
+    "Version",
+    "check_room",
+    "history",
+    "plan_revert",
+    "revert",
+    "revision_at",
+]
 
 Time = datetime | timedelta
 """A time, local unless it has a zone; or how long ago."""
@@ -51,6 +61,9 @@ class RevertPlan(NamedTuple):
     """Keys that differ too, but are left alone because they have or had a lease."""
     transactions: int
     """How many it takes to write the changes."""
+    missing_history: dict[str, int]
+    """By how much an admin must first raise `history_revisions` and `history_bytes`; empty if the history is long
+    enough. Otherwise the first transactions would push `to` out of it, and the others could not follow."""
 
 
 def history(operations: Operations, key: Data, *, limit: int | None, timeout: float | None) -> Steps[list[Version]]:
@@ -82,7 +95,7 @@ def plan_revert(operations: Operations, prefix: Data, to: int | Time, *, timeout
     to = index(to) if isinstance(to, int) else (yield from revision_at(operations, to, timeout=timeout))
     changes: list[KeyRevert] = []
     leased: list[str] = []
-    transactions = 0
+    needs: list[Mapping[str, int]] = []
     target = f"/v1/revert{query(prefix=octets(prefix), to=to)}"
     while True:
         part = yield from _get(operations, target, timeout)
@@ -90,14 +103,33 @@ def plan_revert(operations: Operations, prefix: Data, to: int | Time, *, timeout
             KeyRevert(_key_of(row), _value_in(row, "current"), _value_in(row, "old")) for row in part["changes"]
         )
         leased += map(_key_of, part["leased"])
-        transactions += bool(part["changes"])
+        if part["changes"]:
+            needs.append(part["history_needed"])
         if not (target := part.get("next")):
-            return RevertPlan(prefix, to, part["revision"], changes, leased, transactions)
+            break
+    missing = {  # `to` is no longer needed once the last transaction is built
+        f"history_{unit}": amount
+        for unit, room in part["history_room"].items()
+        if (amount := sum(need[unit] for need in needs[:-1]) - room) > 0
+    }
+    return RevertPlan(prefix, to, part["revision"], changes, leased, len(needs), missing)
+
+
+def check_room(plan: RevertPlan) -> None:
+    """Raise Compacted if the history is too short for the plan's own transactions."""
+    if plan.missing_history:
+        amounts = " and ".join(f"{name} by at least {amount:,}" for name, amount in plan.missing_history.items())
+        raise Compacted(
+            f"this revert would push revision {plan.to} out of the history before it is complete, so nothing was "
+            f"changed. An admin can raise {amounts} with `raftkv settings`",
+            code="history_too_short",
+        )
 
 
 def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout: float | None) -> Steps[int]:
     if plan.transactions > 1 and not in_parts:
         raise ValueError(f"this revert takes {plan.transactions} transactions; pass in_parts=True to allow that")
+    check_room(plan)
     revision, written = plan.revision, 0
     target = f"/v1/revert{query(prefix=octets(plan.prefix), to=plan.to, revision=plan.revision)}"
     while target and written < len(plan.changes):

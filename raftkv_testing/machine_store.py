@@ -34,7 +34,7 @@ from raftkv_server.fsm.keys.query import Query
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
-from raftkv_server.fsm.storage.history import read_history, revision_at
+from raftkv_server.fsm.storage.history import history_room, read_history, revision_at
 from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.node.users import UserPublisher
 from raftkv_server.reads.leader import Monitor
@@ -357,6 +357,11 @@ class MachineStore:
         commands.check_key(key)
         with self._storage.read() as txn:
             return read_history(txn, key, before, limit)
+
+    async def history_room(self, revision: int, *, timeout_s: float | None = None) -> tuple[int, int]:
+        await self._enter("history_room", revision=revision, timeout_s=timeout_s)
+        with self._storage.read() as txn:
+            return history_room(txn, revision)
 
     async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
         await self._enter("revision_at", time_ms=time_ms, timeout_s=timeout_s)

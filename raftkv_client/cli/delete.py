@@ -15,11 +15,14 @@ from raftkv_client.cli.printing import print_result, progress, shell_line
 from raftkv_client.errors import Compacted, InvalidRequest, RequestError
 from raftkv_client.operations import query, quoted
 from raftkv_client.transactions import Operation
+from raftkv_client.values import octets
 from raftkv_client.wire import Response
 
 __all__ = ["delete"]
 
 _REPORT_EVERY: Final = 1_000
+_CHANGE_BYTES: Final = 160
+"""What a revert expects a restored key to take in the history, besides its length."""
 
 
 @client_command
@@ -66,12 +69,13 @@ def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
     """Remove a range part by part, and report progress."""
     keys = db.range(os.fsencode(prefix), keys_only=True)
     removed: list[int] = []
-    leased = 0
+    leased = undo_bytes = 0
 
     def deletions() -> Iterator[Operation]:
-        nonlocal leased
+        nonlocal leased, undo_bytes
         for count, entry in enumerate(keys):
             leased += entry.lease is not None
+            undo_bytes += _CHANGE_BYTES + len(octets(entry.key))
             if count % _REPORT_EVERY == 0:
                 report(f"{sum(removed):,} keys removed")
             yield transactions.delete(entry.key)
@@ -89,22 +93,24 @@ def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
             typer.echo(f"{sum(removed):,} keys were removed before this:", err=True)
         raise
     if sum(removed):
-        typer.echo(_undo_advice(db, prefix, keys.revision, revision, leased), err=True)
+        typer.echo(
+            _undo_advice(db, prefix, keys.revision, len(removed), leased=leased, undo_bytes=undo_bytes), err=True
+        )
     return sum(removed), revision or keys.revision
 
 
-def _undo_advice(db: CliClient, prefix: str, before: int, after: int, leased: int) -> str:
-    """Say how to bring back the keys that were deleted between two revisions, if that is possible."""
+def _undo_advice(db: CliClient, prefix: str, before: int, count: int, *, leased: int, undo_bytes: int) -> str:
+    """Say how to bring back the `count` keys that were deleted after a revision, if that is possible."""
     command = _undo_command(db, prefix, before)
     try:
-        db.ask("GET", f"/v1/kv{query(prefix=os.fsencode(prefix), revision=before, limit=0)}", read=document)
-        kept = db.ask("GET", "/v1/status", read=document)["settings"]["history_revisions"]
+        first = db.ask("GET", f"/v1/revert{query(prefix=os.fsencode(prefix), to=before)}", read=document)
     except Compacted:
-        kept = 0
+        return "The history is too short to undo this; the keys are only in backups."
     except RequestError as error:  # the keys are removed all the same
         return f"To undo, if the history is long enough (the node did not say: {error.code}): {command}"
-    if 2 * (after - before) - 1 > kept:  # a revert needs `before` until its last part, and has about as many
-        return "The history is too short to undo this; the keys are only in backups."
+    room, further_parts = first["history_room"], (count - 1) // (len(first["changes"]) or count)
+    if "next" in first and (undo_bytes > room["bytes"] or further_parts > room["revisions"]):
+        command += "\nThe history may be too short for that. Run it now: it then says which setting to raise."
     return f"To undo{f' (except for {leased:,} with a lease)' if leased else ''}: {command}"
 
 

@@ -14,7 +14,7 @@ from raftkv_client.cli.keys import Key
 from raftkv_client.cli.past import format_time, resolve_revision
 from raftkv_client.cli.printing import one_line, print_result, print_table, printable, progress
 from raftkv_client.errors import ClientError
-from raftkv_client.history import Version
+from raftkv_client.history import Version, check_room
 from raftkv_client.values import octets, put_octets
 
 __all__ = ["history", "revert"]
@@ -100,6 +100,7 @@ def revert(
         print_differences(differences, err=as_json)
         for key in plan.leased:
             typer.echo(f"{printable(key)} is left alone, because it has or had a lease", err=True)
+        check_room(plan)
         if plan.transactions > 1:
             typer.echo(
                 f"This takes {plan.transactions:,} transactions, and readers see the states between them. If one "

@@ -181,6 +181,10 @@ class Store(Protocol):
         one for a time in the future. Raises Compacted if the history does not reach back so far, and Refused
         (`no_times`) if the store has no format 5."""
 
+    async def history_room(self, revision: int, *, timeout_s: float | None = None) -> tuple[int, int]:
+        """Return how many more revisions and bytes the history can take before `revision` is compacted. Raises
+        Compacted."""
+
     def watch(
         self,
         after: int,

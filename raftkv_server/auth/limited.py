@@ -163,6 +163,11 @@ class LimitedStore:
         self._current()
         return await self._store.revision_at(time_ms, **options)
 
+    async def history_room(self, revision: int, **options: Any) -> tuple[int, int]:
+        """Needs no right, like the used space in the status."""
+        self._current()
+        return await self._store.history_room(revision, **options)
+
     async def watch(
         self, after: int, *, start: bytes = b"", end: bytes | None = None, **options: Any
     ) -> AsyncIterator[ChangesPage]:

@@ -48,6 +48,7 @@ from raftkv_server.ipc.calls import (
     NodeCall,
     QueryCall,
     RangeCall,
+    RoomCall,
     TimeCall,
     TransportCall,
     UnconfirmedCall,
@@ -231,6 +232,9 @@ class WorkerStore:
 
     async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
         return await self._call("revision_at", TimeCall(time_ms), _REVISION, timeout_s)
+
+    async def history_room(self, revision: int, *, timeout_s: float | None = None) -> tuple[int, int]:
+        return await self._call("history_room", RoomCall(revision), _ROOM, timeout_s)
 
     async def backup(self) -> Snapshot:
         return await self._client.backup()
@@ -471,6 +475,7 @@ class _Gets:
 _ROWS: Final[msgspec.msgpack.Decoder[tuple[ReadInfo, list[bytes | None]]]] = msgspec.msgpack.Decoder(
     tuple[ReadInfo, list[bytes | None]]
 )
+_ROOM: Final[msgspec.msgpack.Decoder[tuple[int, int]]] = msgspec.msgpack.Decoder(tuple[int, int])
 _REVISION: Final[msgspec.msgpack.Decoder[int]] = msgspec.msgpack.Decoder(int)
 _STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decoder(dict[str, Any])
 _HISTORY: Final[msgspec.msgpack.Decoder[History]] = msgspec.msgpack.Decoder(History)

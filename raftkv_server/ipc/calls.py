@@ -34,6 +34,7 @@ __all__ = [
     "NodeCall",
     "QueryCall",
     "RangeCall",
+    "RoomCall",
     "RowStore",
     "TimeCall",
     "TransportCall",
@@ -116,6 +117,10 @@ class HistoryCall(Struct, array_like=True, frozen=True):
     limit: int
 
 
+class RoomCall(Struct, array_like=True, frozen=True):
+    revision: int
+
+
 class TimeCall(Struct, array_like=True, frozen=True):
     time_ms: int
 
@@ -193,6 +198,7 @@ class Calls:
             "leases": (decoder(LeasesCall), store.leases),
             "changes": (decoder(ChangesCall), _untimed(store.changes)),
             "history": (decoder(HistoryCall), store.history),
+            "history_room": (decoder(RoomCall), store.history_room),
             "revision_at": (decoder(TimeCall), store.revision_at),
             "raise_floor": (decoder(FloorCall), _untimed(store.raise_floor)),
             "names": (decoder(UsersCall), _untimed(store.names)),

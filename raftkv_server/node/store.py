@@ -14,7 +14,7 @@ from raftkv_core.interfaces.storage import ReadTransaction, Storage
 from raftkv_core.interfaces.transport import History, ReadInfo, Standing
 from raftkv_server._util.pause_detector import PauseDetector
 from raftkv_server.fsm.storage import reads
-from raftkv_server.fsm.storage.history import read_history, revision_at
+from raftkv_server.fsm.storage.history import history_room, read_history, revision_at
 from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.watch_registry import WatchRegistry
@@ -121,6 +121,9 @@ class LocalStore(ReadingStore):
     async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
         now_ms = int(self._now_s() * 1_000)
         return await self._read_slowly(lambda txn: revision_at(txn, time_ms, now_ms), timeout_s)
+
+    async def history_room(self, revision: int, *, timeout_s: float | None = None) -> tuple[int, int]:
+        return await self._read_slowly(lambda txn: history_room(txn, revision), timeout_s)
 
     async def _read_slowly(self, function: Callable[[ReadTransaction], ResultT], timeout_s: float | None) -> ResultT:
         result, _info = await self._reading.run(

@@ -14,6 +14,7 @@ import pytest
 from raftkv_client import AsyncClient, Client, Compacted, Forbidden, InvalidRequest, PreconditionFailed
 from raftkv_client.cli.past import format_time, parse_time
 from raftkv_client.cli.printing import shell_line
+from raftkv_client.errors import RequestError
 from raftkv_core import commands as c
 from raftkv_core.errors import OutcomeUnknown
 
@@ -151,6 +152,40 @@ def test_the_largest_values_are_reverted_in_parts_that_fit(served: Any, db: Clie
     apply(served, *(c.put(b"k/%d" % key, b"x" * (1 << 20)) for key in range(3)), c.delete(b"k/", b"k0"))
     assert db.revert(db.plan_revert("k/", 3), in_parts=True) == 7
     assert contents(db) == contents(db, 3)
+
+
+@pytest.mark.parametrize(("name", "amount"), [("history_bytes", 4 << 20), ("history_revisions", 4)])
+def test_a_revert_does_not_push_its_own_goal_out_of_the_history(
+    served: Any, db: Client, name: str, amount: int
+) -> None:
+    """It would stop halfway, with the other old values lost. The amount that it asks for is enough."""
+    apply(served, *(c.put(b"k/%d" % key, letter * (1 << 20)) for letter in (b"x", b"y") for key in range(3)))
+    apply(served, c.settings({name: amount}))
+    old, plan = contents(db, 3), db.plan_revert("k/", 3)
+    with pytest.raises(Compacted, match=f"nothing was changed.*raise {name} by"):
+        db.revert(plan, in_parts=True)
+    assert served.store.revision == 6
+    apply(served, c.settings({name: amount + plan.missing_history[name]}))
+    db.revert(db.plan_revert("k/", 3), in_parts=True)
+    assert contents(db) == old
+
+
+def test_a_retry_does_not_deny_a_revert_that_pushed_its_goal_out(served: Any, db: Client) -> None:
+    """The first attempt was applied, so the retry must not say that nothing was."""
+    apply(served, c.put(b"a", b"1"), c.delete(b"a"), c.settings({"history_revisions": 1}))
+    plan = db.plan_revert("", 1)
+    served.store.error_once = OutcomeUnknown("lost")
+    with pytest.raises(RequestError, match="an earlier attempt was applied"):
+        db.revert(plan, timeout=60)
+    assert db.get("a").value == b"1"
+
+
+@pytest.mark.long
+def test_delete_warns_if_the_history_has_no_room_for_the_undo(served: Any, run: Any) -> None:
+    """The old revision can still be read, but bringing the keys back takes history too."""
+    apply(served, *(c.put(b"k/%d" % key, b"x" * (1 << 20)) for key in range(3)), c.settings({"history_revisions": 2}))
+    assert b"may be too short" in run("delete", "--prefix", "k/").stderr
+    assert b"raise history_revisions by at least 1 " in run("revert", "k/", "--to", "3", "--yes").stderr
 
 
 def test_a_reader_may_plan_but_not_revert(serve: Any) -> None:

@@ -17,10 +17,11 @@ from raftkv_core.commands.records import (
 from raftkv_core.errors import Compacted, Refused, StorageError
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.values import History, Version
-from raftkv_server.fsm.storage.meta import read_state
+from raftkv_server.fsm.storage.compaction import total_before
+from raftkv_server.fsm.storage.meta import read_meta, read_state
 from raftkv_server.fsm.times import TIMES_FORM, last_revision_until, time_of
 
-__all__ = ["read_history", "revision_at"]
+__all__ = ["history_room", "read_history", "revision_at"]
 
 _PAGE_BYTES: Final = 4 << 20
 """Size of the records after which a page ends."""
@@ -64,6 +65,16 @@ def _walk_back(txn: ReadTransaction, key: bytes, compacted: int) -> Iterator[tup
         yield at[0], row, ""
 
 
+def history_room(txn: ReadTransaction, revision: int) -> tuple[int, int]:
+    """Implement `Store.history_room`."""
+    meta = read_meta(txn)
+    state, settings = meta.state, meta.settings
+    if revision < state.compacted:
+        raise _compacted(f"the oldest revision that can be read is {state.compacted}", state.compacted)
+    used_bytes = state.history_total - total_before(txn.get, state, revision + 1)
+    return settings["history_revisions"] - (state.revision - revision), settings["history_bytes"] - used_bytes
+
+
 def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int) -> int:
     """Implement `Store.revision_at`."""
     state = read_state(txn)
@@ -75,10 +86,15 @@ def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int) -> int:
         )
     revision = state.revision if time_ms >= now_ms else last_revision_until(txn, time_ms)
     if revision is None or revision < state.compacted:
-        error = Compacted(
+        raise _compacted(
             "no revision that is kept has a time as early as that; give a later time, or a revision from "
-            f"{state.compacted} on. Older data is only in backups"
+            f"{state.compacted} on. Older data is only in backups",
+            state.compacted,
         )
-        error.compacted = state.compacted
-        raise error
     return revision
+
+
+def _compacted(message: str, compacted: int) -> Compacted:
+    error = Compacted(message)
+    error.compacted = compacted
+    return error

@@ -43,6 +43,7 @@ FOR_EVERY_NAME = {
     "members",
     "progress",
     "revision_at",
+    "history_room",
     "raise_floor",
     "quiet_until",
     "standing",

@@ -40,6 +40,8 @@ _GUARDS_MAX: Final = TXN_OPERATIONS_MAX - 1
 """Keys with a compare of their own, besides the compare of the whole part."""
 _ENCODING_BYTES: Final = 32
 """Upper limit for what a compare or an operation takes besides its key, value and attributes."""
+_CHANGE_BYTES: Final = 160
+"""Upper limit for what a change takes in the history, besides its key and the replaced value and attributes."""
 _WRITTEN_BYTES_MAX: Final = COMMAND_BYTES_MAX - (_GUARDS_MAX + 4) * (KEY_BYTES_MAX + _ENCODING_BYTES)
 _REPLACED_BYTES_MAX: Final = 8 << 20
 _EXAMINED_KEYS_MAX: Final = 20_000
@@ -65,6 +67,8 @@ class _Part:
     """Keys that differ, but have or had a lease."""
     untouched: list[tuple[bytes, int]] = field(default_factory=list)
     """The first other keys, with their revisions."""
+    room: tuple[int, int] = (0, 0)
+    """The revisions and bytes that the history can take before it loses `to`."""
 
     def link(self, revision: int) -> dict[str, str]:
         """Return the field `next`, unless this is the last part."""
@@ -87,7 +91,15 @@ class RevertResource(Resource):
                 for key, now, old in part.changes
             ]
             leased = [key_row(key, binary=binary) for key in part.leased]
-            return {"revision": part.revision, "changes": changes, "leased": leased, **part.link(part.revision)}
+            needed_bytes = sum(_CHANGE_BYTES + len(key) + _size(now) for key, now, _old in part.changes)
+            return {
+                "revision": part.revision,
+                "changes": changes,
+                "leased": leased,
+                "history_needed": {"revisions": min(1, len(changes)), "bytes": needed_bytes},
+                "history_room": {"revisions": part.room[0], "bytes": part.room[1]},
+                **part.link(part.revision),
+            }
 
         await respond_with(req, resp, part.changes, describe)
 
@@ -107,15 +119,19 @@ class RevertResource(Resource):
         if "revision" not in query:
             raise Problem(400, "bad_parameter", "give the revision of the difference that GET showed: revision=…")
         timeout_s, idempotency_key = query.seconds("timeout_s"), req.fields.get(b"idempotency-key")
-        part = await _read_part(req)
+        try:
+            part = await _read_part(req)
+        except Problem as problem:  # an earlier attempt may itself have pushed `to` out of the history
+            if problem.code == "compacted" and await _is_retry(req, idempotency_key, timeout_s):
+                raise _forgotten() from None
+            raise
         unchanged_until, changed_key = await _find_change(req, part.revision, part.start, end)
         if changed_key is not None and not await _is_retry(req, idempotency_key, timeout_s):
             raise _changed(part, f"the key {changed_key.decode(errors='backslashreplace')!r}")
         command = await asyncio.to_thread(_transaction, part, idempotency_key)
         outcome = await req.propose(command, timeout_s=timeout_s)
         if outcome.payload is None:
-            detail = "an earlier attempt was applied, but its result is lost; look at the difference again"
-            raise Problem(504, "outcome_forgotten", detail, outcome="unknown")
+            raise _forgotten()
         if not outcome.payload[0]:
             raise _changed(part, "a key with this prefix")
         resp.set_header("raftkv-revision", str(outcome.revision))
@@ -149,6 +165,7 @@ async def _read_part(req: Request) -> _Part:
         raise Problem(400, "future_revision", detail)
     try:
         await _compare(part, _Rows(req, part, part.revision, timeout_s), _Rows(req, part, to, timeout_s))
+        part.room = await req.store.history_room(to, timeout_s=timeout_s)
     except Compacted as error:
         raise Problem(410, "compacted", f"{error}. Older data is only in backups") from None
     return part
@@ -262,6 +279,11 @@ def _transaction(part: _Part, idempotency_key: bytes | None) -> bytes:
         for key, _now, old in part.changes
     ]
     return commands.txn(compares, operations, idempotency_key=idempotency_key)
+
+
+def _forgotten() -> Problem:
+    detail = "an earlier attempt was applied, but its result is lost; look at the keys"
+    return Problem(504, "outcome_forgotten", detail, outcome="unknown")
 
 
 def _changed(part: _Part, what: str) -> Problem:

@@ -170,12 +170,21 @@ class KeyDifference(Key, kw_only=True):
     old: Row | UnsetType = UNSET
 
 
+class HistorySize(Struct, kw_only=True):
+    """An amount of history."""
+
+    revisions: Number
+    bytes: Number
+
+
 class Difference(Struct, kw_only=True):
     """What one transaction of a revert would change, and the keys that it would leave alone for their leases."""
 
     revision: Number
     changes: list[KeyDifference]
     leased: list[Key]
+    history_needed: HistorySize
+    history_room: HistorySize
     next: str | UnsetType = UNSET
 
 
