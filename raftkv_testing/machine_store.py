@@ -438,6 +438,7 @@ class MachineStore:
             "leader": "node1",
             "term": _TERM,
             "revision": self.revision,
+            "format": self._machine.state.form,
             "storage": "memory",
             "consensus": "solo",
             "version": "0.1.0",

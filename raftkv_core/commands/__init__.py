@@ -13,7 +13,7 @@ before it is proposed and again when it is applied, where an invalid command get
 | PUT_LEASED | key, value, lease, ttl (ms; 0: the lease exists), attributes (map or nil), want previous |
 | ADD | key, delta |
 | DELETE | key, end (nil: one key; b"": to the last key), want previous |
-| TXN, TXN_LEASED, TXN_WIDE | compares, then-operations, else-operations |
+| TXN, TXN_LEASED, TXN_WIDE, TXN_STRICT | compares, then-operations, else-operations |
 | LEASE_GRANT | lease, ttl (ms) |
 | LEASE_KEEPALIVE | array of leases |
 | LEASE_REVOKE | lease |
@@ -320,18 +320,21 @@ def txn(
     otherwise: Sequence[Operation] = (),
     *,
     idempotency_key: bytes | None = None,
+    is_strict: bool = False,
 ) -> bytes:
     """Execute `then` if all compares hold, and `otherwise` if not. All of it is atomic, in one revision.
 
     It uses the oldest operation that can express it. A wide transaction is refused until all members can read it.
+    With `is_strict`, a compare of `MOD` must also hold for the revision of each deletion in its range, and for the
+    compacted revision, up to which deletions are unknown. That raises the store to format 5.
     """
     _check_made(compares, then, otherwise)
     used = {operation[0] for operation in (*then, *otherwise)}
-    if used <= OPERATIONS_LEASED.keys() and max(map(len, compares), default=4) == 4:
+    if not is_strict and used <= OPERATIONS_LEASED.keys() and max(map(len, compares), default=4) == 4:
         op = Op.TXN if used <= OPERATIONS.keys() else Op.TXN_LEASED
         return _encode(op, idempotency_key, compares, then, otherwise)
     check_wide(compares, then, otherwise)
-    return _encode(Op.TXN_WIDE, idempotency_key, compares, then, otherwise)
+    return _encode(Op.TXN_STRICT if is_strict else Op.TXN_WIDE, idempotency_key, compares, then, otherwise)
 
 
 def lease_grant(lease: int, ttl_ms: int, *, idempotency_key: bytes | None = None) -> bytes:

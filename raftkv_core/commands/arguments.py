@@ -599,4 +599,5 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.ADVERTISE: (3, _advertise),
     Op.FORMAT_5: (0, lambda: None),
     Op.TIME: (3, _time),
+    Op.TXN_STRICT: (3, check_wide),
 }

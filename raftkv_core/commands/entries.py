@@ -20,7 +20,7 @@ from struct import error as StructError
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
-from raftkv_core.commands.operations import Op, format_of, transactions
+from raftkv_core.commands.operations import WIDE, Op, format_of, transactions
 from raftkv_core.commands.principal import PRINCIPAL_OFFSET
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import MachineFault
@@ -162,7 +162,7 @@ def command_weight(command: Sequence[Any]) -> int:
     if op in (Op.TXN, Op.TXN_LEASED):
         compares = min(COMMAND_WEIGHT_MAX, len(command[2]))
         return max(compares, _operations_weight(command[3]), _operations_weight(command[4]))
-    if op == Op.TXN_WIDE:
+    if op in WIDE:
         weight = sum(
             _wide_weight(each) for _compares, operations in transactions(*command[2:]) for each in operations
         )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftkv_core.errors import InvalidRequest
 
-__all__ = ["NO_BASE", "Base", "Op", "Operator", "Target", "count_parts", "format_of", "transactions"]
+__all__ = ["NO_BASE", "WIDE", "Base", "Op", "Operator", "Target", "count_parts", "format_of", "transactions"]
 
 
 class Op(IntEnum):
@@ -56,8 +56,12 @@ class Op(IntEnum):
     `node/writes/formats.py`."""
     TIME = 30
     """Gives revisions a time of day: see `fsm/times.py`."""
+    TXN_STRICT = 31
+    """A wide transaction whose compares of `MOD` also see deleted keys, with the revision of their deletion."""
 
 
+WIDE: Final = frozenset((Op.TXN_WIDE, Op.TXN_STRICT))
+"""The commands that are wide transactions."""
 _MADE_OF_LISTS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.LEASE_KEEPALIVE))
 
 _LAST_OPERATIONS: Final = (Op.CHECK, Op.IN_TURN, Op.NAMES_SEEN)
@@ -84,7 +88,7 @@ def count_parts(command: Sequence[Any]) -> int:
     """Return the number of compares, operations or leases in a checked command, at least 1. The time to check and to
     apply it grows with them."""
     op = command[0]
-    if op == Op.TXN_WIDE:
+    if op in WIDE:
         return 1 + sum(len(compares) + len(operations) for compares, operations in transactions(*command[2:]))
     return 1 + sum(map(len, command[2:])) if op in _MADE_OF_LISTS else 1
 

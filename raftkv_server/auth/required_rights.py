@@ -26,7 +26,7 @@ _PLAIN_KEY: Final = len(_PLAIN_PUT_HEAD) + 1
 
 _ONE_KEY: Final = frozenset((Op.PUT, Op.PUT_LEASED, Op.PUT_KEEPING, Op.ADD))
 _RANGES: Final[dict[int, Right]] = {Op.GET: "read", Op.RANGE: "read", Op.DELETE: "write", Op.DELETE_RANGE: "write"}
-_TRANSACTIONS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.TXN_WIDE))
+_TRANSACTIONS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.TXN_WIDE, Op.TXN_STRICT))
 _LEASES: Final = frozenset((Op.LEASE_GRANT, Op.LEASE_KEEPALIVE, Op.LEASE_REVOKE))
 """Operations on leases. Apply checks who owns the lease."""
 

@@ -8,6 +8,7 @@ key, a transaction without writes), or is refused and has no effect.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -432,9 +433,9 @@ class Applier:
             return [succeeded, [None] * len(operations)]
         return [succeeded, [_HANDLERS[op](self, *arguments) for op, *arguments in operations]]
 
-    def _txn_wide(self, *transaction: Sequence[Any]) -> Steps[Any]:
+    def _txn_wide(self, *transaction: Sequence[Any], is_strict: bool = False) -> Steps[Any]:
         self._touched_max, self._touched_bytes_max = WIDE_KEYS_MAX, WIDE_BYTES_MAX
-        return self._wide.execute(self, *transaction)
+        return self._wide.execute(self, *transaction, is_strict=is_strict)
 
     def _holds(self, key: bytes, target: int, operator: int, operand: Any) -> bool:
         row = self._buffer.get("kv", table_key(key))
@@ -645,6 +646,7 @@ _HANDLERS: Final[Mapping[int, Callable[..., Any]]] = {
 
 _PAUSING_HANDLERS: Final[Mapping[int, Callable[..., Steps[Any]]]] = {
     Op.TXN_WIDE: Applier._txn_wide,
+    Op.TXN_STRICT: partial(Applier._txn_wide, is_strict=True),
     Op.LEASE_REVOKE: Applier._revoke,
     Op.EXPIRE: Applier._expire,
 }

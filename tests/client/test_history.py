@@ -95,8 +95,12 @@ MEANWHILE = {
 
 @pytest.mark.parametrize("is_late", [False, True], ids=["before the request", "just before the transaction"])
 @pytest.mark.parametrize("what", MEANWHILE)
-def test_revert_fails_after_any_change_of_the_prefix(served: Any, db: Client, what: str, is_late: bool) -> None:
-    """Nothing is written."""
+@pytest.mark.parametrize("upgrade", [[], [c.format_5()]], ids=["format 4", "format 5"])
+def test_revert_fails_after_any_change_of_the_prefix(
+    served: Any, db: Client, what: str, is_late: bool, upgrade: Any
+) -> None:
+    """Nothing is written, and the format stays."""
+    apply(served, *upgrade)
     to = db.put_many({"app/a": "1", "app/b": "1"})
     db.put("app/a", "2")
     plan = db.plan_revert("app/", to)
@@ -113,10 +117,36 @@ def test_revert_fails_after_any_change_of_the_prefix(served: Any, db: Client, wh
     with pytest.raises(PreconditionFailed, match="a key with this prefix" if is_late else "the key 'app/"):
         db.revert(plan)
     assert served.store.revision == plan.revision + 1
+    assert (served.get("/v1/status").json()["format"] == 5) == bool(upgrade)
+
+
+@pytest.mark.parametrize(
+    "meanwhile",
+    [[c.delete(b"k/2-599")], [c.put(b"k/z", b""), c.delete(b"k/z")], [c.delete(b"k/2-599"), c.compact(6)]],
+    ids=["deleted", "created and deleted", "deleted and compacted"],
+)
+def test_revert_notices_a_late_delete_among_many_keys(served: Any, db: Client, meanwhile: list[bytes]) -> None:
+    """There are more keys than compares, and more deletes before the plan than apply reads at once."""
+    apply(served, *(c.txn([], [c.op_put(b"k/%d-%03d" % (n, key), b"v") for key in range(600)]) for n in range(3)))
+    apply(served, c.format_5(), c.delete(b"k/0", b"k/1"), c.put(b"k/1-000", b"wrong"))
+    plan = db.plan_revert("k/", 4)
+    propose = served.store.propose
+
+    async def overtaken(command: bytes, **options: Any) -> Any:
+        served.store.propose = propose
+        for each in meanwhile:
+            served.store.apply(each)
+        return await propose(command, **options)
+
+    served.store.propose = overtaken
+    with pytest.raises(PreconditionFailed):
+        db.revert(plan)
+    assert db.get("k/1-000").value == b"wrong"
 
 
 def test_a_revert_whose_answer_was_lost_succeeds_once(served: Any, db: Client) -> None:
     """The retry does not take the first attempt for somebody else's change."""
+    apply(served, c.format_5())
     to = db.put("a", "1")
     db.delete("a")
     plan = db.plan_revert("", to)
@@ -191,6 +221,7 @@ def test_delete_warns_if_the_history_has_no_room_for_the_undo(served: Any, run: 
 def test_a_reader_may_plan_but_not_revert(serve: Any) -> None:
     """The one who reverts becomes the writer."""
     served = serve(access="names")
+    apply(served, c.format_5())
     with named(served, "anna", write=["a*"]) as anna, named(served, "bob", write=["a*"]) as bob:
         to = anna.put("a", "1")
         anna.delete("a")

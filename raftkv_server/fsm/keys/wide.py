@@ -10,6 +10,7 @@ All compares, including nested ones, are decided before the first operation runs
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
+from itertools import islice
 from operator import eq, gt, lt, ne
 from typing import Any, Final, Protocol, TypeVar
 
@@ -65,6 +66,12 @@ def holds(row: bytes | None, target: int, operator: int, operand: Any) -> bool:
     return bool(_OPERATORS[operator](decode_record(row).value, operand))
 
 
+def _bounds(key: bytes, end: bytes | None) -> tuple[bytes, bytes]:
+    """Convert a command's range to table keys."""
+    at = table_key(key)
+    return at, at + b"\0" if end is None else table_key(end) if end else KEYS_END
+
+
 class Keys(Protocol):
     """Changes keys within the current command. Each method may raise Refusal."""
 
@@ -87,10 +94,12 @@ class WideExecutor:
         self.work = 0
         """Rows handled since the last pause."""
         self._examined_rows = self._examined_bytes = 0
+        self._is_strict = False
 
-    def execute(self, keys: Keys, *transaction: Sequence[Any]) -> Steps[Any]:
+    def execute(self, keys: Keys, *transaction: Sequence[Any], is_strict: bool = False) -> Steps[Any]:
         """Execute compares, then-operations and else-operations. Returns the payload, or raises Refusal."""
         self._examined_rows = self._examined_bytes = 0
+        self._is_strict = is_strict
         plan = yield from self._decide(*transaction)
         return (yield from self._follow(keys, plan))
 
@@ -133,6 +142,12 @@ class WideExecutor:
         return succeeded, operations
 
     def _holds(self, key: bytes, target: int, operator: int, operand: Any, end: bytes | None = None) -> Steps[bool]:
+        if (
+            self._is_strict
+            and target == Target.MOD
+            and not (yield from self._deletions_hold(key, end, operator, operand))
+        ):
+            return False
         result: bool | None = None
 
         def visit(_tkey: bytes, row: bytes) -> bool:
@@ -144,6 +159,21 @@ class WideExecutor:
         if result is None:
             return (end is None or target != Target.VALUE) and holds(None, target, operator, operand)
         return result
+
+    def _deletions_hold(self, key: bytes, end: bytes | None, operator: int, operand: int) -> Steps[bool]:
+        """Compare the revisions at which the keys of a range were deleted. Older tombstones are gone on some members,
+        so the compacted revision stands for all of them."""
+        compare, compacted = _OPERATORS[operator], self._state.compacted
+        if not compare(compacted, operand):
+            return False
+        at, stop = _bounds(key, end)
+        while at < stop and (rows := list(islice(self._buffer.scan("tombstones", at, stop), STEP_ROWS))):
+            if not all(compare(max(compacted, decode_pointer(row)[0]), operand) for _tkey, row in rows):
+                return False
+            at = rows[-1][0] + b"\0"
+            if self._is_due(len(rows) * ROW_BYTES):
+                yield
+        return True
 
     # ---------------------------------------------------------------- operations
 
@@ -225,8 +255,7 @@ class WideExecutor:
         self, key: bytes, end: bytes | None, revision: int, visit: Callable[[bytes, bytes], bool]
     ) -> Steps[None]:
         """Pass the rows of a range at `revision` (0: now) to `visit`, in order, until it returns False."""
-        at = table_key(key)
-        stop = at + b"\0" if end is None else table_key(end) if end else KEYS_END
+        at, stop = _bounds(key, end)
         while at < stop:
             for tkey, newest, is_live in self._buffer.keys(at, stop, with_deleted=revision > 0):
                 row: bytes | None = newest

@@ -17,7 +17,7 @@ from typing import Any, Final
 from raftkv_core import limits
 from raftkv_core.commands.decode import BadCommand, decode_sequenced
 from raftkv_core.commands.entries import command_weight, operation_of
-from raftkv_core.commands.operations import Op, count_parts, format_of, transactions
+from raftkv_core.commands.operations import WIDE, Op, count_parts, format_of, transactions
 from raftkv_core.commands.principal import split_principal
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError
@@ -47,6 +47,7 @@ _CLIENTS: Final = frozenset(
         Op.PUT_LEASED,
         Op.TXN_LEASED,
         Op.TXN_WIDE,
+        Op.TXN_STRICT,
         Op.NAME_ADD,
         Op.NAME_REMOVE,
         Op.FORMAT_5,
@@ -241,7 +242,7 @@ def _puts(decoded: Any) -> list[tuple[bytes, bytes, int]]:
     """Return key, value and lease of each key that the command would set."""
     if decoded[0] in (Op.TXN, Op.TXN_LEASED):
         operations = (*decoded[3], *decoded[4])
-    elif decoded[0] == Op.TXN_WIDE:
+    elif decoded[0] in WIDE:
         operations = tuple(each for _compares, branches in transactions(*decoded[2:]) for each in branches)
     else:
         operations = ((decoded[0], *decoded[2:]),)

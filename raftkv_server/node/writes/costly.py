@@ -31,6 +31,8 @@ _RANGES: Final = frozenset((Op.DELETE, Op.GET, Op.RANGE, Op.DELETE_RANGE))
 def cost_of(command: Sequence[Any], state: State) -> int:
     """Return how many rows a checked command may examine; 0 if they are too few to hold it back. It may
     exceed `COST_MAX`, so that in a large store, one range and a hundred still get different lines."""
+    if command[0] == Op.TXN_STRICT:  # it steps over any number of deleted keys
+        return COST_MAX
     if command[0] != Op.TXN_WIDE:
         return 0
     range_cost = max(COST_MIN, state.keys + state.live_bytes // ROW_BYTES)

@@ -114,6 +114,7 @@ PARTS = {
         [],
     ],
     Op.ADVERTISE: [24, None, "n", "etcd", ["http://n:1"]],
+    Op.TXN_STRICT: [31, None, [[b"a", 2, 3, 9, b""]], [[2, b"a", None, False]], []],
 }
 
 

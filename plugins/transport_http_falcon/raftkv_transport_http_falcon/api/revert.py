@@ -47,6 +47,7 @@ _REPLACED_BYTES_MAX: Final = 8 << 20
 _EXAMINED_KEYS_MAX: Final = 20_000
 _EXAMINED_BYTES_MAX: Final = 128 << 20
 """A part also ends after this much, however little differs, because its transaction examines all of it."""
+_STRICT_FORMAT: Final = 5
 _PAGE_ROWS: Final = 500
 _PAGE_BYTES: Final = 1 << 20
 
@@ -128,7 +129,8 @@ class RevertResource(Resource):
         unchanged_until, changed_key = await _find_change(req, part.revision, part.start, end)
         if changed_key is not None and not await _is_retry(req, idempotency_key, timeout_s):
             raise _changed(part, f"the key {changed_key.decode(errors='backslashreplace')!r}")
-        command = await asyncio.to_thread(_transaction, part, idempotency_key)
+        is_strict = (await req.store.status())["format"] >= _STRICT_FORMAT  # only an admin may raise the format
+        command = await asyncio.to_thread(_transaction, part, idempotency_key, is_strict=is_strict)
         outcome = await req.propose(command, timeout_s=timeout_s)
         if outcome.payload is None:
             raise _forgotten()
@@ -266,11 +268,12 @@ async def _is_retry(req: Request, idempotency_key: bytes | None, timeout_s: floa
     return False
 
 
-def _transaction(part: _Part, idempotency_key: bytes | None) -> bytes:
+def _transaction(part: _Part, idempotency_key: bytes | None, *, is_strict: bool) -> bytes:
     """Build the command. Its compares catch what happens after `_find_change`: that of the range finds new and
-    changed keys, and those of single keys find deleted ones."""
+    changed keys, and in a strict transaction deleted ones. Otherwise compares of single keys must find those."""
     guarded = [(key, now.mod_revision) for key, now, _old in part.changes if now is not None] + part.untouched
-    compares = [commands.compare(key, Target.MOD, Operator.EQUAL, mod) for key, mod in guarded[:_GUARDS_MAX]]
+    guarded = [] if is_strict else guarded[:_GUARDS_MAX]
+    compares = [commands.compare(key, Target.MOD, Operator.EQUAL, mod) for key, mod in guarded]
     compares.append(
         commands.compare(part.start or b"\0", Target.MOD, Operator.LESS, part.revision + 1, end=part.end or b"")
     )
@@ -278,7 +281,7 @@ def _transaction(part: _Part, idempotency_key: bytes | None) -> bytes:
         commands.op_delete(key) if old is None else commands.op_put(key, old.value, attributes=_attributes(old))
         for key, _now, old in part.changes
     ]
-    return commands.txn(compares, operations, idempotency_key=idempotency_key)
+    return commands.txn(compares, operations, idempotency_key=idempotency_key, is_strict=is_strict)
 
 
 def _forgotten() -> Problem:
