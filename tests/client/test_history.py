@@ -16,7 +16,9 @@ from raftkv_client.cli.past import format_time, parse_time
 from raftkv_client.cli.printing import shell_line
 from raftkv_client.errors import RequestError
 from raftkv_core import commands as c
+from raftkv_core.commands.records import decode_change
 from raftkv_core.errors import OutcomeUnknown
+from raftkv_server.fsm.storage import history
 
 NOON = datetime(2024, 5, 6, 12, tzinfo=timezone.utc)
 
@@ -63,6 +65,20 @@ def test_large_versions_come_in_pages(served: Any, db: Client) -> None:
     apply(served, *(c.put(b"a/ b", bytes([number]) * (1 << 20)) for number in range(65, 71)))
     assert "next" in served.get("/v1/history/a/%20b").json()
     assert [(each.revision, each.value[0]) for each in db.history("a/ b")] == [(n, 64 + n) for n in range(6, 0, -1)]
+
+
+def test_a_further_page_does_not_read_the_earlier_ones(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the whole history of a counter would take quadratic time. Any revision may be `before`."""
+    apply(served, c.put(b"a", b"1"), c.delete(b"a"), c.put(b"b", b""))
+    apply(served, c.txn([], [c.op_put(key, b"4") for key in (b"b", b"a", b"a")]), *[c.put(b"a", b"")] * 50)
+    decoded: list[bytes] = []
+    monkeypatch.setattr(history, "decode_change", lambda row: decoded.append(row) or decode_change(row))
+
+    def revisions(before: int) -> list[int]:
+        return [row["revision"] for row in served.get(f"/v1/history/a?before={before}").json()["versions"]]
+
+    assert (revisions(4), len(decoded)) == ([2, 1], 3)
+    assert [revisions(before) for before in (1, 2, 3, 5)] == [[], [1], [2, 1], [4, 2, 1]]
 
 
 def test_revert_restores_values_and_content_types_in_one_revision(served: Any, db: Client) -> None:

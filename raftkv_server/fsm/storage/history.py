@@ -9,6 +9,7 @@ from raftkv_core.commands.records import (
     NO_CHANGE,
     RECORD_HEAD,
     change_key,
+    changed_key,
     decode_change,
     decode_pointer,
     decode_record,
@@ -32,7 +33,7 @@ def read_history(txn: ReadTransaction, key: bytes, before: int | None, limit: in
     compacted = read_state(txn).compacted
     versions: list[Version] = []
     size = 0
-    for revision, row, deleter in _walk_back(txn, key, compacted):
+    for revision, row, deleter in _walk_back(txn, key, before, compacted):
         if before is not None and revision >= before:
             continue
         if len(versions) >= limit or size >= _PAGE_BYTES:
@@ -45,15 +46,29 @@ def read_history(txn: ReadTransaction, key: bytes, before: int | None, limit: in
     return History(versions, False, compacted)
 
 
-def _walk_back(txn: ReadTransaction, key: bytes, compacted: int) -> Iterator[tuple[int, bytes | None, str]]:
-    """Yield each change of a key, newest first: its revision, and the record that it wrote or who deleted the key."""
+def _first_step(
+    txn: ReadTransaction, key: bytes, before: int | None, compacted: int
+) -> tuple[bytes | None, tuple[int, int]]:
+    """Return a row of the key (None: deleted) and the change that left it: the newest one, unless the key changed at
+    `before`. So a further page does not step over all earlier pages."""
+    if before is not None and compacted < before <= read_state(txn).revision:
+        for _at, encoded in txn.scan("changes", change_key(before, 0), change_key(before + 1, 0)):
+            if changed_key(encoded) == key:
+                change = decode_change(encoded)
+                return change.preimage, change.prev
     row = txn.get("kv", table_key(key))
     if row is not None:
         head = RECORD_HEAD.unpack_from(row)
-        at = head[3], head[6]
-    else:
-        tombstone = txn.get("tombstones", table_key(key))
-        at = NO_CHANGE if tombstone is None else decode_pointer(tombstone)
+        return row, (head[3], head[6])
+    tombstone = txn.get("tombstones", table_key(key))
+    return None, NO_CHANGE if tombstone is None else decode_pointer(tombstone)
+
+
+def _walk_back(
+    txn: ReadTransaction, key: bytes, before: int | None, compacted: int
+) -> Iterator[tuple[int, bytes | None, str]]:
+    """Yield changes of a key, newest first: the revision, and the record that it wrote or who deleted the key."""
+    row, at = _first_step(txn, key, before, compacted)
     while at[0] > compacted:
         encoded = txn.get("changes", change_key(*at))
         if encoded is None:
