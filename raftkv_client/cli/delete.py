@@ -21,7 +21,7 @@ from raftkv_client.wire import Response
 __all__ = ["delete"]
 
 _REPORT_EVERY: Final = 1_000
-_CHANGE_BYTES: Final = 160
+_CHANGE_BYTES: Final = 48
 """What a revert expects a restored key to take in the history, besides its length."""
 
 

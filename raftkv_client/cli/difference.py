@@ -46,7 +46,8 @@ def print_differences(differences: Iterable[Difference], *, err: bool = False) -
         values = [one_line(value, f"({len(value):,} bytes)") for value in (before, after) if value is not None]
         sign, colour = ("+", "green") if before is None else ("-", "red") if after is None else ("~", "yellow")
         name = printable(key.decode(errors="backslashreplace"))
-        typer.secho(f"{sign} {name}: {' -> '.join(_excerpts(values))}", fg=colour, err=err)
+        what = "only the content type or the lease changes" if before == after else " -> ".join(_excerpts(values))
+        typer.secho(f"{sign} {name}: {what}", fg=colour, err=err)
 
 
 def _excerpts(values: list[str]) -> list[str]:

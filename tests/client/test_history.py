@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from raftkv_client import AsyncClient, Client, Compacted, Forbidden, InvalidRequest, PreconditionFailed
+from raftkv_client.cli.difference import Difference, print_differences
 from raftkv_client.cli.past import format_time, parse_time
 from raftkv_client.cli.printing import shell_line
 from raftkv_client.errors import RequestError
@@ -232,6 +233,19 @@ def test_delete_warns_if_the_history_has_no_room_for_the_undo(served: Any, run: 
     apply(served, *(c.put(b"k/%d" % key, b"x" * (1 << 20)) for key in range(3)), c.settings({"history_revisions": 2}))
     assert b"may be too short" in run("delete", "--prefix", "k/").stderr
     assert b"raise history_revisions by at least 1 " in run("revert", "k/", "--to", "3", "--yes").stderr
+
+
+def test_the_room_does_not_show_the_size_of_a_change(served: Any) -> None:
+    """It may be a change of a key that the caller must not read."""
+    apply(served, c.put(b"secret", b"12345"), c.put(b"secret", b""), c.put(b"secret", b""))
+    rooms = {served.get(f"/v1/revert?prefix=a&to={to}").json()["history_room"]["bytes"] for to in (1, 2)}
+    assert len(rooms) == 1
+
+
+def test_a_difference_says_if_only_the_content_type_changes(capsys: pytest.CaptureFixture[str]) -> None:
+    """Two equal values would explain nothing."""
+    print_differences([Difference(b"a", b"{}", b"{}")])
+    assert capsys.readouterr().out == "~ a: only the content type or the lease changes\n"
 
 
 def test_a_reader_may_plan_but_not_revert(serve: Any) -> None:

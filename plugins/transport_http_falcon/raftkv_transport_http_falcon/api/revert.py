@@ -40,8 +40,12 @@ _GUARDS_MAX: Final = TXN_OPERATIONS_MAX - 1
 """Keys with a compare of their own, besides the compare of the whole part."""
 _ENCODING_BYTES: Final = 32
 """Upper limit for what a compare or an operation takes besides its key, value and attributes."""
-_CHANGE_BYTES: Final = 160
-"""Upper limit for what a change takes in the history, besides its key and the replaced value and attributes."""
+_CHANGE_BYTES: Final = 44
+"""What a change takes in the history, besides its key and what it replaces."""
+_REPLACING_BYTES: Final = 110
+"""Upper limit for what it takes more if the key exists, besides the value and the attributes."""
+_HISTORY_STEP_BYTES: Final = 4 << 10
+"""Amounts of history are rounded to this, or the room would show the sizes of other users' changes."""
 _WRITTEN_BYTES_MAX: Final = COMMAND_BYTES_MAX - (_GUARDS_MAX + 4) * (KEY_BYTES_MAX + _ENCODING_BYTES)
 _REPLACED_BYTES_MAX: Final = 8 << 20
 _EXAMINED_KEYS_MAX: Final = 20_000
@@ -92,13 +96,18 @@ class RevertResource(Resource):
                 for key, now, old in part.changes
             ]
             leased = [key_row(key, binary=binary) for key in part.leased]
-            needed_bytes = sum(_CHANGE_BYTES + len(key) + _size(now) for key, now, _old in part.changes)
+            needed_bytes = sum(
+                _CHANGE_BYTES + len(key) + (_REPLACING_BYTES + _size(now) if now else 0)
+                for key, now, _old in part.changes
+            )
+            needed_bytes += -needed_bytes % _HISTORY_STEP_BYTES
+            room_revisions, room_bytes = part.room
             return {
                 "revision": part.revision,
                 "changes": changes,
                 "leased": leased,
                 "history_needed": {"revisions": min(1, len(changes)), "bytes": needed_bytes},
-                "history_room": {"revisions": part.room[0], "bytes": part.room[1]},
+                "history_room": {"revisions": room_revisions, "bytes": room_bytes - room_bytes % _HISTORY_STEP_BYTES},
                 **part.link(part.revision),
             }
 
