@@ -12,7 +12,8 @@ The memory outlives the node, with an index that may be out of date. So the work
 the index: the connection ends before another node can start with the same data.
 
 The read floor is the revision that stale reads must see (`Store.raise_floor`). It still holds after the node has
-ended, because clients may know of that revision.
+ended, because clients may know of that revision, but not for long after the next one has started: without a quorum or
+with a full disk, that one cannot apply the revision again, and then stale reads are all that it can offer.
 """
 
 from __future__ import annotations
@@ -20,11 +21,14 @@ from __future__ import annotations
 import mmap
 import os
 import select
+import time
 from typing import Final
 
 __all__ = ["IndexPublisher", "IndexReader"]
 
 TOKEN_BYTES: Final = 16
+EARLIER_FLOOR_S: Final = 10.0
+"""How long a restarted node has to reach the floor of the process before it."""
 _WORDS_BYTES: Final = 16
 _INDEX: Final = 0
 _FLOOR: Final = 1
@@ -70,11 +74,13 @@ class IndexReader:
         self._index = self._floor = _NOTHING
         self._earlier_floor = 0
         """The floor of the node's earlier processes."""
+        self._earlier_until = 0.0
 
     def begin(self, place: str, token: bytes, connection: int) -> None:
         """Map the node's memory. `connection` is the descriptor of the socket to the node. Raises OSError if the
         memory is not this node's."""
-        self._earlier_floor = max(self._earlier_floor, self._floor[_FLOOR])
+        if self._floor[_FLOOR] > self._earlier_floor:
+            self._earlier_floor, self._earlier_until = self._floor[_FLOOR], time.monotonic() + EARLIER_FLOOR_S
         self._floor = _NOTHING
         descriptor = os.open(place, os.O_RDONLY | os.O_CLOEXEC)
         try:
@@ -98,6 +104,8 @@ class IndexReader:
 
     def floor(self) -> int | None:
         """Return the read floor, also after `end`; None if the node must be asked."""
+        if self._earlier_floor and time.monotonic() > self._earlier_until:
+            self._earlier_floor = 0
         return None if self._floor is _NOTHING else max(self._earlier_floor, self._floor[_FLOOR])
 
     def end(self) -> None:

@@ -140,12 +140,14 @@ class ReadScheduler:
         level: Level,
         min_revision: int | None,
         timeout_s: float,
+        revision: int | None = None,
         max_lag_s: float | None = None,
         slow: bool = False,
         whole_range: bool = False,
     ) -> tuple[ResultT, ReadInfo]:
         """Run `function` on a view that is fresh enough. Returns its result, and which view it was.
 
+        `revision` is the one that `function` reads, if not the newest; the read floor matters only up to it.
         `max_lag_s` limits a stale read: the view contains everything acknowledged longer ago than that. Set
         `slow` if the read may take long, and also `whole_range` if its time grows with the size of the range. Raises
         the errors of `function`, and Unavailable if there is no such view in time.
@@ -154,8 +156,9 @@ class ReadScheduler:
         deadline = self._loop.time() + timeout_s
         first: ReadFunction = _nothing if slow else function
         if level == "stale":
-            floor = self._floor()
-            min_revision = max(min_revision or 0, await self._asked_floor() if floor is None else floor)
+            if (floor := self._floor()) is None:
+                floor = await self._asked_floor()
+            min_revision = max(min_revision or 0, floor if revision is None else min(floor, revision))
         if level == "stale" and max_lag_s is not None:
             result, state = await self._not_behind(first, max_lag_s, timeout_s)
         elif level == "stale":

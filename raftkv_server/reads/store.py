@@ -66,6 +66,7 @@ class ReadingStore:
         return await self._reading.run(
             lambda txn: reads.get(txn, key, revision),
             level=level,
+            revision=revision,
             min_revision=min_revision,
             max_lag_s=max_lag_s,
             timeout_s=self._resolve_timeout(timeout_s),
@@ -118,6 +119,7 @@ class ReadingStore:
                 counter=self._counter,
             ),
             level=level,
+            revision=revision,
             min_revision=min_revision,
             max_lag_s=max_lag_s,
             timeout_s=self._resolve_timeout(timeout_s),

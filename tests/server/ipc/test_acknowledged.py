@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 
-from raftkv_server.ipc.acknowledged import IndexPublisher, IndexReader
+from raftkv_server.ipc.acknowledged import EARLIER_FLOOR_S, IndexPublisher, IndexReader
 
 
 @pytest.fixture
@@ -44,6 +45,29 @@ def test_a_node_that_is_gone_is_asked(acknowledged: IndexPublisher) -> None:
         assert seen.index() == 0
         seen.end()
         assert seen.index() == 0
+
+
+def test_the_floor_outlives_its_node_for_a_while(
+    acknowledged: IndexPublisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The next node may never reach it, and further restarts do not prolong the wait."""
+    now = 0.0
+    monkeypatch.setattr("raftkv_server.ipc.acknowledged.time", SimpleNamespace(monotonic=lambda: now))
+    node, worker = socket.socketpair()
+    with node, worker:
+        seen, first = IndexReader(), IndexPublisher()
+        seen.begin(first.place, first.token, worker.fileno())
+        first.publish_floor(7)
+        first.close()
+        for now in (100.0, 100.0 + EARLIER_FLOOR_S):  # noqa: B007 - it is the clock
+            seen.end()
+            assert seen.floor() == 7
+            seen.begin(acknowledged.place, acknowledged.token, worker.fileno())
+            acknowledged.publish_floor(5)
+            assert seen.floor() == 7
+        now += 1
+        assert seen.floor() == 5
+        seen.end()
 
 
 def test_what_is_not_the_nodes_memory_is_refused(acknowledged: IndexPublisher) -> None:

@@ -122,7 +122,7 @@ def test_a_stale_read_sees_the_event_of_another_worker(run: Any, bench: Any, mon
 
 
 def test_a_stale_read_fails_rather_than_go_back_while_the_node_is_away(run: Any, bench: Any, eventually: Any) -> None:
-    """It goes on if storage shows all events."""
+    """It goes on if storage shows all events, or the revision that it asks for."""
 
     async def work() -> None:
         async with bench() as at:
@@ -134,6 +134,12 @@ def test_a_stale_read_fails_rather_than_go_back_while_the_node_is_away(run: Any,
             await eventually(lambda: not store._client.connected)
             with pytest.raises(Unavailable, match="not connected"):
                 await store.get(b"a", level="stale")
+            with pytest.raises(Unavailable, match="not connected"):
+                await store.get(b"a", level="stale", revision=2)
+            assert (await store.get(b"a", level="stale", revision=1))[0] is None
+            assert [key for key, _record in (await store.range(b"", None, level="stale", revision=1)).rows] == [
+                b"first"
+            ]
             await at.node.store.get(b"a")
             assert (await store.get(b"a", level="stale"))[0].value == b"1"
 
