@@ -352,6 +352,29 @@ class TestChanges:
         page = served.get("/v1/changes?after=0&wait_s=20&prefix=a").json()
         assert [change["key"] for change in page["changes"]] == ["a"]
 
+    def test_a_wait_keeps_the_limit(self, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+        """A watch may bring many changes at once. The page still ends with a whole revision."""
+
+        async def watch(_after: int, **_options: Any) -> AsyncIterator[ChangesPage]:
+            yield ChangesPage([Change(*place, b"a", None, None) for place in ((1, 0), (2, 0), (2, 1), (3, 0))], 4)
+
+        monkeypatch.setattr(type(served.store), "watch", staticmethod(watch))
+        for limit, expected in (1, (1, 1)), (2, (3, 2)), (4, (4, 4)):
+            page = served.get(f"/v1/changes?after=0&wait_s=20&limit={limit}").json()
+            assert (len(page["changes"]), page["revision"]) == expected
+
+    def test_a_page_has_the_events_that_were_sent(self, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Storage may show them only after a stale read, even if it has earlier changes."""
+        served.call(lambda: served.store.set_up(a=b"1"))
+        read = type(served.store).range
+
+        async def commit_and_read(store: Any, *bounds: Any, **options: Any) -> Any:
+            store.set_up(b=b"2")
+            return await read(store, *bounds, **options)
+
+        monkeypatch.setattr(type(served.store), "range", commit_and_read)
+        assert [change["key"] for change in served.get("/v1/changes?after=0").json()["changes"]] == ["a", "b"]
+
     @pytest.mark.parametrize("query", ["after=x", "after=-1", "limit=0", "limit=1001", "wait_s=61", "since=1"])
     def test_wrong_parameters(self, served: Any, query: str) -> None:
         """Wrong parameters are answered 400."""

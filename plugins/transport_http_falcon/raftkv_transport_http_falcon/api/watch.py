@@ -102,16 +102,15 @@ class ChangesResource(Resource):
         limit = query.number("limit") or _CHANGES_LIMIT
         wait_s = query.seconds("wait_s")
         after = query.number("after")
-        if after is None:
-            after = await _current_revision(req.store, start, end)
         store = req.store
+        if after is None:
+            after = await _current_revision(store, start, end)
+        elif wait_s is None:  # storage may lack a change that watches have already got
+            await _current_revision(store, start, end, "stale")
         page = await store.changes(after, start=start, end=end, limit=limit)
         if wait_s is not None and page.revision <= after:
             store.leader_monitor().raise_if_cut_off()
         await _check_reached(req.store, start, end, after, page)
-        if wait_s is None and not page.changes:  # storage may lack a change that watches have already got
-            await _current_revision(store, start, end, "stale")
-            after = -1
         clock = asyncio.get_running_loop().time
         until = clock() + _SEARCH_S
         while not page.changes and page.revision > after and clock() < until:  # there may be changes after this page
@@ -120,13 +119,21 @@ class ChangesResource(Resource):
         if wait_s is not None and not page.changes:
             pages = store.watch(page.revision, start=start, end=end, is_patient=False, heartbeat_s=wait_s)
             with store.leader_monitor().guard():
-                page = await _wait(page, pages, wait_s)
+                page = _limited(await _wait(page, pages, wait_s), limit)
         binary = wants_msgpack(req)
         with_previous = query.flag("previous")
         rows = (change_row(change, binary=binary, with_previous=with_previous) for change in page.changes)
         resp.set_header("raftkv-revision", str(page.revision))
         resp.set_header("raftkv-epoch", store.standing().history_id.hex())
         await respond_with(req, resp, page, lambda: {"revision": page.revision, "changes": [*rows]})
+
+
+def _limited(page: ChangesPage, limit: int) -> ChangesPage:
+    """End a page with the revision in which it reaches `limit` changes."""
+    if len(page.changes) <= limit:
+        return page
+    last = page.changes[limit - 1].revision
+    return ChangesPage([change for change in page.changes if change.revision <= last], last)
 
 
 def _resumed(last: str) -> int:
