@@ -69,6 +69,20 @@ def test_a_key_tells_its_lease_and_time_left(db: Client, served: Any) -> None:
     served.get("/v1/kv/a?left=true&revision=1").assert_problem(400, "bad_parameter")
 
 
+def test_a_key_that_is_put_again_has_the_time_of_its_new_lease(db: Client, served: Any, monkeypatch: Any) -> None:
+    """The put ends the old lease, here between the node's read of the key and that of the lease."""
+    db.put("a", "1", ttl=60)
+    read = served.store.leases
+
+    async def put_and_read(*arguments: Any, **options: Any) -> Any:
+        monkeypatch.undo()
+        await asyncio.to_thread(db.put, "a", "2", ttl=600)
+        return await read(*arguments, **options)
+
+    monkeypatch.setattr(served.store, "leases", put_and_read)
+    assert db.ttl("a") == 600
+
+
 def test_readers_of_a_key_see_its_time_left(serve: Any, tmp_path: Any) -> None:
     """They need not own the lease; others learn nothing."""
     (tmp_path / "tokens").write_text("boss")

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from raftkv_core import commands
 from raftkv_core.commands import Compare, Operation, Operator, Outcome, Target
-from raftkv_core.errors import OutcomeUnknown, RequestError
-from raftkv_core.interfaces.transport import Record
+from raftkv_core.errors import OutcomeUnknown, RequestError, Unavailable
+from raftkv_core.interfaces.transport import ReadInfo, Record
 from raftkv_transport_http_falcon.api.answers import (
     CONTENT_TYPE,
     CONTENT_TYPE_BYTES_MAX,
@@ -37,6 +37,7 @@ _ETAG: Final = re.compile(r'"([1-9][0-9]{0,18})"')
 _READ_TIMEOUT_S: Final = 1.0
 """How long a refused request may take to look up the present revision for its error message."""
 
+_LEFT_ATTEMPTS: Final = 10
 _NO_OPTIONS: Final[dict[str, Any]] = {}
 
 
@@ -57,7 +58,11 @@ class KeyResource(Resource):
     async def on_get(self, req: Request, resp: Response, key: bytes) -> None:
         query = req.scope["query_string"]
         options, wants_left = _get_options(query) if query else (_NO_OPTIONS, False)
-        record, info = await req.store.get(key, **options)
+        left_ms = None
+        if wants_left:
+            record, info, left_ms = await self._get_with_left(req, key, options)
+        else:
+            record, info = await req.store.get(key, **options)
         revision = str(info.revision)
         if record is None:
             headers = {"raftkv-revision": revision, "raftkv-level": info.level}
@@ -76,18 +81,30 @@ class KeyResource(Resource):
             resp.fields["raftkv-writer"] = record.writer
         if record.lease:
             resp.fields["raftkv-lease"] = lease_id(record.lease)
-            if wants_left:
-                resp.fields["raftkv-left"] = str(await self._read_left_ms(record.lease, options) / 1_000)
+        if left_ms is not None:
+            resp.fields["raftkv-left"] = str(left_ms / 1_000)
         resp.data = record.value
 
     on_head = on_get
 
-    async def _read_left_ms(self, lease: int, options: Mapping[str, Any]) -> int:
-        """Read the time left of a key's lease; 0 if it has just ended. Readers of the key need not own the lease."""
-        found, _info = await self._service.node.leases(
-            lease, limit=1, level=options.get("level", "linearizable"), timeout_s=options.get("timeout_s")
-        )
-        return found[0].left_ms if found and found[0].lease == lease else 0
+    async def _get_with_left(
+        self, req: Request, key: bytes, options: Mapping[str, Any]
+    ) -> tuple[Record | None, ReadInfo, int | None]:
+        """Read a key and the milliseconds left of its lease. Readers of the key need not own the lease."""
+        ended = 0
+        for _ in range(_LEFT_ATTEMPTS):
+            record, info = await req.store.get(key, **options)
+            if record is None or not record.lease:
+                return record, info, None
+            if record.lease == ended:
+                return record, info, 0
+            found, _info = await self._service.node.leases(
+                record.lease, limit=1, level=options.get("level", "linearizable"), timeout_s=options.get("timeout_s")
+            )
+            if found and found[0].lease == record.lease:
+                return record, info, found[0].left_ms
+            ended = record.lease  # a put between the two reads may have given the key a new one
+        raise Unavailable("the key kept getting new leases while its time left was read; try again")
 
     @writes(
         "set a key",
