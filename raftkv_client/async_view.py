@@ -34,10 +34,12 @@ class AsyncView(BaseView[V]):
         super().__init__(follower)
 
     async def begin(self) -> AsyncView[V]:
-        """Do what `async with` does on entry: read the keys and start following. Raises RequestError."""
-        if self._is_closed or self._is_beginning:
-            raise RuntimeError("the view is closed, or another task is starting it; get a new one from the client")
-        if not self._has_begun:
+        """Do what `async with` does on entry: read the keys and start following, also after `close`. Raises
+        RequestError."""
+        if self._is_beginning or (self._is_closed and self._is_following):
+            raise RuntimeError("another task is starting or closing the view")
+        if self._is_closed or not self._has_begun:
+            self._is_closed = self._has_begun = False
             pool = AsyncPool()
             self._is_beginning = True
             try:
@@ -45,7 +47,9 @@ class AsyncView(BaseView[V]):
             finally:
                 self._is_beginning = False
                 pool.close()
-            self._announced, self._has_begun = self._follower.state, True
+            self._has_begun = True
+            if self._task is None:  # only a restart has changes to announce
+                self._announced = self._follower.state
         self._resume()
         return self
 
@@ -59,6 +63,8 @@ class AsyncView(BaseView[V]):
         """Stop following. The view can still be read, and its age grows."""
         self._is_closed = True
         self._wake()
+        if asyncio.current_task() is self._callback:
+            return  # cancelling would cut the callback short; the view's task ends after it
         if self._task is not None and self._task.get_loop() is asyncio.get_running_loop() and self._task.cancel():
             await asyncio.wait([self._task])
         await asyncio.sleep(0)  # the loop closes the connection in its next iteration
@@ -91,18 +97,22 @@ class AsyncView(BaseView[V]):
         self._inherited.append(self._task)
         self._task, self._waiters = None, set()
 
+    @property
+    def _is_following(self) -> bool:
+        return not (self._task is None or self._task.done() or self._task.get_loop().is_closed())
+
     def _resume(self) -> None:
-        has_stopped = self._task is None or self._task.done() or self._task.get_loop().is_closed()
-        if has_stopped and self._has_begun and not self._is_closed:
+        if not self._is_following and self._has_begun and not self._is_closed:
             with suppress(RuntimeError):  # this thread has no event loop
                 self._task = asyncio.get_running_loop().create_task(self._follow())
 
     async def _follow(self) -> None:
         pool = AsyncPool()
         try:
+            await self._announce()
             while not self._is_closed:
-                await self._announce()
                 await pool.run(self._follower.advance())
+                await self._announce()
         finally:
             pool.close()
 

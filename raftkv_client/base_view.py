@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import os
-import sys
-import threading
 from abc import abstractmethod
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
+from contextvars import ContextVar
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakValueDictionary
 
@@ -15,16 +14,20 @@ from raftkv_client.errors import RequestError, Unavailable
 from raftkv_client.following import Follower, State, log
 from raftkv_client.snapshots import Snapshot
 
-__all__ = ["BaseView"]
+__all__ = ["BaseView", "F"]
 
 V = TypeVar("V")
 F = TypeVar("F", bound=Callable[[frozenset[str]], object])
 
 _VIEWS: Final[WeakValueDictionary[int, BaseView[Any]]] = WeakValueDictionary()
+_ANNOUNCING: Final[ContextVar[State | None]] = ContextVar("announcing", default=None)
+"""The state whose callbacks this thread or task is running."""
 
 
 def _after_fork() -> None:
     for view in list(_VIEWS.values()):
+        if (state := view._follower.state) is _ANNOUNCING.get():
+            view._announced = state  # a callback has forked; run again, it would fork without end
         view._after_fork()
 
 
@@ -34,8 +37,8 @@ os.register_at_fork(after_in_child=_after_fork)
 class BaseView(Mapping[str, V]):
     """A read-only mapping of the keys with a prefix, by the rest of their names. Any thread may read it.
 
-    Each read shows one revision, and so do iteration, `items()`, `dict(view)` and `**view`. Two reads may show two
-    revisions; take a `snapshot()` for values that belong together.
+    Each read shows one revision, and so do iteration and `items()`. Two reads may show two revisions, and
+    `dict(view)` and `**view` read key by key; take a `snapshot()` for values that belong together.
     """
 
     def __init__(self, follower: Follower[V]) -> None:
@@ -44,7 +47,6 @@ class BaseView(Mapping[str, V]):
         self._announced: State = follower.state
         """The last state whose callbacks have all returned."""
         self._is_closed = False
-        self._copying = threading.local()
         _VIEWS[id(self)] = self
 
     def __repr__(self) -> str:
@@ -56,13 +58,6 @@ class BaseView(Mapping[str, V]):
         return cast("Snapshot[V]", self._follower.state.snapshot)
 
     def __getitem__(self, name: str) -> V:
-        # `dict(view)` and `**view` call `keys()`, and then this method for each key, all within one instruction of
-        # the caller. They get the snapshot that `keys()` took; otherwise they could mix revisions.
-        if source := getattr(self._copying, "source", None):
-            instruction, snapshot = source
-            if instruction == _calling_instruction():
-                return cast("V", snapshot[name])
-            self._copying.source = None
         return self.snapshot()[name]
 
     def __iter__(self) -> Iterator[str]:
@@ -72,9 +67,7 @@ class BaseView(Mapping[str, V]):
         return len(self.snapshot())
 
     def keys(self) -> KeysView[str]:
-        snapshot = self.snapshot()
-        self._copying.source = _calling_instruction(), snapshot
-        return snapshot.keys()
+        return self.snapshot().keys()
 
     def items(self) -> ItemsView[str, V]:
         return self.snapshot().items()
@@ -129,6 +122,7 @@ class BaseView(Mapping[str, V]):
 
     def _due_callbacks(self, state: State) -> Iterator[Callable[[frozenset[str]], object]]:
         if state is not self._announced and state.changed:
+            _ANNOUNCING.set(state)
             yield from (callback for callback in self._callbacks if not self._is_closed)
 
     def _log_failure(self, callback: object, error: BaseException) -> None:
@@ -159,9 +153,3 @@ class BaseView(Mapping[str, V]):
             code="view_behind",
             retryable=True,
         )
-
-
-def _calling_instruction() -> tuple[object, int]:
-    """Identify the instruction that called the caller of this function."""
-    frame = sys._getframe(2)
-    return frame.f_code, frame.f_lasti

@@ -107,19 +107,18 @@ class Follower(Generic[V]):
                 yield from self._list()
             else:
                 yield from self._follow()
-        except (_Diverged, Compacted):
-            was_listing, self._must_list = self._must_list, True
-            if was_listing:
-                yield Pause(RETRY_INTERVAL_S)
-        except RequestError as error:
+        except _Diverged:
             self._must_list = True
-            if error.code == "future_revision":
+        except RequestError as error:
+            was_listing, self._must_list = self._must_list, True
+            if not was_listing and (isinstance(error, Compacted) or error.code == "future_revision"):
                 return
             if self.error is None:
                 revision = self.state.snapshot.revision
                 log.warning("view of %r lost the store and stays at revision %d: %s", self.prefix, revision, error)
             self.error = error
-            longest = min(self.interval, RETRY_INTERVAL_S) if error.retryable else REFUSED_RETRY_S
+            may_pass = error.retryable or isinstance(error, Compacted)
+            longest = min(self.interval, RETRY_INTERVAL_S) if may_pass else REFUSED_RETRY_S
             yield Pause(longest * (0.5 + os.urandom(1)[0] / 512))  # views that failed together do not list together
 
     def _list(self) -> Steps[None]:
@@ -207,5 +206,5 @@ class Follower(Generic[V]):
 
 def _read_page(answer: Response) -> _Page:
     page = document(answer)
-    changes = [change_of(row) for row in page.get("changes", ())]
-    return _Page(page["revision"], answer.headers.get("raftkv-epoch", ""), changes)
+    epoch = answer.headers.get("raftkv-epoch", "")
+    return _Page(page["revision"], epoch, [change_of(row) for row in page.get("changes", ())])

@@ -59,6 +59,7 @@ class Draft(Generic[V]):
         try:
             self._values[name] = self._decode(value)
         except Exception as error:  # noqa: BLE001 - the caller's function may raise anything
+            _drop_tracebacks(error)
             self._errors[name] = error
         else:
             self._errors.pop(name, None)
@@ -73,3 +74,12 @@ class Draft(Generic[V]):
 
     def finish(self, revision: int) -> Snapshot[V]:
         return Snapshot(revision, self._values, self.stored, MappingProxyType(self._errors))
+
+
+def _drop_tracebacks(error: BaseException) -> None:
+    """A traceback keeps the previous snapshot alive, and through its errors all earlier ones."""
+    if error.__traceback__ is not None:
+        error.__traceback__ = None
+        for other in (error.__cause__, error.__context__):
+            if other is not None:
+                _drop_tracebacks(other)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import threading
 from contextlib import suppress
+from inspect import iscoroutinefunction
 from typing import TypeVar
 
-from raftkv_client.base_view import BaseView
+from raftkv_client.base_view import BaseView, F
 from raftkv_client.following import Follower
 from raftkv_client.sockets import BlockingPool, Stopped
 
@@ -30,6 +31,8 @@ class View(BaseView[V]):
         self._start(pool)
 
     def __enter__(self) -> View[V]:
+        if self._is_closed:
+            raise RuntimeError("the view is closed; get a new one from the client")
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -41,6 +44,11 @@ class View(BaseView[V]):
         self._pool.stop()
         with self._progress:
             self._progress.notify_all()
+
+    def on_change(self, callback: F) -> F:
+        if iscoroutinefunction(callback):
+            raise TypeError(f"nothing would await {callback!r}; pass a plain function, or use a view of AsyncClient")
+        return super().on_change(callback)
 
     def wait_for(self, revision: int | None = None, timeout: float = 30.0) -> None:
         """Wait until the view shows a revision, and its callbacks have run. Raises Unavailable at the timeout.
@@ -81,6 +89,8 @@ class View(BaseView[V]):
                 callback(state.changed)
             except BaseException as error:  # noqa: BLE001 - even `sys.exit` would only end this thread
                 self._log_failure(callback, error)
+            if threading.current_thread() is not self._thread:  # it has forked, and the child has a new thread
+                raise Stopped
         with self._progress:
             self._announced = state
             self._progress.notify_all()

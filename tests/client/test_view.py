@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from queue import Queue
@@ -88,23 +89,24 @@ def test_wrong_arguments_and_addresses_fail_at_once(db: Client, served: Any) -> 
         db.view(decode="json")
     with pytest.raises(ValueError, match="interval"):
         db.view(interval=0)
+    with db.view() as flags, pytest.raises(TypeError, match="AsyncClient"):
+        flags.on_change(asyncio.sleep)
+    with pytest.raises(RuntimeError, match="closed"), flags:
+        pass
     served.close()
     with pytest.raises(Unavailable, match="nothing answers"):
         Client(f"127.0.0.1:{served.port}", timeout=0.01).view()
 
 
-def test_callbacks_see_whole_transactions_and_may_fail(
-    db: Client, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_callbacks_see_whole_transactions_and_may_fail(db: Client, caplog: pytest.LogCaptureFixture) -> None:
     """A failure is logged, and stops neither the other callbacks nor the view. An equal value is no change."""
-    monkeypatch.setattr(following, "PAGE", 1)
     seen = []
     with db.view("f/") as flags:
         flags.on_change(lambda _names: sys.exit("broken"))
         flags.on_change(lambda _names: flags.wait_for(1))
         flags.on_change(lambda names: seen.append((names, dict(flags))))
-        db.txn(then=[t.put("f/a", "1"), t.put("f/b", "1")])
-        db.put("f/a", "1")
+        flags.wait_for(db.txn(then=[t.put("f/a", "1"), t.put("f/b", "1")]).revision)
+        flags.wait_for(db.put("f/a", "1"))
         flags.wait_for(db.txn(then=[t.delete("f/a"), t.put("f/b", "2")]).revision)
     assert seen == [({"a", "b"}, {"a": "1", "b": "1"}), ({"a", "b"}, {"b": "2"})]
     assert [record.exc_info[0] for record in caplog.records] == [SystemExit, RuntimeError] * 2
@@ -125,23 +127,28 @@ def test_a_bad_value_keeps_the_last_good_one(db: Client, caplog: pytest.LogCaptu
     assert "secret" not in caplog.text
 
 
-def test_a_copy_of_a_view_shows_one_revision(db: Client) -> None:
-    """`dict()` and `**` read key by key; here the view changes after each read. Later reads are current again."""
-    db.put_many({"f/a": "0", "f/b": "0"})
-    with db.view("f/") as flags:
-        read = type(flags).__getitem__.__code__
+def test_bad_values_keep_no_old_snapshots_alive(db: Client) -> None:
+    """Each exception's traceback would hold the snapshot before it."""
+    with stepped(db, json.loads) as (follower, advance):
+        db.put("f/a", "bad")
+        advance()
+        first = weakref.ref(follower.state.snapshot)
+        db.put("f/a", "worse")
+        advance()
+        assert (first(), follower.state.snapshot.errors["a"].doc) == (None, "worse")
 
-        def change(frame: Any, event: str, _argument: Any) -> None:
-            if event == "return" and frame.f_code is read:
-                flags.wait_for(db.txn(then=[t.add("f/a"), t.add("f/b")]).revision)
 
-        sys.setprofile(change)
-        try:
-            copies = dict(flags), {**flags}
-        finally:
-            sys.setprofile(None)
-        assert copies == ({"a": "0", "b": "0"}, {"a": "2", "b": "2"})
-        assert flags["a"] == "4"
+def test_a_list_that_keeps_being_compacted_is_reported(
+    db: Client, served: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The view stands still meanwhile, although the store answers."""
+    monkeypatch.setattr(batches, "PAGE", 1)
+    with stepped(db, lambda _value: served.store.compact(db.put("other", "1"))) as (follower, advance):
+        db.put_many({"f/a": "1", "f/b": "1"})
+        served.store.compact(db.put("other", "1"))
+        assert advance() == advance() == {}
+        assert isinstance(follower.error, Compacted)
+    assert "lost the store" in caplog.text
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
@@ -254,6 +261,9 @@ def test_a_view_needs_only_its_prefix_and_outlasts_a_withdrawn_right(
     token = served.add_name("app", read=["f/*", "other"])["Authorization"].split()[1]
     with Client(f"127.0.0.1:{served.port}", token=token) as db, db.view("f/", interval=0.01) as flags:
         flags.wait_for()
+        with Client(f"127.0.0.1:{served.port}", token="boss") as boss:
+            flags.wait_for(boss.put_many({"f/a": "1", "g": "2"}))
+        assert flags == {"a": "1"}
         served.remove_name("app", read=["f/*"])
         wait_for(lambda: isinstance(flags.last_error, Forbidden), "the refusal")
         assert not flags.connected
@@ -309,6 +319,57 @@ def test_a_view_for_asyncio(db: Client, served: Any, run_loop: Any, caplog: pyte
 
     run_loop(main())
     assert [record.exc_info[0] for record in caplog.records] == [RuntimeError]
+
+
+def test_an_async_view_can_be_closed_by_a_callback_and_entered_again(db: Client, served: Any) -> None:
+    """The callback runs to its end. Tests of a web application enter its view once each, in a new loop."""
+    flags = AsyncClient(f"127.0.0.1:{served.port}").view("f/")
+    seen = []
+
+    @flags.on_change
+    async def close(_names: frozenset[str]) -> None:
+        await flags.close()
+        seen.append(dict(flags))
+
+    async def main(value: str | None) -> None:
+        async with flags:
+            if value:
+                db.put("f/a", value)
+            await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+
+    asyncio.run(main("1"))
+    asyncio.run(main("2"))
+    db.put("f/a", "3")
+    asyncio.run(main(None))
+    assert seen == [{"a": "1"}, {"a": "2"}, {"a": "3"}]
+
+
+FORKING_CALLBACK = """
+import os, sys
+from raftkv_client import Client
+
+db, calls = Client(sys.argv[1]), []
+flags = db.view("f/")
+
+@flags.on_change
+def fork(names):
+    calls.append(names)
+    if len(calls) == 1 and not os.fork():
+        flags.wait_for(db.put("f/b", "1"))
+        print([sorted(names) for names in calls], flush=True)
+        os._exit(0)
+
+flags.wait_for(db.put("f/a", "1"))
+os.wait()
+"""
+
+
+@pytest.mark.long
+def test_a_callback_that_forks_is_not_repeated_in_the_child(served: Any) -> None:
+    """It would fork again there, and so on. The child's view still follows."""
+    command = [sys.executable, "-c", FORKING_CALLBACK, f"127.0.0.1:{served.port}"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=DEADLINE_S)
+    assert done.stdout == "[['a'], ['b']]\n", done.stderr
 
 
 FORKING = """

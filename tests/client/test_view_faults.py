@@ -94,7 +94,7 @@ def test_views_show_only_states_that_a_node_had(tmp_path: Path, caplog: pytest.L
 
         with both_views(db) as views:
             for view in views:
-                view.on_change(lambda _names, view=view: shown.append(dict(view)))
+                view.on_change(lambda _names, view=view: shown.append(dict(view.snapshot())))
             wait_until_shown(views, saved := write(1))
             assert said_here("backup", backup, "--config", node.config).returncode == 0
             wait_until_shown(views, write(2))
@@ -170,7 +170,7 @@ flags = Client().view("f/")
 
 def app(environ, respond):
     respond("200 OK", [])
-    return [json.dumps([os.getpid(), flags.connected, dict(flags)]).encode()]
+    return [json.dumps([os.getpid(), flags.connected, dict(flags.snapshot())]).encode()]
 """
 
 
