@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from raftkv_core.commands.records import CHANGE_DELETE, KEY_PREFIX, KEYS_END, change_key, decode_change
 from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server.fsm.storage.compaction import total_before
 from raftkv_server.fsm.storage.meta import State, read_state
 
 __all__ = ["RangeCounter", "keys_added"]
@@ -27,6 +28,8 @@ REMEMBERED_KEYS_MIN: Final = 1_000
 REMEMBERED_RANGES_MAX: Final = 256
 CHANGE_COST_KEYS: Final = 8
 """Examining a change takes about as long as counting this many keys."""
+CHANGE_COST_BYTES: Final = 8 << 10
+"""Reading this many bytes of the history takes about as long as examining a change."""
 
 
 class _Count(NamedTuple):
@@ -51,7 +54,9 @@ class RangeCounter:
         keys = self._derive(txn, state, start, end)
         if keys is None:
             keys = _scan_count(txn, start, end)
-        if keys >= REMEMBERED_KEYS_MIN:
+        if keys < REMEMBERED_KEYS_MIN:
+            self._by_end.pop(end, None)  # or each count of this small range would try the large one first
+        else:
             if len(self._by_end) >= REMEMBERED_RANGES_MAX:
                 self._by_end.clear()
             self._by_end[end] = _Count(start, state.revision, keys)
@@ -73,8 +78,11 @@ class RangeCounter:
 
 def keys_added(txn: ReadTransaction, after: int, start: bytes, end: bytes, *, changes_max: int) -> int | None:
     """Return by how many keys the range has grown since revision `after`, which must not be below the compacted one.
-    Returns None if the store has had more than `changes_max` changes since."""
-    if read_state(txn).revision - after > changes_max:
+    Returns None if the store has had more than `changes_max` changes since, or fewer that take as long to read."""
+    state = read_state(txn)
+    if state.revision - after > changes_max:
+        return None
+    if state.history_total - total_before(txn.get, state, after + 1) > changes_max * CHANGE_COST_BYTES:
         return None
     added = 0
     for examined, (_ckey, row) in enumerate(txn.scan("changes", change_key(after + 1, 0))):

@@ -45,13 +45,14 @@ def test_counts_agree_with_a_model(begun: Node, monkeypatch: pytest.MonkeyPatch)
 
 
 class Measured(Pending):
-    """Counts the rows that scans yield."""
+    """Counts the rows that scans yield, and their bytes."""
 
-    rows = 0
+    rows = size = 0
 
     def scan(self, *table_and_range: Any, **options: Any) -> Iterator[tuple[bytes, bytes]]:
         for row in super().scan(*table_and_range, **options):
             self.rows += 1
+            self.size += len(row[1])
             yield row
 
 
@@ -67,3 +68,28 @@ def test_later_pages_do_not_count_again(begun: Node) -> None:
         assert ([key for key, _record in page], more, count) == (keys[first : first + 100], True, 2_000 - first)
         assert view.rows > 2_000 if first == 0 else view.rows < 250
         begun.do(commands.delete(keys[first + 150]))
+
+
+def test_a_small_range_does_not_keep_paying_for_a_large_one(begun: Node) -> None:
+    """A remembered count that was of no use is dropped, even if the new count is too small to take its place."""
+    keys = [b"a%04d" % number for number in range(1_000)]
+    begun.do(commands.txn([], commands.op_puts(keys, keys)))
+    counter = counts.RangeCounter()
+    for first in (0, 995, 995):
+        view = Measured(begun.machine)
+        assert reads.range_rows(view, keys[first], None, limit=0, count=True, counter=counter)[2] == 1_000 - first
+    assert view.rows < 10
+
+
+def test_a_count_does_not_read_a_history_of_large_values(begun: Node) -> None:
+    """Each change holds the value that it replaced, so a few may cost more than a scan of the range."""
+    keys = [b"a%04d" % number for number in range(1_000)]
+    begun.do(commands.txn([], commands.op_puts(keys, keys)))
+    counter = counts.RangeCounter()
+    reads.range_rows(Pending(begun.machine), b"a", b"b", count=True, counter=counter)
+    for _ in range(20):
+        begun.do(commands.put(b"large", bytes(500_000)))
+    for revision in (None, 1):
+        view = Measured(begun.machine)
+        assert reads.range_rows(view, b"a", b"b", revision=revision, count=True, counter=counter)[2] == 1_000
+        assert view.size < 500_000
