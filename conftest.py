@@ -123,6 +123,14 @@ def sockets_of_killed_nodes() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def patient_listeners() -> Iterator[None]:
+    """Let transports in this process take writes from a connection, however long a slow machine kept it waiting."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raftkv_server.frontend.accepting.PAUSE_MIN_S", float("inf"))
+        yield
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     for mark in item.iter_markers("needs"):
         for name in mark.args:

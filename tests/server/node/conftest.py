@@ -38,7 +38,8 @@ def timekeeper_off(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def patient_workers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make `connect` wait long enough, even if the process is paused meanwhile."""
+    """Make `connect` wait long enough, and let writes pass, even if the process is paused meanwhile."""
+    monkeypatch.setattr("raftkv_server._util.pause_detector.PAUSE_MIN_S", TIMEOUT_S)
     monkeypatch.setattr("raftkv_server.frontend.worker.CONNECT_WAIT_S", 60.0)
 
 

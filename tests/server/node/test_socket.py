@@ -631,7 +631,7 @@ def test_writes_that_may_be_old_are_refused(run: Run, connected: Any) -> None:
     async def work() -> None:
         async with connected() as (_node, store):
             detector = store._client._pause_detector
-            detector._checked_at -= 60
+            detector._checked_at -= 3_600
             with pytest.raises(Unavailable, match="stood still"):
                 await store.propose(commands.put(b"a", b"old"))
             detector.distrusted_until = 0.0
