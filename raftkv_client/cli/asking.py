@@ -247,7 +247,8 @@ def _with_remedy(error: client.RequestError, url: str) -> client.ClientError | N
     if error.code == "foreign_answer" and not error.retryable:
         return client.ClientError(f"{url}: {error}")
     if error.code == "not_found":
-        return client.InvalidRequest(f"{url}: {error}; give the right address with --url", code=error.code)
+        remedy = "give the right address with --url, or upgrade the node if it is older than this command"
+        return client.InvalidRequest(f"{url}: {error}; {remedy}", code=error.code)
     if error.code == "compacted" and "backups" not in str(error):
         return client.Compacted(f"{error}. Older data is only in backups", code=error.code)
     if error.code == "unauthorized":

@@ -364,7 +364,7 @@ def test_tokens(serve: Callable[..., Any], tmp_path: Any) -> None:
 
 def refusal(url: str, *arguments: str) -> str:
     """Return the error of a command that reached a wrong server, and check that nothing was applied."""
-    result = run_at(url, *(arguments or ("put", "a", "1")))
+    result = run_at(url, *(arguments or ("put", "a", "1")), stdin=b'{"key":"a","value":"1"}\n')
     assert result.returncode == ExitCode.CONFIGURATION
     return result.stderr.decode()
 
