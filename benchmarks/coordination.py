@@ -153,6 +153,9 @@ def main() -> None:
     if arguments.url:
         print(json.dumps(measure(arguments.url, arguments.seconds, arguments.rounds)))
         return
+    from raftkv_server.process.python_build import this_python  # noqa: PLC0415 - an older tree lacks it
+
+    print(f"On {this_python()}")
     run(ROOT, arguments)
     if arguments.before:
         run(arguments.before.resolve(), arguments)

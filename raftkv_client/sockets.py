@@ -168,6 +168,8 @@ class BlockingPool:
             self._used.discard(connection)
         if answer.is_reusable:
             self._keep(node, connection)
+            if self._is_stopped:  # `stop` may have come just before
+                self.close()
         else:
             connection.close()
         return answer
@@ -218,7 +220,8 @@ class BlockingPool:
                 connection.close()
 
     def stop(self) -> None:
-        """End the calls of all threads, now and in the future, with Stopped."""
+        """End the calls of all threads, now and in the future, with Stopped, and close the connections."""
         self._is_stopped = True
         for connection in list(self._used):
             connection.end()
+        self.close()

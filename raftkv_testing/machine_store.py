@@ -345,6 +345,7 @@ class MachineStore:
         end: bytes | None = None,
         limit: int = 1_000,
         from_compacted: bool = False,
+        is_early: bool = False,  # noqa: ARG002 - this store shows each change at once
     ) -> ChangesPage:
         await self._enter("changes", after=after, limit=limit)
         with self._storage.read() as txn:

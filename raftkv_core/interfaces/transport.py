@@ -158,11 +158,13 @@ class Store(Protocol):
         end: bytes | None = None,
         limit: int = 1_000,
         from_compacted: bool = False,
+        is_early: bool = False,
     ) -> ChangesPage:
         """Return events with revision > `after` in the key range, straight from storage.
 
         A page is limited in more ways than `limit`, and may be empty although more changes follow. Continue at its
-        revision.
+        revision. Storage first catches up with what watches have got; `is_early` skips that wait, for a caller that
+        continues with a watch.
 
         Raises Compacted if `after` is below the compacted revision. With `from_compacted` it may be one below: the
         page then has the changes of the compacted revision without their previous records, and without puts that the
@@ -201,7 +203,7 @@ class Store(Protocol):
         every `heartbeat_s`. If the node process is down, a patient watch waits and continues; otherwise it raises
         Unavailable, so that the client can use another node.
 
-        Stale reads on this node see every change that a watch has got; `changes` may not yet. `is_early` is ignored.
+        Stale reads and `changes` on this node see every change that a watch has got. `is_early` is ignored.
         """
 
     async def progress(self) -> int:

@@ -399,6 +399,7 @@ class SocketStore(WorkerStore):
         end: bytes | None = None,
         limit: int = 1_000,
         from_compacted: bool = False,
+        is_early: bool = False,  # noqa: ARG002 - the node waits anyway
     ) -> ChangesPage:
         return await self._call("changes", ChangesCall(after, start, end, limit, from_compacted), _CHANGES)
 

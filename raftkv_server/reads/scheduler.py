@@ -99,6 +99,11 @@ class ReadScheduler:
         """Return whether a view is known to be new enough for a stale read."""
         return (floor := self._floor()) is not None and state.revision >= floor
 
+    async def reach_floor(self, after: int, timeout_s: float) -> None:
+        """Wait until storage shows the read floor, if that is above the revision `after`."""
+        if (floor := self._floor()) is None or floor > after:
+            await self.run(_nothing, level="stale", min_revision=None, timeout_s=timeout_s)
+
     async def _asked_floor(self) -> int:
         """Ask the node for the read floor. Stale reads go on while it is down."""
         assert self._ask_floor is not None

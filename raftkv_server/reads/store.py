@@ -36,7 +36,7 @@ class ReadingStore:
         """`timeout_s` applies to requests without their own timeout."""
         self._reading = reading
         self._feed = feed
-        feed.changes = self.changes
+        feed.changes = partial(self.changes, is_early=True)
         self.progress = feed.progress
         self.quiet_until = feed.quiet_until
         self._timeout_s = timeout_s
@@ -190,10 +190,13 @@ class ReadingStore:
         end: bytes | None = None,
         limit: int = 1_000,
         from_compacted: bool = False,
+        is_early: bool = False,
     ) -> ChangesPage:
         _check_bounds(start, end)
         if limit < 1:
             raise InvalidRequest(f"the limit must be at least 1, not {limit}", code="bad_limit")
+        if not is_early:
+            await self._reading.reach_floor(after, self._timeout_s)
 
         def page(txn: ReadTransaction) -> ChangesPage:
             return reads.changes(txn, after, start, end, limit, from_compacted=from_compacted)

@@ -145,6 +145,14 @@ def test_a_watch_reports_the_older_versions_that_a_restore_brings_back(serve: An
         watch.close()
 
 
+def test_closing_a_watch_closes_its_idle_connection(db: Client) -> None:
+    """It does not wait for the garbage collector."""
+    watch = db.watch("a/")
+    (connection,) = [each for idle in watch._pool._idle.values() for each in idle]
+    watch.close()
+    assert connection.sock.fileno() == -1
+
+
 def test_another_thread_ends_a_watch(db: Client, served: Any) -> None:
     """`close()` ends a watch that is waiting for a change. The client's other calls continue."""
     watch = db.watch("a/")

@@ -364,16 +364,17 @@ class TestChanges:
             assert (len(page["changes"]), page["revision"]) == expected
 
     def test_a_page_has_the_events_that_were_sent(self, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Storage may show them only after a stale read, even if it has earlier changes."""
+        """It waits for storage to show them. A long poll does not, because it continues with a watch."""
         served.call(lambda: served.store.set_up(a=b"1"))
-        read = type(served.store).range
+        read, asked = type(served.store).changes, []
 
-        async def commit_and_read(store: Any, *bounds: Any, **options: Any) -> Any:
-            store.set_up(b=b"2")
-            return await read(store, *bounds, **options)
+        async def changes(store: Any, after: int, **options: Any) -> Any:
+            asked.append(options["is_early"])
+            return await read(store, after, **options)
 
-        monkeypatch.setattr(type(served.store), "range", commit_and_read)
-        assert [change["key"] for change in served.get("/v1/changes?after=0").json()["changes"]] == ["a", "b"]
+        monkeypatch.setattr(type(served.store), "changes", changes)
+        assert all(served.get(f"/v1/changes?after=0{wait}").json()["changes"] for wait in ("", "&wait_s=5"))
+        assert asked == [False, True]
 
     @pytest.mark.parametrize("query", ["after=x", "after=-1", "limit=0", "limit=1001", "wait_s=61", "since=1"])
     def test_wrong_parameters(self, served: Any, query: str) -> None:

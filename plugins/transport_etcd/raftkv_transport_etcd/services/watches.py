@@ -164,7 +164,7 @@ class _Stream:
         async with self._reading:
             await self._call.drained()
             after, (start, end) = watch.after, watch.span
-            page = await self._store.changes(after, start=start, end=end, from_compacted=True)
+            page = await self._store.changes(after, start=start, end=end, from_compacted=True, is_early=True)
             if page.revision > after:
                 await self._shared.groups.deliver(page, [watch], self._pacer)
             return page.revision > after

@@ -20,7 +20,6 @@ from typing import Final
 from falcon.asgi import Response
 
 from raftkv_core.errors import InvalidRequest, NotApplied, RequestError
-from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import ChangesPage, LeaderMonitor, Store
 from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import EVENTS, change_row, wants_msgpack
@@ -73,7 +72,7 @@ class WatchResource(Resource):
         if after is None:
             after = await _current_revision(req.store, start, end)
         # Read the first page now, while an error can still become a status.
-        first = await store.changes(after, start=start, end=end, limit=_CHANGES_LIMIT)
+        first = await store.changes(after, start=start, end=end, limit=_CHANGES_LIMIT, is_early=True)
         if first.revision <= after:
             store.leader_monitor().raise_if_cut_off()
         await _check_reached(req.store, start, end, after, first)
@@ -105,9 +104,7 @@ class ChangesResource(Resource):
         store = req.store
         if after is None:
             after = await _current_revision(store, start, end)
-        elif wait_s is None:  # storage may lack a change that watches have already got
-            await _current_revision(store, start, end, "stale")
-        page = await store.changes(after, start=start, end=end, limit=limit)
+        page = await store.changes(after, start=start, end=end, limit=limit, is_early=wait_s is not None)
         if wait_s is not None and page.revision <= after:
             store.leader_monitor().raise_if_cut_off()
         await _check_reached(req.store, start, end, after, page)
@@ -115,7 +112,7 @@ class ChangesResource(Resource):
         until = clock() + _SEARCH_S
         while not page.changes and page.revision > after and clock() < until:  # there may be changes after this page
             after = page.revision
-            page = await store.changes(after, start=start, end=end, limit=limit)
+            page = await store.changes(after, start=start, end=end, limit=limit, is_early=wait_s is not None)
         if wait_s is not None and not page.changes:
             pages = store.watch(page.revision, start=start, end=end, is_patient=False, heartbeat_s=wait_s)
             with store.leader_monitor().guard():
@@ -164,9 +161,9 @@ async def _check_reached(store: Store, start: bytes, end: bytes | None, after: i
     )
 
 
-async def _current_revision(store: Store, start: bytes, end: bytes | None, level: Level = "linearizable") -> int:
+async def _current_revision(store: Store, start: bytes, end: bytes | None) -> int:
     """The present revision, after which a watch gets all new changes. The caller may only read its own range."""
-    page = await store.range(start, end, level=level, limit=1, keys_only=True)
+    page = await store.range(start, end, limit=1, keys_only=True)
     return page.info.revision
 
 
