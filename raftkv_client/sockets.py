@@ -168,8 +168,6 @@ class BlockingPool:
             self._used.discard(connection)
         if answer.is_reusable:
             self._keep(node, connection)
-            if self._is_stopped:  # `stop` may have come just before
-                self.close()
         else:
             connection.close()
         return answer
@@ -207,6 +205,8 @@ class BlockingPool:
         connection.since = time.monotonic()
         idle = self._idle[node]
         idle.append(connection)
+        if self._is_stopped:  # `stop` may have come just before
+            self.close()
         try:  # after a burst, close surplus connections
             if idle[0].since < connection.since - IDLE_S:
                 idle.popleft().close()

@@ -1,5 +1,5 @@
-"""Tools for plugin authors: contract suites, simulated components and real deployments. `store` is for everybody: it
-runs a store for the tests of programs that use one.
+"""Tools for plugin authors: contract suites, simulated components and real deployments. `local_cluster` is for
+everybody: it runs a store for the tests of programs that use one.
 
 The suites need `raftkv[testing]`, and a `conftest.py` that says `pytest_plugins = ["raftkv_testing.plugin"]`.
 Everything else here works without either.

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from raftkv_testing.storage.child import NEW, OLD, Rows, changed_rows, changes, numbered_rows, shown_rows
 from raftkv_testing.storage.kit import StorageKit, contents, needs, quick_folder
 from raftkv_testing.storage.processes import Child
-from raftkv_testing.storage.steps import DIED
+from raftkv_testing.storage_child.roles import NEW, OLD, Rows, changed_rows, changes, numbered_rows, shown_rows
+from raftkv_testing.storage_child.steps import DIED
 
 __all__ = ["DurableContract"]
 

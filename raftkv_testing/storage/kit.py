@@ -20,7 +20,7 @@ import pytest
 from raftkv_core.errors import StorageError
 from raftkv_core.hookspecs import StoragePlugin
 from raftkv_core.interfaces.storage import TABLES, ReadTransaction, Restore, Storage, StorageCapability
-from raftkv_testing.storage.child import Rows, Spec
+from raftkv_testing.storage_child.roles import Rows, Spec
 
 __all__ = ["Rows", "StorageKit", "assert_rows", "contents", "fill", "needs", "quick_folder", "raises"]
 

@@ -15,18 +15,18 @@ import msgspec
 
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import Storage
-from raftkv_testing.storage.child import NEW, OLD, Rows, Spec, shown_rows
 from raftkv_testing.storage.kit import StorageKit, contents, fill, needs, raises
+from raftkv_testing.storage_child.roles import NEW, OLD, Rows, Spec, shown_rows
 
 __all__ = ["Child", "ProcessesContract"]
 
 
 class Child:
-    """A process in a role of `storage_child` or `storage_crashes`, killed at the end of the `with` block."""
+    """A process in a role of `storage_child`, killed at the end of the `with` block."""
 
-    def __init__(self, role: str, spec: Spec, *, module: str = "child") -> None:
+    def __init__(self, role: str, spec: Spec, *, module: str = "roles") -> None:
         argument = msgspec.json.encode(spec).decode()
-        self._start([sys.executable, "-m", f"raftkv_testing.storage.{module}", role, argument])
+        self._start([sys.executable, "-m", f"raftkv_testing.storage_child.{module}", role, argument])
 
     @classmethod
     def running(cls, command: list[str]) -> Child:

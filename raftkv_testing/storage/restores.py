@@ -8,8 +8,8 @@ from pathlib import Path
 
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import Storage
-from raftkv_testing.storage.child import NEW, OLD
 from raftkv_testing.storage.kit import StorageKit, assert_rows, contents, fill, needs, raises
+from raftkv_testing.storage_child.roles import NEW, OLD
 
 __all__ = ["RestoresContract"]
 

@@ -25,7 +25,6 @@ as it would to a node. Features that the protocol does not claim are not tested.
 
 from __future__ import annotations
 
-from raftkv_testing.transport.client import Client, Event, Got, Operation, TransportClaim, open_socket
 from raftkv_testing.transport.connections import ConnectionsContract
 from raftkv_testing.transport.failures import FailuresContract
 from raftkv_testing.transport.kit import Served, TransportKit, needs
@@ -33,6 +32,7 @@ from raftkv_testing.transport.lifecycle import LifecycleContract
 from raftkv_testing.transport.limits import LimitsContract
 from raftkv_testing.transport.requests import BytesContract, ReadsContract
 from raftkv_testing.transport.watches import WatchesContract
+from raftkv_testing.transport_client import Client, Event, Got, Operation, TransportClaim, open_socket
 
 __all__ = [
     "Client",

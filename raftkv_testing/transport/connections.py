@@ -15,9 +15,9 @@ import pytest
 
 from raftkv_core.errors import InvalidRequest, RequestError
 from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from raftkv_testing.transport.client import DEADLINE_S, Client
 from raftkv_testing.transport.kit import Served, TransportKit, eventually
 from raftkv_testing.transport.sockets import end_sending, recorded
+from raftkv_testing.transport_client import DEADLINE_S, Client
 
 __all__ = ["ConnectionsContract"]
 

@@ -31,9 +31,9 @@ from raftkv_server.process.datadir import Layout
 from raftkv_server.process.launch import RESOLVED
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.machine_store import MachineStore
-from raftkv_testing.transport.client import DEADLINE_S, accepts
 from raftkv_testing.transport.node import StandInNode
 from raftkv_testing.transport.sockets import listening, members, numeric
+from raftkv_testing.transport_client import DEADLINE_S, accepts
 
 __all__ = ["Host", "InProcessHost", "ProcessHost", "Refused"]
 

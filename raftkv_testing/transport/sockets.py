@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from raftkv_core.addresses import Address
-from raftkv_testing.transport.client import ANSWER_S, open_socket
+from raftkv_testing.transport_client import ANSWER_S, open_socket
 
 __all__ = ["end_sending", "listening", "members", "memory_bytes", "numeric", "recorded"]
 

@@ -8,8 +8,8 @@ from typing import Final
 
 from raftkv_core import commands
 from raftkv_core.errors import Compacted, RequestError, Unavailable
-from raftkv_testing.transport.client import Event
 from raftkv_testing.transport.kit import Served, TransportKit, needs
+from raftkv_testing.transport_client import Event
 
 __all__ = ["WatchesContract"]
 

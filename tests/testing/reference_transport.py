@@ -15,7 +15,7 @@ from raftkv_core.errors import InvalidRequest, Refused, RequestError
 from raftkv_core.hookspecs import TransportPlugin
 from raftkv_server.frontend import Client as Connection
 from raftkv_server.frontend import ServingSettings, StreamTransport, in_workers, raise_for_status
-from raftkv_testing.transport.client import Client, Event, Got, open_socket
+from raftkv_testing.transport_client import Client, Event, Got, open_socket
 
 FRAME_BYTES_MAX = 3 << 20
 

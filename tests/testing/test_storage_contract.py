@@ -407,9 +407,11 @@ def test_what_is_not_claimed_is_not_tested() -> None:
     assert _contract("durable").test_a_reader_elsewhere_sees_each_commit is None
 
 
-@pytest.mark.parametrize("module", ["child", "crashes", "storage_filters", "storage_steps"])
+@pytest.mark.parametrize("module", ["roles", "crashes", "filters", "steps"])
 def test_the_programs_for_other_processes_need_no_test_library(module: str) -> None:
     """They must run where only the core and the engine are installed, and start quickly."""
-    program = f"import sys, raftkv_testing.{module}; print({{'pytest', 'hypothesis'}} & set(sys.modules))"
+    program = (
+        f"import sys, raftkv_testing.storage_child.{module}; print({{'pytest', 'hypothesis'}} & set(sys.modules))"
+    )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "set()"

@@ -17,8 +17,8 @@ from raftkv_core.commands import Status
 from raftkv_core.errors import NoSpace, OutcomeUnknown
 from raftkv_core.hookspecs import Listener
 from raftkv_core.interfaces.transport import InProcessTransport
+from raftkv_testing import transport_client
 from raftkv_testing.transport import Client, Operation, TransportClaim, TransportContract
-from raftkv_testing.transport import client as transport_client
 from raftkv_testing.transport import host as transport_host
 from raftkv_testing.transport import kit as transport_kit
 from tests.testing import broken_transports as broken

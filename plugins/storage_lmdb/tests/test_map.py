@@ -20,8 +20,8 @@ from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.consensus import Entry, EntryKind
 from raftkv_server.fsm.state import StateMachine
 from raftkv_testing.storage import contents, fill
-from raftkv_testing.storage.child import Spec
 from raftkv_testing.storage.processes import Child
+from raftkv_testing.storage_child.roles import Spec
 
 MIB = 1 << 20
 

@@ -17,8 +17,8 @@ from raftkv_storage_lmdb.plugin import LmdbSettings
 from raftkv_core.errors import StorageError
 from raftkv_core.hookspecs import StoragePlugin
 from raftkv_testing.storage import fill
-from raftkv_testing.storage.child import Spec
 from raftkv_testing.storage.processes import Child
+from raftkv_testing.storage_child.roles import Spec
 
 Opens = Callable[..., LmdbStorage]
 

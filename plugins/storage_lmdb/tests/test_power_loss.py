@@ -17,7 +17,7 @@ pytestmark = pytest.mark.needs("root", "loop_devices", "mount")
 PROGRAM = """
 import pathlib, random, sys
 from raftkv_testing.mounts import Image
-from raftkv_testing.storage.child import NEW, OLD, Rows, commit_number, numbered_rows
+from raftkv_testing.storage_child.roles import NEW, OLD, Rows, commit_number, numbered_rows
 from raftkv_testing.storage import contents, fill
 from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings

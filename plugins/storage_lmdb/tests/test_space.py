@@ -178,7 +178,7 @@ def on_a_small_disk(program: str, folder: Path, number: int) -> str:
 FULL_DISK = """
 import itertools, os, pathlib, sys
 from raftkv_core.errors import StorageFull
-from raftkv_testing.storage.child import Spec
+from raftkv_testing.storage_child.roles import Spec
 from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
 from raftkv_storage_lmdb.plugin import LmdbSettings
 

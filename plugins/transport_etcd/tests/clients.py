@@ -16,7 +16,7 @@ from h2.connection import H2Connection
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
 from raftkv_testing.transport import open_socket
-from raftkv_testing.transport.client import ANSWER_S
+from raftkv_testing.transport_client import ANSWER_S
 
 PACKAGES = {"Lock": "v3lockpb", "Election": "v3electionpb"}
 MESSAGES = {"Compact": "Compaction", "Observe": "Leader"}

@@ -1,6 +1,6 @@
 """Processes of the storage contract that die at every step of a critical operation.
 
-    python -m raftkv_testing.storage.crashes ROLE SPEC
+    python -m raftkv_testing.storage_child.crashes ROLE SPEC
 
 `__all__` lists the roles. For each step (see `storage_steps`), one document goes to standard output: where the
 process died, and what later processes find. The first document is about a process that was not killed, so that other
@@ -21,7 +21,8 @@ from typing import Any, Final
 import msgspec
 
 from raftkv_core.interfaces.storage import Restore, Storage
-from raftkv_testing.storage.child import (
+from raftkv_testing.storage_child.filters import die_at_a_sync, no_room
+from raftkv_testing.storage_child.roles import (
     NEW,
     OLD,
     Change,
@@ -33,8 +34,7 @@ from raftkv_testing.storage.child import (
     print_report,
     shown,
 )
-from raftkv_testing.storage.filters import die_at_a_sync, no_room
-from raftkv_testing.storage.steps import Death, Parent, Process, alone, kill_at, stop_before_each_line
+from raftkv_testing.storage_child.steps import Death, Parent, Process, alone, kill_at, stop_before_each_line
 
 __all__ = ["activation", "activation_beside_a_reader", "commits", "creation", "full", "syncs"]
 

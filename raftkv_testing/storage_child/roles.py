@@ -1,6 +1,6 @@
 """Other processes of the storage contract: a reader, and writers that get killed or suspended.
 
-    python -m raftkv_testing.storage.child ROLE SPEC
+    python -m raftkv_testing.storage_child.roles ROLE SPEC
 
 SPEC (JSON, `Spec`) names the engine, its settings and its directory. Results go to standard output, one JSON document
 per line. `storage_crashes` has the roles that die at every step. Neither file imports pytest or Hypothesis.
