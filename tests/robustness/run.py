@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raftkv_testing.deployment import Deployment
+from raftkv_testing.deployment import Deployment, wait_for
 from tests.robustness.checker import Verdict, check
 from tests.robustness.cluster import PATIENCE_S, Cluster
 from tests.robustness.faults import Run
@@ -161,6 +161,9 @@ def run(
         options["environ"] = {**options.get("environ", {}), **probed(turns_file)}
     cluster = Cluster(folder / "cluster", engine=engine, etcd=etcd, audited=heavy, **options)
     with cluster.started(), reaching(cluster.nodes), History(folder / "history.jsonl") as history:
+        if etcd:  # the transport's own write, which its watches do not show, must get revision 1
+            node = next(iter(cluster.nodes.values()))
+            wait_for(lambda: node.call_etcd("kv/range", {"key": "YQ=="})[0] == 200, "a first revision", PATIENCE_S)
         capabilities = cluster.capabilities()
         levels = ["stale", *(level for capability, level in LEVELS.items() if capability in capabilities)]
         # While members run released code, nobody can hold a lock.

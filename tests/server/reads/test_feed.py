@@ -175,7 +175,10 @@ async def follow_all(seed: int) -> int:
     return world.fast_path_pages
 
 
-@pytest.mark.parametrize("seeds", [range(450, 600), pytest.param(range(5_000), marks=pytest.mark.long)], ids=str)
+MANY_SEEDS = [pytest.param(range(first, first + 500), marks=pytest.mark.long) for first in range(0, 5_000, 500)]
+
+
+@pytest.mark.parametrize("seeds", [range(450, 600), *MANY_SEEDS], ids=str)
 def test_no_page_skips_a_change(monkeypatch: pytest.MonkeyPatch, seeds: range) -> None:
     """Each page, also an empty one, has all changes up to its revision, and every watch reaches the last change."""
     monkeypatch.setattr(feed, "HELD_BYTES", 3 * feed.CHANGE_BYTES)
