@@ -153,7 +153,7 @@ def stands_still(self: Any, tables: Any) -> None:
 
 
 def discards_the_live_store(self: Any) -> None:
-    if not self._activated and not self._storage._life.ended:
+    if not self._activated and not self._storage._lifetime.ended:
         live = self._storage._tables
         live.apply({name: dict.fromkeys(table.rows) for name, table in live._tables.items()})
     discard(self)
