@@ -89,6 +89,9 @@ MACHINE: Mapping[str, Need] = {
     "zsh": Need("needs zsh", lambda: shutil.which("zsh") is not None),
     "fish": Need("needs fish", lambda: shutil.which("fish") is not None),
     "etcd": Need("needs etcd to compare with", lambda: shutil.which("etcd") is not None),
+    "kubernetes": Need(
+        "needs kube-apiserver and kubectl", lambda: all(map(shutil.which, ("kube-apiserver", "kubectl")))
+    ),
 }
 
 PLUGINS: Mapping[str, PluginUnderTest] = {
