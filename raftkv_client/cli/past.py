@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from typing import Annotated, Final
 
@@ -11,7 +12,7 @@ import typer
 from raftkv_client.client import Client
 from raftkv_client.errors import InvalidRequest
 
-__all__ = ["At", "Revision", "format_time", "parse_time", "resolve_revision"]
+__all__ = ["At", "Revision", "format_time", "parse_duration", "parse_time", "resolve_revision"]
 
 Revision = Annotated[
     int | None, typer.Option("--revision", help="Read as of this older revision.", show_default=False)
@@ -31,6 +32,7 @@ _UNITS_S: Final = {
         (3_600, "h hr hrs hour hours"),
         (86_400, "d day days"),
         (604_800, "w week weeks"),
+        (31_536_000, "y year years"),
     )
     for name in names.split()
 }
@@ -58,6 +60,20 @@ def format_time(time: datetime) -> str:
     return time.astimezone().isoformat(" ", "seconds")
 
 
+def parse_duration(text: str) -> int:
+    """Return the whole seconds of a duration such as `90d` or `1h 30min`. Raises InvalidRequest."""
+    words = " ".join(text.lower().split())
+    with suppress(KeyError, OverflowError):
+        if re.fullmatch(f"(?:{_SPAN})+", words):
+            return round(_seconds(words))
+    raise InvalidRequest(f"{text!r} is no duration; give a number and s, min, h, d, w or y, as in 90d")
+
+
+def _seconds(spans: str) -> float:
+    """Raises KeyError for an unknown unit."""
+    return sum(float(number) * _UNITS_S[unit] for number, unit in re.findall(_SPAN, spans))
+
+
 def parse_time(text: str, now: datetime) -> datetime:
     """Read a time, which is local unless it names a zone. Raises InvalidRequest."""
     words = " ".join(text.lower().split())
@@ -65,8 +81,7 @@ def parse_time(text: str, now: datetime) -> datetime:
         if words == "now":
             time = now + timedelta(seconds=1)  # still the present when the request arrives
         elif re.fullmatch(f"(?:{_SPAN})+ago", words):
-            spans = re.findall(_SPAN, words.removesuffix("ago"))
-            time = now - timedelta(seconds=sum(float(number) * _UNITS_S[unit] for number, unit in spans))
+            time = now - timedelta(seconds=_seconds(words.removesuffix("ago")))
         else:
             time = _parse_date(words, now)
         time = time.astimezone()

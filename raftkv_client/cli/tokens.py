@@ -19,7 +19,9 @@ from urllib.parse import urlencode
 import typer
 
 from raftkv_client.cli.asking import MOVED_URL, Connect, Json, document, management_command
+from raftkv_client.cli.past import parse_duration
 from raftkv_client.cli.printing import print_result, print_table, printable
+from raftkv_client.cli.rules import team_rules, warning_for
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown
 from raftkv_client.operations import quoted
 
@@ -51,6 +53,15 @@ Write = Annotated[
     list[str] | None,
     typer.Option("--write", help="Like --read, plus the right to write; repeatable.", show_default=False),
 ]
+Team = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--team",
+        help="The right to write the keys, locks, elections and semaphores whose names begin with TEAM/; repeatable.",
+        metavar="TEAM",
+        show_default=False,
+    ),
+]
 Admin = Annotated[bool, typer.Option("--admin", help="The right to do everything.")]
 Metrics = Annotated[bool, typer.Option("--metrics", help="The right to read /metrics.")]
 
@@ -62,6 +73,7 @@ def add(
     context: typer.Context,
     name: Name,
     *,
+    team: Team = None,
     read: Read = None,
     write: Write = None,
     admin: Admin = False,
@@ -70,6 +82,10 @@ def add(
         str,
         typer.Option("--subject", help="The common name of its client certificate.", show_default=False),
     ] = "",
+    expires: Annotated[
+        str | None,
+        typer.Option("--expires", help="How long the new token lasts, such as 12h or 90d.", show_default="for ever"),
+    ] = None,
     no_token: Annotated[bool, typer.Option("--no-token", help="Only add rights; make no new token.")] = False,
     config: Config = None,
     as_json: Json = False,
@@ -79,14 +95,19 @@ def add(
     The token is shown only this once. Standard output has nothing else, so it can
     go straight into a token file. The name's earlier tokens stay valid.
     """
-    given: dict[str, Any] = {"read": read or [], "write": write or [], "admin": admin, "metrics": metrics}
-    given |= {"subject": subject, "token": not no_token}
+    given: dict[str, Any] = {"read": read or [], "write": [*team_rules(team or []), *(write or [])]}
+    given |= {"admin": admin, "metrics": metrics, "subject": subject, "token": not no_token}
+    if expires is not None:
+        given["ttl_s"] = parse_duration(expires)
     if config:
         done = _local(context)(config, lambda users: users.add(name, **given))
     else:
         done = _ask(connect, "POST", f"/v1/names/{quoted(name)}", json.dumps(given).encode())
+    for warning in filter(None, map(warning_for, dict.fromkeys([*(read or []), *(write or [])]))):
+        typer.echo(f"warning: {printable(warning)}", err=True)
     if not (no_token or as_json):
-        typer.echo(f"{name} has a new token with the id {done['id']}; it is shown only once", err=True)
+        until = f", valid until {_moment(done['expires'])}" if "expires" in done else ""
+        typer.echo(f"{name} has a new token with the id {done['id']}{until}; it is shown only once", err=True)
     print_result(done, done["token"] or f"{name} is updated", as_json=as_json)
     if late := done["unconfirmed"]:
         typer.echo(f"not confirmed yet by {printable(', '.join(late))}; it works there once they catch up", err=True)
@@ -108,10 +129,19 @@ def list_names(connect: Connect, context: typer.Context, *, config: Config = Non
 def _row(known: dict[str, Any]) -> tuple[str, str, str]:
     rights = [right for right in ("admin", "metrics") if known[right]]
     rights += [f"{right} {shlex.quote(rule)}" for right in ("write", "read") for rule in known[right]]
-    tokens = [f"{each['id']} ({time.strftime('%Y-%m-%d', time.gmtime(each['created']))})" for each in known["tokens"]]
+    tokens = [*map(_describe_token, known["tokens"])]
     if known["subject"]:
         tokens.append(f"certificate of {shlex.quote(known['subject'])}")
     return known["name"], ", ".join(rights) or "-", ", ".join(tokens) or "-"
+
+
+def _describe_token(token: dict[str, Any]) -> str:
+    until = f", until {_moment(token['expires'])}" if "expires" in token else ""
+    return f"{token['id']} ({time.strftime('%Y-%m-%d', time.gmtime(token['created']))}{until})"
+
+
+def _moment(time_s: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time_s))
 
 
 @app.command()
@@ -124,6 +154,7 @@ def remove(
     token_id: Annotated[
         str | None, typer.Option("--id", help="A token's id, from `raftkv token list`.", show_default=False)
     ] = None,
+    team: Team = None,
     read: Read = None,
     write: Write = None,
     admin: Admin = False,
@@ -138,7 +169,7 @@ def remove(
     """
     if token_id == "":  # most likely an unset shell variable, which must not remove the whole name
         raise InvalidRequest("--id is empty; give a token's id, or leave the option out to remove the whole name")
-    given: dict[str, Any] = {"read": read or [], "write": write or []}
+    given: dict[str, Any] = {"read": read or [], "write": [*team_rules(team or []), *(write or [])]}
     given |= {"admin": admin, "metrics": metrics, "subject": subject}
     if config:
         done = _local(context)(config, lambda users: users.remove(name, token_id=token_id or "", **given))

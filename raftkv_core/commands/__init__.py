@@ -24,6 +24,7 @@ before it is proposed and again when it is applied, where an invalid command get
 | REPORT | node id, readable formats, low space, gone |
 | ADVERTISE | node id, transport, array of URLs |
 | NAME_ADD | name, read rules, write rules, admin, metrics, subject, a token's SHA-256 or b"", its date (s) |
+| NAME_ADD_UNTIL | the same, and the date at which the token expires (s) |
 | NAME_REMOVE | name, read rules, write rules, admin, metrics, subject (a flag), a token's id or b"" |
 | NAMES_SEEN | node id, number of a change of users |
 | TICK | term, interval (ms) |
@@ -377,9 +378,11 @@ def name_add(
     subject: str = "",
     digest: bytes = b"",
     now_s: int = 0,
+    expires_s: int = 0,
 ) -> bytes:
     """Create a user or add to it. `digest` is the SHA-256 of a new token. See `raftkv_server.auth.Administration`."""
-    return _command(Op.NAME_ADD, None, name, read, write, admin, metrics, subject, digest, now_s)
+    op, dates_s = (Op.NAME_ADD_UNTIL, (now_s, expires_s)) if expires_s else (Op.NAME_ADD, (now_s,))
+    return _command(op, None, name, read, write, admin, metrics, subject, digest, *dates_s)
 
 
 def name_remove(

@@ -600,4 +600,5 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.FORMAT_5: (0, lambda: None),
     Op.TIME: (3, _time),
     Op.TXN_STRICT: (3, check_wide),
+    Op.NAME_ADD_UNTIL: (9, check_name_add),
 }

@@ -58,6 +58,7 @@ class Op(IntEnum):
     """Gives revisions a time of day: see `fsm/times.py`."""
     TXN_STRICT = 31
     """A wide transaction whose compares of `MOD` also see deleted keys, with the revision of their deletion."""
+    NAME_ADD_UNTIL = 32
 
 
 WIDE: Final = frozenset((Op.TXN_WIDE, Op.TXN_STRICT))

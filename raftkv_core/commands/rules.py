@@ -119,7 +119,7 @@ def check_name_add(  # noqa: PLR0917 - in the order of the encoding
     metrics: bool,
     subject: str,
     digest: bytes,
-    created_s: int,
+    *dates_s: int,
 ) -> None:
     _check_rights(name, read, write, admin, metrics)
     if type(subject) is not str or not _SUBJECT.fullmatch(subject):
@@ -129,8 +129,8 @@ def check_name_add(  # noqa: PLR0917 - in the order of the encoding
         )
     if type(digest) is not bytes or len(digest) not in (0, DIGEST_BYTES):
         raise InvalidRequest(f"a token is stored as its SHA-256, not as {safe_repr(digest)}", code="bad_token")
-    if type(created_s) is not int or not 0 <= created_s < 1 << 63:
-        raise InvalidRequest(f"a token's date is in seconds since 1970, not {safe_repr(created_s)}", code="bad_token")
+    if not all(type(date_s) is int and 0 <= date_s < 1 << 63 for date_s in dates_s):
+        raise InvalidRequest(f"a token's dates are in seconds since 1970, not {safe_repr(dates_s)}", code="bad_token")
 
 
 def check_name_remove(  # noqa: PLR0917 - in the order of the encoding

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 import time
 from collections.abc import Sequence
 from math import inf
@@ -15,8 +14,9 @@ from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest, Refused, RequestError, Unavailable
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Outcome, raise_for_status
-from raftkv_server.auth.callers import TOKEN_PREFIX, Caller, Right, Validity, digest_of
-from raftkv_server.fsm.users import User, decode_users
+from raftkv_server.auth.callers import Caller, Right, Validity
+from raftkv_server.auth.tokens import digest_of, make_token
+from raftkv_server.fsm.users import Token, User, decode_users
 
 __all__ = ["Administration"]
 
@@ -25,7 +25,7 @@ ADD_TIMEOUT_S: Final = 2.0
 REMOVE_TIMEOUT_S: Final = 30.0
 REPORTS_TIMEOUT_S: Final = 2.0
 RETRY_INTERVAL_S: Final = 0.05
-TOKEN_BYTES: Final = 32
+TTL_MAX_S: Final = 100 * 365 * 86_400
 
 
 class Administration:
@@ -47,15 +47,23 @@ class Administration:
         metrics: bool = False,
         subject: str = "",
         token: bool = True,
+        ttl_s: int | None = None,
     ) -> dict[str, Any]:
-        """Create a user, or add to it. With `token`, it gets a new token, which only this result shows."""
-        secret = TOKEN_PREFIX + secrets.token_hex(TOKEN_BYTES) if token else ""
-        digest = digest_of(secret.encode()) if token else b""
-        command = commands.name_add(
-            name, read, write, admin=admin, metrics=metrics, subject=subject, digest=digest, now_s=int(time.time())
-        )
+        """Create a user, or add to it. With `token`, it gets a new token, which only this result shows. With
+        `ttl_s`, that token expires, and the result says when."""
+        if ttl_s is not None and not token:
+            raise InvalidRequest("only a new token can expire, not rights or a certificate", code="bad_ttl")
+        if ttl_s is not None and not 1 <= ttl_s <= TTL_MAX_S:
+            raise InvalidRequest(f"a token lasts from one second to 100 years, not {ttl_s} s", code="bad_ttl")
+        now_s = int(time.time())
+        expires_s = now_s + ttl_s if ttl_s else 0
+        secret = make_token(expires_s) if token else b""
+        digest = digest_of(secret) if token else b""
+        rights: dict[str, Any] = {"admin": admin, "metrics": metrics, "subject": subject}
+        command = commands.name_add(name, read, write, **rights, digest=digest, now_s=now_s, expires_s=expires_s)
         unconfirmed = await self._change(command, ADD_TIMEOUT_S)
-        return {"name": name, "token": secret, "id": digest[:TOKEN_ID_BYTES].hex(), "unconfirmed": unconfirmed}
+        made = {"token": secret.decode(), "id": digest[:TOKEN_ID_BYTES].hex(), **_expiry(expires_s)}
+        return {"name": name, **made, "unconfirmed": unconfirmed}
 
     async def remove(
         self,
@@ -126,11 +134,19 @@ class Administration:
                 "admin": known.admin,
                 "metrics": known.metrics,
                 "subject": known.subject,
-                "tokens": [{"id": digest[:TOKEN_ID_BYTES].hex(), "created": at} for digest, at in known.tokens],
+                "tokens": [*map(_describe, known.tokens)],
             }
             for name, known in (await self._users()).items()
         ]
         return {"names": rows}
+
+
+def _describe(token: Token) -> dict[str, Any]:
+    return {"id": token.id.hex(), "created": token.created_s, **_expiry(token.expires_s)}
+
+
+def _expiry(expires_s: int) -> dict[str, int]:
+    return {"expires": expires_s} if expires_s else {}
 
 
 def _token_id(text: str) -> bytes:

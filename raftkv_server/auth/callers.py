@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import hashlib
 from dataclasses import dataclass
-from typing import Final, Literal
+from math import inf
+from time import time
+from typing import Any, Final, Literal
 
 from raftkv_core.commands.principal import encode_principal, principal_head
 from raftkv_core.commands.rules import Rules, rule_for
 from raftkv_core.errors import InvalidRequest
 from raftkv_server.fsm.users import User
 
-__all__ = ["TOKEN_PREFIX", "Caller", "Forbidden", "Right", "Unauthorized", "Validity", "digest_of"]
+__all__ = ["Caller", "Forbidden", "Right", "Unauthorized", "Validity"]
 
 Right = Literal["read", "write", "admin", "metrics"]
-
-TOKEN_PREFIX: Final = "rkv_"  # noqa: S105 - the public part
-"""The prefix of every token of a user, so that secret scanners can recognise a leaked one."""
 
 _RULES_SHOWN: Final = 5
 
@@ -45,19 +43,38 @@ class Validity:
     until: float
 
 
-def digest_of(token: bytes) -> bytes:
-    """Hash a token. Tokens are 256 random bits, so they need neither salt nor a slow hash."""
-    return hashlib.sha256(token).digest()
+@dataclass(slots=True)
+class _DatedValidity:
+    """The validity of a group, which for one token also ends at a time of day."""
+
+    group: Validity
+    expires_s: int
+
+    @property
+    def until(self) -> float:
+        return self.group.until if time() < self.expires_s else -inf
 
 
 class Caller:
     """A user's rights at one moment. Token files and open listeners give an admin without a name."""
 
-    __slots__ = ("_rules", "head", "is_admin", "name", "readable", "sees_metrics", "trust", "writable")
+    __slots__ = (
+        "_expires_s",
+        "_known",
+        "_rules",
+        "head",
+        "is_admin",
+        "name",
+        "readable",
+        "sees_metrics",
+        "trust",
+        "writable",
+    )
 
-    def __init__(self, trust: Validity, name: str = "", known: User | None = None) -> None:
-        known = known or User(0, admin=True)
-        self.trust = trust
+    def __init__(self, trust: Validity, name: str = "", known: User | None = None, expires_s: int = 0) -> None:
+        self._known = known = known or User(0, admin=True)
+        self._expires_s = expires_s
+        self.trust = _DatedValidity(trust, expires_s) if expires_s else trust
         self.name = name
         self.is_admin = known.admin
         self.sees_metrics = known.admin or known.metrics
@@ -66,6 +83,12 @@ class Caller:
         self.readable, self.writable = Rules(self._rules["read"]), Rules(write)
         self.head = principal_head(encode_principal(name, known.rights_version)) if name else b""
         """The bytes that precede each of this caller's commands."""
+
+    def describe(self) -> dict[str, Any]:
+        """Implement `LimitedStore.whoami`."""
+        rights = {"admin": self.is_admin, "metrics": self.sees_metrics}
+        rules = {"read": [*self._known.read], "write": [*self._known.write]}
+        return {"name": self.name, **rights, **rules, "expires": self._expires_s or None}
 
     def rule_that_allows(self, right: Right, key: bytes) -> str:
         """Return a rule that lets the caller read or write the key; "" if there is none."""

@@ -84,6 +84,11 @@ class LimitedStore:
 
     # ---------------------------------------------------------------- rights
 
+    def whoami(self) -> dict[str, Any]:
+        """Return the caller's `name`, its rights `admin` and `metrics`, its `read` and `write` rules, and when its
+        token `expires` (seconds since 1970, or None). It needs no right."""
+        return self._current().describe()
+
     def require(self, right: Right, key: bytes = b"") -> None:
         """Raise Forbidden unless the caller has the right; for `read` and `write`, on this key."""
         caller = self._current()

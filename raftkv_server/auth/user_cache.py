@@ -8,28 +8,28 @@ import secrets
 from collections import Counter
 from collections.abc import Mapping
 from math import inf
+from time import time
 from typing import Any, Final
 
 from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.interfaces.transport import NamesNews, Store
 from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
-from raftkv_server.auth.callers import TOKEN_PREFIX, Caller, Unauthorized, Validity, digest_of
+from raftkv_server.auth.callers import Caller, Unauthorized, Validity
+from raftkv_server.auth.tokens import TOKEN_PREFIX, UNKNOWN_TOKEN, digest_of, refusal_of
 from raftkv_server.fsm.users import User, decode_users
 
-__all__ = ["UNKNOWN_TOKEN", "UserCache"]
+__all__ = ["UserCache"]
 
-UNKNOWN_TOKEN: Final = "unknown token"  # noqa: S105 - an error message
 RETRY_INTERVAL_S: Final = 0.1
 """Delay before retrying a node that did not answer."""
 CHECK_INTERVAL_S: Final = 1.0
-"""Interval between checks of running watches and waits against changed token files and unconfirmed users."""
+"""Interval between checks of running watches and waits against token files, expiry and unconfirmed users."""
 REFUSALS_PER_S_MAX: Final = 10
 """Limit on the refusals that one process writes to the audit log for each user, so that a flood from strangers hides
 nothing else. The next line that is written counts the omitted ones.
 """
 
-_PREFIX: Final = TOKEN_PREFIX.encode()
 _logger = logging.getLogger("raftkv.transport")
 
 
@@ -53,8 +53,8 @@ class UserCache:
         self._number = 0
         self._trust = Validity(-inf)
         self._users: dict[str, User] = {}
-        self._credentials: dict[bytes | str, str] = {}
-        """Maps each token's digest, and each subject, to its user."""
+        self._credentials: dict[bytes | str, tuple[str, int]] = {}
+        """Maps each token's digest, and each subject, to its user and the date of its end, or 0."""
         self.has_asked = asyncio.Event()
         """Set once the first request to the node has succeeded or failed."""
         self.guards: set[Guard] = set()
@@ -70,18 +70,22 @@ class UserCache:
 
         Raises Unauthorized, or Unavailable if this node cannot confirm its users.
         """
-        if token and not token.startswith(_PREFIX):
+        if token and not token.startswith(TOKEN_PREFIX):
             raise Unauthorized(UNKNOWN_TOKEN)
-        name = self._credentials.get(digest_of(token) if token else subject)
+        name, expires_s = self._credentials.get(digest_of(token) if token else subject, ("", 0))
+        if 0 < expires_s <= time():
+            raise refusal_of(token, time())
         if boottime() > self._trust.until and not (name and _only_monitors(self._users[name])):
             raise Unavailable(
                 "this node cannot confirm that names and rights are up to date, because it has no contact with a "
                 "leader; retry later, or ask another node",
                 code="names_unconfirmed",
             )
-        if name is None:
-            raise Unauthorized(UNKNOWN_TOKEN if token else f"no name has the certificate's subject {subject!r}")
-        return Caller(self._trust, name, self._users[name])
+        if token and not name:
+            raise refusal_of(token, time())
+        if not name:
+            raise Unauthorized(f"no name has the certificate's subject {subject!r}")
+        return Caller(self._trust, name, self._users[name], expires_s)
 
     async def follow(self) -> None:
         try:
@@ -109,8 +113,10 @@ class UserCache:
         if news.number > self._number:
             self._number, self._users = decode_users(news.row)
             names = self._users.items()
-            self._credentials = {digest: name for name, known in names for digest, _date in known.tokens}
-            self._credentials.update((known.subject, name) for name, known in names if known.subject)
+            self._credentials = {
+                each.digest: (name, each.expires_s) for name, known in names for each in known.tokens
+            }
+            self._credentials.update((known.subject, (name, 0)) for name, known in names if known.subject)
             self._trust.until = -inf  # all callers are looked up again
             self._trust = Validity(until)
             self._review()

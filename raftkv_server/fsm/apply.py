@@ -631,6 +631,7 @@ _HANDLERS: Final[Mapping[int, Callable[..., Any]]] = {
     Op.SEAL: Applier._seal,
     Op.CHECK: Applier._note_check,
     Op.NAME_ADD: lambda applier, *arguments: applier.users.add(*arguments),
+    Op.NAME_ADD_UNTIL: lambda applier, *arguments: applier.users.add(*arguments),
     Op.NAME_REMOVE: lambda applier, *arguments: applier.users.remove(*arguments),
     Op.NAMES_SEEN: Applier._note_users_seen,
     Op.LEASE_GRANT: Applier._grant,
@@ -650,7 +651,7 @@ _PAUSING_HANDLERS: Final[Mapping[int, Callable[..., Steps[Any]]]] = {
     Op.LEASE_REVOKE: Applier._revoke,
     Op.EXPIRE: Applier._expire,
 }
-_USER_OPERATIONS: Final = frozenset((Op.NAME_ADD, Op.NAME_REMOVE))
+_USER_OPERATIONS: Final = frozenset((Op.NAME_ADD, Op.NAME_ADD_UNTIL, Op.NAME_REMOVE))
 """Operations that encode all users again."""
 
 _SEQUENCES_FORMAT: Final = format_of(Op.IN_TURN)

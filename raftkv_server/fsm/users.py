@@ -7,7 +7,7 @@ members write them, and a new table would break released storage engines. The ro
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -19,7 +19,7 @@ from raftkv_core.values import WRITER, Status
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, USERS_KEY, State
 
-__all__ = ["Principal", "User", "Users", "decode_users"]
+__all__ = ["Principal", "Token", "User", "Users", "decode_users"]
 
 USERS_BYTES_MAX: Final = VALUE_BYTES_MAX
 """Room for about 8,000 users with a token and three rules each."""
@@ -27,6 +27,17 @@ RULES_MAX: Final = 256
 """Limit on the rules of a user, which apply may have to compare with the keys of a lease."""
 SCOPE_BYTES_MAX: Final = 66
 """Length of the longest `Principal.scope`."""
+
+
+class Token(NamedTuple):
+    digest: bytes
+    created_s: int
+    expires_s: int = 0
+    """0: never. Apply does not look at it: see `node/writes/token_expiry.py`."""
+
+    @property
+    def id(self) -> bytes:
+        return self.digest[:TOKEN_ID_BYTES]
 
 
 class User(NamedTuple):
@@ -37,8 +48,12 @@ class User(NamedTuple):
     admin: bool = False
     metrics: bool = False
     subject: str = ""
-    tokens: tuple[tuple[bytes, int], ...] = ()
-    """SHA-256 and date of each token, oldest first."""
+    token_rows: tuple[tuple[Any, ...], ...] = ()
+    """The fields of each token, oldest first. One that never expires has only two, which older releases read."""
+
+    @property
+    def tokens(self) -> list[Token]:
+        return [Token(*fields) for fields in self.token_rows]
 
 
 class Principal:
@@ -66,6 +81,12 @@ def decode_users(row: bytes) -> tuple[int, dict[str, User]]:
     return number, {name: User(*fields) for name, fields in users}
 
 
+def _first_expiries(users: dict[str, User]) -> dict[str, Token]:
+    """Return the token with the earliest end, for each user that has a token with an end."""
+    ending = [(name, token) for name, known in users.items() for token in known.tokens if token.expires_s]
+    return dict(sorted(ending, key=lambda each: -each[1].expires_s))
+
+
 class Users:
     """The users of one store."""
 
@@ -77,6 +98,11 @@ class Users:
         principals = (Principal(name, known) for name, known in self._users.items())
         self.principals = {principal_id.encoded: principal_id for principal_id in principals}
         """The current principals, by their encoded form."""
+        self._expiring = _first_expiries(self._users)
+
+    def first_to_expire(self) -> tuple[str, Token] | None:
+        """Return the token with the earliest end, and its user; None if no token has an end."""
+        return min(self._expiring.items(), key=lambda each: each[1].expires_s, default=None)
 
     def add(  # noqa: PLR0917 - in the order of the encoding
         self,
@@ -87,7 +113,7 @@ class Users:
         metrics: bool,
         subject: str,
         digest: bytes,
-        created_s: int,
+        *dates_s: int,
     ) -> int:
         """Create a user, or add to it. A subject replaces the one that it had. Returns the number of the change."""
         old = self._users.get(name) or User(self.number + 1)
@@ -96,7 +122,7 @@ class Users:
                 raise CommandRefused(
                     Status.INVALID, f"the subject {subject!r} leads to {other}; remove it there first"
                 )
-        is_new_token = digest and digest not in dict(old.tokens)
+        is_new_token = digest and all(token.digest != digest for token in old.tokens)
         new = User(
             self.number + 1 if subject and old.subject not in ("", subject) else old.rights_version,
             tuple(sorted({*old.read, *read})),
@@ -104,7 +130,7 @@ class Users:
             old.admin or admin,
             old.metrics or metrics,
             subject or old.subject,
-            (*old.tokens, (digest, created_s)) if is_new_token else old.tokens,
+            (*old.token_rows, (digest, *dates_s)) if is_new_token else old.token_rows,
         )
         if len(new.read) + len(new.write) > RULES_MAX:
             raise CommandRefused(
@@ -132,12 +158,12 @@ class Users:
             raise CommandRefused(Status.NO_SUCH_NAME, f"there is no name {name}; `raftkv token list` shows the names")
         if not (read or write or admin or metrics or subject or token_id):
             return self._set(name, None)
-        tokens = tuple(token for token in old.tokens if token[0][:TOKEN_ID_BYTES] != token_id)
+        tokens = tuple(token for token in old.token_rows if token[0][:TOKEN_ID_BYTES] != token_id)
         missing = [f"read rule {rule!r}" for rule in read if rule not in old.read]
         missing += [f"write rule {rule!r}" for rule in write if rule not in old.write]
         missing += ["right admin"] * (admin and not old.admin) + ["right metrics"] * (metrics and not old.metrics)
         missing += ["subject"] * (subject and not old.subject)
-        missing += [f"token {token_id.hex()}"] * (bool(token_id) and tokens == old.tokens)
+        missing += [f"token {token_id.hex()}"] * (bool(token_id) and tokens == old.token_rows)
         if missing:
             raise CommandRefused(
                 Status.NOT_GRANTED, f"{name} has no {missing[0]}; `raftkv token list` shows what it has"
@@ -165,7 +191,9 @@ class Users:
         self._buffer.put("meta", USERS_KEY, row)
         if name in self._users:
             del self.principals[encode_principal(name, self._users[name].rights_version)]
+        self._expiring.pop(name, None)
         if new is not None:
             self.principals[encode_principal(name, new.rights_version)] = Principal(name, new)
+            self._expiring.update(_first_expiries({name: new}))
         self.row, self.number, self._users = row, self.number + 1, users
         return self.number

@@ -74,6 +74,7 @@ from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.revokes import RevokeGate
 from raftkv_server.node.writes.sealing import Sealing
 from raftkv_server.node.writes.timekeeper import Timekeeper
+from raftkv_server.node.writes.token_expiry import TokenExpirer
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.reads.leader import LeaderTimer
 from raftkv_server.reads.revision_notifier import RevisionNotifier
@@ -254,6 +255,9 @@ class Assembly:
             can_raise_format=self._can_raise_format,
         )
         self.expirer = LeaseExpirer(machine, self.proposer.propose, self._can_raise_format)
+        self.token_expirer = TokenExpirer(
+            machine, self.proposer.propose, now_s=self.env.now_s, audit=self.audit.write
+        )
         self.genesis = Genesis(
             machine,
             self.proposer.begin_epoch,
@@ -545,7 +549,7 @@ class Assembly:
         self._publish_standing()
         self._leader_timer.on_role(role, leader)
         self.ticker.on_leadership(leads)
-        self.timekeeper.leads = leads is not None
+        self.timekeeper.leads = self.token_expirer.leads = leads is not None
         self.space.on_leadership(leads is not None)
         self.expirer.on_leadership(leads is not None)
         self.genesis.on_leadership(leads)

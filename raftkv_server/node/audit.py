@@ -34,9 +34,11 @@ TAIL_BYTES: Final = 1 << 20
 PART_EVENTS: Final = 1_100
 """Changes logged between two pauses, which takes about ten milliseconds. An ordinary transaction has fewer."""
 
+_RIGHTS: Final = ("target", "read", "write", "admin", "metrics", "subject", "token_id")
 _FIELDS: Final[dict[int, tuple[str, ...]]] = {
-    Op.NAME_ADD: ("target", "read", "write", "admin", "metrics", "subject", "token_id"),
-    Op.NAME_REMOVE: ("target", "read", "write", "admin", "metrics", "subject", "token_id"),
+    Op.NAME_ADD: _RIGHTS,
+    Op.NAME_ADD_UNTIL: (*_RIGHTS, "created", "expires"),
+    Op.NAME_REMOVE: _RIGHTS,
     Op.SETTINGS: ("settings",),
     Op.COMPACT: ("up_to",),
     Op.SEAL: (),
@@ -134,7 +136,7 @@ class AuditLog:
                 facts = dict(zip(_FIELDS[op], msgpack.unpackb(command)[2:], strict=False))
                 if "token_id" in facts:
                     facts["token_id"] = facts["token_id"][:TOKEN_ID_BYTES].hex()
-                yield {"event": Op(op).name.lower(), "name": name, **facts}
+                yield {"event": Op(op).name.lower().removesuffix("_until"), "name": name, **facts}
 
 
 def _after(line: Event, events: Iterator[Event]) -> Iterator[Event]:

@@ -64,6 +64,7 @@ ROWS = {
     "http POST /v1/revert": Row("write", "/v1/revert?prefix=TEAM/&to=0&revision=NEWEST"),
     "http GET /v1/status": Row("token", "/v1/status"),
     "http GET /v1/members": Row("token", "/v1/members"),
+    "http GET /v1/whoami": Row("token", "/v1/whoami"),
     "http GET /livez": Row("nothing", "/livez"),
     "http GET /readyz": Row("nothing", "/readyz"),
     "http GET /health": Row("nothing", "/health"),

@@ -167,3 +167,14 @@ def test_a_removal_in_parts_needs_the_right_on_the_whole_range(served: Any) -> N
     served.call(lambda: served.store.set_up(**{"app/a": b"1", "other": b"2"}))
     assert served.request("DELETE", "/v1/kv?start=app/&limit=1", None, deploy).status == 403
     assert served.store.value(b"app/a") == b"1"
+
+
+def test_every_caller_learns_its_own_rights(served: Any, serve: Callable[..., Any]) -> None:
+    """The end is that of the token in use. A token file and an open listener give an admin without a name."""
+    lasting = add(served, "red", {"write": ["red/*"], "read": ["motd"]})
+    ending = add(served, "red", {"ttl_s": 3_600})
+    red = {"name": "red", "admin": False, "metrics": False, "read": ["motd"], "write": ["red/*"], "expires": None}
+    assert served.get("/v1/whoami", **bearer(lasting)).json() == red
+    assert served.get("/v1/whoami", **bearer(ending)).json() == red | {"expires": ending.json()["expires"]}
+    admin = {"name": "", "admin": True, "metrics": True, "read": [], "write": [], "expires": None}
+    assert served.get("/v1/whoami", **BOSS).json() == serve().get("/v1/whoami").json() == admin

@@ -92,8 +92,8 @@ def test_no_token(teams: Teams, header: str | None) -> None:
         assert answer.headers["www-authenticate"] == "Bearer"
 
 
-def test_expired(teams: Teams) -> None:
-    """Every guarded route refuses an admin's token after its removal. Tokens do not expire by time."""
+def test_removed(teams: Teams) -> None:
+    """Every guarded route refuses an admin's token after its removal."""
     former = teams.served.add_name("former", admin=True)
     for endpoint in (teams.served, teams.served.management):
         assert endpoint.get("/v1/members", **former).status == 200

@@ -49,6 +49,7 @@ _CLIENTS: Final = frozenset(
         Op.TXN_WIDE,
         Op.TXN_STRICT,
         Op.NAME_ADD,
+        Op.NAME_ADD_UNTIL,
         Op.NAME_REMOVE,
         Op.FORMAT_5,
     )

@@ -6,12 +6,14 @@ import json
 import re
 import shlex
 from collections.abc import Callable
+from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raftkv_client import Client, Forbidden
+from raftkv_client.cli.rules import team_rules, warning_for
 from raftkv_server.cli.errors import ExitCode
 from raftkv_testing.deployment import Deployment
 from tests.support.commands import run_here, said_here
@@ -115,7 +117,8 @@ def test_a_refusal_has_the_line_that_allows_it(cluster: Cluster, words: tuple[st
     status, _out, said = cluster.run(*words, caller="deploy")
     assert status == ExitCode.CONFIGURATION
     _raftkv, *line = shlex.split(said.partition("an admin can allow it: ")[2])
-    assert cluster.run(*line) == (0, "deploy is updated\n", "")
+    warning = f"warning: {warning_for('locks/job/*')}\n" if words[0] == "lock" else ""
+    assert cluster.run(*line) == (0, "deploy is updated\n", warning)
     assert cluster.run(*words, caller="deploy")[0] == 0
     assert (cluster.run("token", "can", "deploy", "admin")[0] == 0) == (words == ("settings",))
 
@@ -156,3 +159,70 @@ def test_the_first_token_is_made_on_the_nodes_machine(tmp_path: Path) -> None:
         assert [said_here("token", "can", "boss", "write", key, *here).returncode for key in "ab"] == [0, 1]
     stopped = said_here("token", "list", *here)
     assert (stopped.returncode, "no node runs" in stopped.stderr) == (ExitCode.NOT_APPLIED, True)
+
+
+def test_a_team_gets_its_keys_locks_elections_and_semaphores(cluster: Cluster) -> None:
+    """It gets nothing of a team whose name only begins alike, and `remove --team` takes it all back."""
+    cluster.add("ci", "--team", "red")
+    with Client(cluster.url, token_file=str(cluster.folder / "ci")) as db:
+        db.put("red/a", "1")
+        with db.lock("red/a/b"), db.elect("red/leader", "me"), db.semaphore("red/pool", 2):
+            assert len(cluster.run("ls", "--json")[1].splitlines()) == 4
+        for refused in (lambda: db.put("reddish/a", "1"), db.lock("reddish/a").acquire):
+            with pytest.raises(Forbidden):
+                refused()
+    assert cluster.run("token", "remove", "ci", "--team", "red") == (0, "removed from ci\n", "")
+    assert json.loads(cluster.run("token", "list", "--json")[1])[0]["write"] == []
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        *(("--team", team) for team in ("", "locks", "a/b", "a*")),
+        *(("--expires", span) for span in ("", "90", "0d", "-1d", "3 months", "101y", "9" * 400 + "d")),
+        ("--expires", "1d", "--no-token"),
+    ],
+    ids=lambda options: " ".join(options)[:30],
+)
+def test_a_wrong_team_or_duration_makes_no_name(cluster: Cluster, options: tuple[str, ...]) -> None:
+    """An empty variable gives neither all keys nor a token that lasts for ever."""
+    assert cluster.run("token", "add", "ci", *options)[:2] == (ExitCode.CONFIGURATION, "")
+    assert cluster.run("token", "list", "--json")[1] == "[]\n"
+
+
+@pytest.mark.parametrize(
+    ("rule", "meant"),
+    [
+        ("green/", "'green/*'"),
+        ("green/.*", "'green/*'"),
+        ("locks/", "'locks/*'"),
+        ("locks/red/*", "'locks/red%2F*'"),
+        ("locks/red%2f*", "'locks/red%2F*'"),
+        ("locks/100%*", "'locks/100%25*'"),
+        ("elections/red/job*", "'elections/red%2Fjob*'"),
+        ("semaphores/red/pool/*", "'semaphores/red%2Fpool/*'"),
+        ("locks/nightly", "'locks/nightly/*'"),
+        (" green/*", "spaces"),
+    ],
+)
+def test_a_misleading_rule_gets_a_warning(rule: str, meant: str) -> None:
+    """The warning names the rule that was probably meant."""
+    assert meant in warning_for(rule)
+
+
+def test_warnings_leave_the_token_alone_on_standard_output(cluster: Cluster) -> None:
+    """The rule is added as it was given, and rules that mean what they say get no warning."""
+    fine = ["*", "motd", "app*", "app/*", "locks/*", "locks/red-*", "locks/red%2Fjob/*", *team_rules(["red"])]
+    status, token, said = cluster.run("token", "add", "ci", "--read=green/", *(f"--write={rule}" for rule in fine))
+    assert (status, len(token.split()), said.count("warning: ")) == (0, 1, 1)
+    assert cluster.run("token", "can", "ci", "read", "green/")[0] == 0
+
+
+def test_a_token_with_an_end_shows_it(cluster: Cluster) -> None:
+    """The command, the list and the token itself name the same moment."""
+    _status, token, said = cluster.run("token", "add", "ci", "--expires", "90d")
+    (listed,) = json.loads(cluster.run("token", "list", "--json")[1])[0]["tokens"]
+    assert listed["expires"] - listed["created"] == 90 * 86_400
+    end = datetime.fromtimestamp(listed["expires"], timezone.utc)
+    assert token.endswith(f"_{end:%Y%m%dT%H%M%SZ}\n")
+    assert all(f"until {end:%Y-%m-%d %H:%M:%S} UTC" in text for text in (said, cluster.run("token", "list")[1]))

@@ -16,7 +16,7 @@ class Auth:
         self._authenticator = authenticator
 
     async def authenticate(self, request: pb.AuthenticateRequest, address: str) -> pb.AuthenticateResponse:
-        """Return the password as the token, which thus works on every node and does not expire. A token from the
+        """Return the password as the token, which thus works on every node and lasts as long. A token from the
         token file belongs to no user, so it goes with any."""
         if self._authenticator.is_open:
             raise InvalidRequest("this listener needs no user and password", code="auth_off")

@@ -156,7 +156,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`future_revision`, …: the request itself is wrong; `malformed_request`, `bad_host`, "
         "`bad_target`: it is not valid HTTP",
     ),
-    ((401,), "`unauthorized`: the token is missing or unknown, or no name has the certificate's subject"),
+    ((401,), "`unauthorized`: the token is missing, unknown or expired, or no name has the certificate's subject"),
     (
         (403,),
         "`forbidden`: the caller [lacks a right](#names-and-rights); `cross_origin`: a web page of another origin "

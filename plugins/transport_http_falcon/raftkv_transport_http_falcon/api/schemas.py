@@ -279,16 +279,18 @@ class Rights(Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class Grant(Rights, kw_only=True):
-    """Rights to add to a name, and whether it gets a new token."""
+    """Rights to add to a name, and whether it gets a new token. With `ttl_s`, that token expires."""
 
     token: bool = True
+    ttl_s: int | None = None
 
 
 class Token(Struct, kw_only=True):
-    """A token of a name, without its secret. `created` is in seconds since 1970."""
+    """A token of a name, without its secret. `created` and `expires` are in seconds since 1970."""
 
     id: str
     created: Number
+    expires: Number | UnsetType = UNSET
 
 
 class Name(Rights, kw_only=True):
@@ -310,7 +312,20 @@ class NameChanged(Struct, kw_only=True):
     name: str
     token: str | UnsetType = UNSET
     id: str | UnsetType = UNSET
+    expires: Number | UnsetType = UNSET
     unconfirmed: list[str]
+
+
+class Caller(Struct, kw_only=True):
+    """The caller's own name and rights. `name` is empty for a token file or an open listener. An admin may do
+    everything, whatever its rules. `expires`: the end of the token in use, in seconds since 1970."""
+
+    name: str
+    admin: bool
+    metrics: bool
+    read: list[str]
+    write: list[str]
+    expires: Number | None
 
 
 class Allowed(Struct, kw_only=True):

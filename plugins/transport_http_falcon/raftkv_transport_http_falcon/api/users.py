@@ -1,4 +1,5 @@
-"""`/v1/names` and `/v1/can`: manage users, their rights and their tokens, for `raftkv token`."""
+"""`/v1/names` and `/v1/can`: manage users, their rights and their tokens, for `raftkv token`.
+`/v1/whoami` tells any caller its own."""
 
 from __future__ import annotations
 
@@ -10,13 +11,13 @@ from falcon.asgi import Response
 from raftkv_server.auth import Administration
 from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, respond, wants_msgpack
-from raftkv_transport_http_falcon.api.description import document, reads, writes
+from raftkv_transport_http_falcon.api.description import document, reads, reports, writes
 from raftkv_transport_http_falcon.api.documents import read_document
 from raftkv_transport_http_falcon.api.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem
 
-__all__ = ["CanResource", "UserResource", "UsersResource"]
+__all__ = ["CanResource", "UserResource", "UsersResource", "WhoamiResource"]
 
 _FLAGS: Final = ("admin", "metrics", "subject")
 
@@ -75,6 +76,17 @@ class CanResource(Resource):
         query = req.query()
         name, right, key = (query.get(each) or b"" for each in ("name", "right", "key"))
         respond(req, resp, await Administration(req.store).can(_text(name), _text(right), key))
+
+    on_head = on_get
+
+
+class WhoamiResource(Resource):
+    """GET: the caller's own name and rights."""
+
+    @reports("[the caller's own name and rules](#names-and-rights)", document(schemas.Caller), right="any")
+    async def on_get(self, req: Request, resp: Response) -> None:
+        req.query()
+        respond(req, resp, req.store.whoami())
 
     on_head = on_get
 

@@ -1,0 +1,61 @@
+"""Rules as people type them: those that `--team` stands for, and warnings about those that mislead.
+
+Locks, elections and semaphores are keys `KIND/NAME/LEASE`, in which a `/` of NAME is `%2F`. Nobody should have to
+know that to give a team its locks.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from raftkv_client.errors import InvalidRequest
+
+__all__ = ["team_rules", "warning_for"]
+
+_KINDS: Final = ("locks", "elections", "semaphores")
+
+
+def team_rules(teams: Iterable[str]) -> list[str]:
+    """Return the rules for the keys, locks, elections and semaphores whose names begin with `TEAM/`."""
+    rules = []
+    for team in teams:
+        if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}", team):
+            raise InvalidRequest(
+                f"a team has 1 to 64 letters, digits and . _ @ -, and begins with a letter or digit; got {team!r}"
+            )
+        if team in _KINDS:
+            raise InvalidRequest(f"the keys below {team}/ hold the {team} of all teams; call the team something else")
+        rules += [f"{team}/*", *(f"{kind}/{team}%2F*" for kind in _KINDS)]
+    return rules
+
+
+def warning_for(rule: str) -> str:
+    """Say what a valid rule allows, if that is less than it seems to; otherwise return ""."""
+    kind, _, rest = rule.partition("/")
+    if rule != rule.strip(" '\""):
+        return f"the spaces or quotes around {rule!r} are part of the rule, so only keys that have them match"
+    if rule.endswith("/.*"):
+        return f"{rule!r} is no regular expression: it needs the dot. For all keys there, use {rule[:-2] + '*'!r}"
+    if kind in _KINDS and rest and not rest.startswith("/"):
+        return _claims_warning(rule, kind, rest)
+    if rule.endswith("/"):
+        return f"{rule!r} is one key. For the keys below it, use {rule + '*'!r}"
+    return ""
+
+
+def _claims_warning(rule: str, kind: str, rest: str) -> str:
+    one = kind.removesuffix("s")
+    name = rest.removesuffix("*").removesuffix("/")
+    escaped = re.sub(r"%(?!25|2F)", "%25", name.replace("%2f", "%2F")).replace("/", "%2F")
+    exact, below = f"{kind}/{escaped}/*", f"{kind}/{escaped}%2F*"
+    name = name.replace("%2f", "/").replace("%2F", "/")
+    folder = f"For the {kind} whose names begin with {name + '/'!r}, use {below!r}"
+    if rule == exact:
+        return "" if "/" in name else f"{rule!r} covers only the {one} {name!r}. {folder}"
+    if rule == f"{kind}/{escaped}*":
+        return ""
+    if rule.endswith("*") and not rule.endswith("/*"):
+        return f"{rule!r} covers no {one}: in its key, / is %2F and % is %25. Use {f'{kind}/{escaped}*'!r}"
+    return f"{rule!r} covers no {one}. For the {one} {name!r}, use {exact!r}. {folder}"

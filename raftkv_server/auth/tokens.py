@@ -1,0 +1,46 @@
+"""The text of a user's token: `rkv_`, 256 random bits, and its end if it has one, as in `rkv_…_20300131T140500Z`.
+
+The store's date decides when a token ends. The one in its text lets people see it, and lets a listener tell a token
+that has expired from a mistyped one after the store has forgotten it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+import time
+from typing import Final
+
+from raftkv_server.auth.callers import Unauthorized
+
+__all__ = ["TOKEN_PREFIX", "UNKNOWN_TOKEN", "digest_of", "make_token", "refusal_of"]
+
+TOKEN_PREFIX: Final = b"rkv_"
+"""Lets secret scanners recognise a leaked token."""
+TOKEN_BYTES: Final = 32
+UNKNOWN_TOKEN: Final = "unknown token"  # noqa: S105 - an error message
+
+_DATED: Final = re.compile(rb"rkv_[0-9a-f]{64}_((\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)Z)")
+
+
+def make_token(expires_s: int = 0) -> bytes:
+    return TOKEN_PREFIX + secrets.token_hex(TOKEN_BYTES).encode() + (b"_" + _stamp(expires_s) if expires_s else b"")
+
+
+def digest_of(token: bytes) -> bytes:
+    """Hash a token. Tokens are 256 random bits, so they need neither salt nor a slow hash."""
+    return hashlib.sha256(token).digest()
+
+
+def refusal_of(token: bytes, now_s: float) -> Unauthorized:
+    """Make the error for a token that is not valid."""
+    dated = _DATED.fullmatch(token)
+    if dated is None or dated[1] > _stamp(now_s):
+        return Unauthorized(UNKNOWN_TOKEN)
+    end = (b"%s-%s-%s %s:%s:%s" % dated.groups()[1:]).decode()
+    return Unauthorized(f"the token expired at {end} UTC; an admin makes a new one with `raftkv token add`")
+
+
+def _stamp(time_s: float) -> bytes:
+    return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(time_s)).encode()
