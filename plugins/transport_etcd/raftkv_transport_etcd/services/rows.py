@@ -14,9 +14,22 @@ from raftkv_core.values import Record
 from raftkv_server.frontend.requests import Range, above_prefix
 from raftkv_transport_etcd.generated.etcd_pb2 import KeyValue, RangeRequest, RangeResponse
 
-__all__ = ["Row", "add_rows", "check_range", "decoded", "fill", "is_in_key_order", "key_value", "span_of"]
+__all__ = [
+    "Row",
+    "add_rows",
+    "check_range",
+    "decoded",
+    "encode_rows",
+    "fill",
+    "is_in_key_order",
+    "key_value",
+    "span_of",
+]
 
 Row = tuple[bytes, Record]
+
+_ENCODED_AT_ONCE: Final = 32
+"""To serialize a message, protobuf touches six times its size in fresh memory. Small ones reuse the same pages."""
 
 _ORDERS: Final[dict[int, Callable[[Row], Any]]] = {
     RangeRequest.KEY: lambda row: row[0],
@@ -90,8 +103,25 @@ def add_rows(
 ) -> None:
     add = field.add
     for key, (created, modified, version, lease, value, _attributes) in rows:
-        kept = b"" if keys_only else value
-        add(key=key, create_revision=created, mod_revision=modified, version=version, value=kept, lease=lease)
+        row = add()  # keyword arguments take twice as long as assignments
+        row.key = key
+        row.create_revision = created
+        row.mod_revision = modified
+        row.version = version
+        if value and not keys_only:
+            row.value = value
+        if lease:
+            row.lease = lease
+
+
+def encode_rows(rows: Sequence[Row], *, keys_only: bool = False) -> bytes:
+    """Return a serialized `RangeResponse` that has only these rows. Joined, such messages are one with all rows."""
+    parts = []
+    for first in range(0, len(rows), _ENCODED_AT_ONCE):
+        response = RangeResponse()
+        add_rows(response.kvs, rows[first : first + _ENCODED_AT_ONCE], keys_only=keys_only)
+        parts.append(response.SerializeToString())
+    return b"".join(parts)
 
 
 def key_value(key: bytes, record: Record) -> KeyValue:
