@@ -11,7 +11,7 @@ TOX := $(VENV)/.tox-installed
 DEV := $(VENV)/.dev-installed
 RUN_TOX = $(VENV)/bin/python -m tox run --quiet --skip-missing-interpreters false -e
 
-.PHONY: help up test matrix soak sidecar bench lint types docs dev constraints clean
+.PHONY: help up test matrix soak sidecar dist bench lint types docs dev constraints clean
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 
@@ -45,6 +45,12 @@ bench: $(INSTALLED) ## compare speed with etcd, on one node and three, then meas
 
 sidecar: $(TOX) ## build the Go program of the consensus engine "sidecar", if its sources have changed
 	@exec $(VENV)/bin/python -m tools.sidecar
+
+dist: $(INSTALLED) ## build the wheel for your hosts into dist/, with the Go program inside
+	@$(VENV)/bin/python -m tools.sidecar >/dev/null
+	@rm -f dist/raftkv-*.whl
+	@$(VENV)/bin/python -m pip wheel --quiet --disable-pip-version-check --no-build-isolation --no-deps -w dist .
+	@ls dist/raftkv-*.whl
 
 lint: $(TOX) ## check style with ruff
 	@exec $(RUN_TOX) lint

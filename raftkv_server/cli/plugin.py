@@ -10,6 +10,9 @@ __all__ = ["COMMANDS"]
 
 COMMANDS: Final = (
     CommandPlugin("up", "raftkv_server.cli.up.command:app", "Run a cluster on this machine, to try things out."),
+    CommandPlugin(
+        "init", "raftkv_server.cli.init.command:init", "Write the files of a secure cluster, for its hosts."
+    ),
     CommandPlugin("serve", "raftkv_server.cli.serve:app", "Run one node from its configuration file."),
     CommandPlugin("config", "raftkv_server.cli.config:app", "Write, check and show configuration files."),
     CommandPlugin("plugins", "raftkv_server.cli.plugins:plugins", "List the installed plugins and their errors."),

@@ -67,6 +67,11 @@ _FILTER = (
 )
 """The commands used by raftkv_testing.namespaces and tests/robustness/faults.py."""
 
+_OVERLAY = (
+    "mount -t tmpfs x /mnt; mkdir /mnt/upper /mnt/work; "
+    "mount -t overlay x -o lowerdir=/etc,upperdir=/mnt/upper,workdir=/mnt/work /etc"
+)
+
 MACHINE: Mapping[str, Need] = {
     "root": Need("needs root", lambda: os.geteuid() == 0),
     "namespaces": Need("needs network namespaces", lambda: _runs("unshare", "--net", "true")),
@@ -80,6 +85,8 @@ MACHINE: Mapping[str, Need] = {
     "mount": Need(
         "needs to mount file systems", lambda: _runs("unshare", "--mount", "mount", "-t", "tmpfs", "x", "/mnt")
     ),
+    "overlays": Need("needs overlay file systems", lambda: _runs("unshare", "--mount", "sh", "-ec", _OVERLAY)),
+    "systemd": Need("needs systemd-analyze", lambda: shutil.which("systemd-analyze") is not None),
     "strace": Need("needs strace", lambda: _runs("strace", "-e", "trace=none", "true")),
     "curl": Need("needs curl", lambda: shutil.which("curl") is not None),
     "openssl": Need("needs openssl", lambda: shutil.which("openssl") is not None),

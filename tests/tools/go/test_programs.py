@@ -164,6 +164,30 @@ def test_a_build_shows_how_far_it_is(
     assert (len(rest) == 1) == is_terminal
 
 
+@pytest.mark.needs("go")
+def test_downloads_are_announced_first(
+    program: GoProgram, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Before Go builds, the user has read which modules the cache lacks and where they come from."""
+    required = "require example.org/Cached v1.0.0\nrequire (\n\texample.org/absent v1.2.0 // indirect\n)\n"
+    (program.module / "go.mod").write_text(f"module example\n\ngo 1.21\n{required}")
+    (tmp_path / "cache/example.org/!cached@v1.0.0").mkdir(parents=True)
+    monkeypatch.setenv("GOMODCACHE", str(tmp_path / "cache"))
+    monkeypatch.setenv("GOPROXY", "http://me:sesame@127.0.0.1:1")
+
+    def until_the_build(go: Any, arguments: list[str], module: Path, **options: Any) -> str:
+        if arguments[0] == "build":
+            raise InterruptedError
+        return run_go(go, arguments, module, **options)
+
+    monkeypatch.setattr(go_programs, "run_go", until_the_build)
+    with pytest.raises(InterruptedError):
+        build(program)
+    assert capsys.readouterr().err.endswith(
+        "from http://127.0.0.1:1; go.sum has their checksums:\n    example.org/absent\n"
+    )
+
+
 def test_the_machines_go_is_taken_before_a_wheels(
     program: GoProgram, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -1,0 +1,1 @@
+"""`raftkv init`: writes everything that the machines of a secure cluster need."""

@@ -1,0 +1,225 @@
+"""A cluster's certificate authority, and the certificates that it signs.
+
+    authority = Authority.create("mycluster", new_key())
+    chain = authority.issue("node1", ["kv1.example.org"], new_key())
+
+Certificates and keys go in and out as PEM.
+"""
+
+from __future__ import annotations
+
+import ssl
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from raftkv_core.errors import ConfigError
+from raftkv_server.cli.init.hosts import ip_of
+
+__all__ = ["Authority", "new_key"]
+
+NODE_LIFETIME: Final = timedelta(days=365)
+AUTHORITY_LIFETIME: Final = timedelta(days=3650)
+_BACKDATED: Final = timedelta(days=1)
+"""A host whose clock is behind must accept a new certificate."""
+_PEM: Final = serialization.Encoding.PEM
+
+Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey
+
+
+def new_key() -> bytes:
+    """Generate a key on the curve P-256, which every TLS library and browser accepts."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    return key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+
+
+@dataclass(frozen=True)
+class Authority:
+    """A key that signs, with its certificate first in `chain` and the root last."""
+
+    chain: Sequence[x509.Certificate]
+    key: Key
+
+    @classmethod
+    def create(cls, cluster_name: str, key_pem: bytes) -> Authority:
+        """Make a root. With the key and name of an earlier one, it also vouches for that one's certificates."""
+        key = _parse_key(key_pem, "the authority's key", None)
+        name = x509.Name(
+            [
+                x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster_name),
+                x509.NameAttribute(NameOID.COMMON_NAME, "RaftKV authority"),
+            ]
+        )
+        builder = _builder(name, name, key, _now() + AUTHORITY_LIFETIME)
+        builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        return cls([_sign(builder.add_extension(_usage(signs_certificates=True), critical=True), key)], key)
+
+    @classmethod
+    def load(cls, chain_file: Path, key_file: Path, passphrase: Callable[[], bytes]) -> Authority:
+        """Read an authority; `passphrase` is called if its key is encrypted. Raises ConfigError with the cause."""
+        try:
+            chain = x509.load_pem_x509_certificates(_read(chain_file))
+        except ValueError:
+            raise ConfigError(f"{chain_file} holds no certificate in PEM format") from None
+        remedy = "; name the authority's key with --ca-key"
+        key = _parse_key(_read(key_file), str(key_file), passphrase, remedy)
+        if key.public_key() != chain[0].public_key():
+            raise ConfigError(f"{key_file} is not the key of the first certificate in {chain_file}{remedy}")
+        if chain[-1].issuer != chain[-1].subject:
+            raise ConfigError(
+                f"{chain_file} does not end with a root; append the certificate of "
+                f"{chain[-1].issuer.rfc4514_string()!r}"
+            )
+        return cls(chain, key)
+
+    @property
+    def root(self) -> bytes:
+        """The certificate that nodes and clients trust."""
+        return self.chain[-1].public_bytes(_PEM)
+
+    @property
+    def expires(self) -> datetime:
+        return min(certificate.not_valid_after_utc for certificate in self.chain)
+
+    @property
+    def ends_soon(self) -> bool:
+        """Whether it shortens the life of the certificates that it signs now."""
+        return self.expires < _now() + NODE_LIFETIME
+
+    @property
+    def issues_until(self) -> datetime:
+        """The end of a certificate that is signed now."""
+        return min(_now() + NODE_LIFETIME, self.expires)
+
+    def continues(self, root: bytes) -> bool:
+        """Return whether those who trust `root` accept this authority's certificates."""
+        return any(
+            (each.subject, each.public_key()) == (self.chain[-1].subject, self.chain[-1].public_key())
+            for each in x509.load_pem_x509_certificates(root)
+        )
+
+    def issue(self, common_name: str, hosts: Sequence[str], key_pem: bytes) -> bytes:
+        """Sign a certificate for servers and clients, as a member is both, and return it with the intermediate
+        certificates. Raises ConfigError if a strict peer would refuse it."""
+        if self.expires <= _now():
+            raise ConfigError(f"the authority expired on {self.expires:%Y-%m-%d}; renew it first")
+        key = _parse_key(key_pem, f"the key of {common_name}", None)
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+        names = [x509.IPAddress(ip) if (ip := ip_of(host)) else x509.DNSName(host) for host in hosts]
+        purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+        builder = (
+            _builder(subject, self.chain[0].subject, key, self.issues_until)
+            .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+            .add_extension(_usage(signs_certificates=False), critical=True)
+            .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
+            .add_extension(x509.SubjectAlternativeName(names), critical=False)
+            .add_extension(self._key_identifier(), critical=False)
+        )
+        chain = b"".join(each.public_bytes(_PEM) for each in (_sign(builder, self.key), *self.chain[:-1]))
+        try:
+            _shake_hands(chain + key_pem, self.root)
+        except ssl.SSLError as error:
+            raise ConfigError(
+                f"peers would refuse a certificate of this authority for {hosts[0]}: "
+                f"{getattr(error, 'verify_message', error)}. An authority needs the extensions basicConstraints "
+                "(critical, CA:TRUE), keyUsage (keyCertSign) and subjectKeyIdentifier, and must permit the host"
+            ) from error
+        return chain
+
+    def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
+        """Name the signing key as its certificate does; tools differ in how they derive that name."""
+        with suppress(x509.ExtensionNotFound):
+            own = self.chain[0].extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+            return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
+        return x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
+
+
+def _now() -> datetime:
+    return datetime.now(timezone.utc)
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise ConfigError(f"cannot read the authority's {path}: {error.strerror}; see --ca and --ca-key") from error
+
+
+def _parse_key(pem: bytes, name: str, passphrase: Callable[[], bytes] | None, remedy: str = "") -> Key:
+    password = passphrase() if passphrase is not None and b"ENCRYPTED" in pem else None
+    try:
+        key = serialization.load_pem_private_key(pem, password)
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        if password is not None:
+            raise ConfigError(f"the passphrase does not open {name}") from None
+        raise ConfigError(f"{name} holds no private key in PEM format{remedy}") from None
+    if not isinstance(key, Key):
+        raise ConfigError(f"{name} cannot sign for TLS 1.3; use an RSA, ECDSA or EdDSA key")
+    return key
+
+
+def _builder(subject: x509.Name, issuer: x509.Name, key: Key, until: datetime) -> x509.CertificateBuilder:
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(issuer)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(_now() - _BACKDATED)
+        .not_valid_after(until)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    )
+
+
+def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=not signs_certificates,
+        key_cert_sign=signs_certificates,
+        crl_sign=signs_certificates,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
+
+
+def _sign(builder: x509.CertificateBuilder, key: Key) -> x509.Certificate:
+    has_own_hash = isinstance(key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey)
+    return builder.sign(key, None if has_own_hash else hashes.SHA256())
+
+
+def _shake_hands(chain_and_key: bytes, root: bytes) -> None:
+    """Connect two members in memory, with the strict checks of Python 3.13. Raises SSLError if one refuses.
+
+    This finds whatever is wrong with somebody's own authority, such as its dates, purposes or permitted names.
+    """
+    wires = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = []
+    with tempfile.NamedTemporaryFile() as file:  # for its owner only; `ssl` reads keys only from files
+        file.write(chain_and_key)
+        file.flush()
+        for is_server in (False, True):
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_REQUIRED
+            context.verify_flags |= ssl.VERIFY_X509_STRICT
+            context.load_verify_locations(cadata=root.decode())
+            context.load_cert_chain(file.name)
+            ends.append(context.wrap_bio(wires[is_server], wires[not is_server], server_side=is_server))
+    while ends:
+        for end in list(ends):
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+                ends.remove(end)

@@ -1,0 +1,64 @@
+#!/bin/sh
+# Installs this folder's node as the service raftkv, and starts it. Run it on the node's machine, as root:
+#
+#     sh install.sh raftkv-*.whl
+#
+# The program goes to /opt/raftkv, this folder's files to /etc/raftkv, and the data to /var/lib/raftkv/NODE.
+# If the node is installed already, only its certificates are replaced; it uses them without a restart.
+set -eu
+
+fail() {
+    echo "install.sh: $*" >&2
+    exit 1
+}
+
+# Prints the ids of a configuration's cluster and node.
+ids() {
+    sed -n 's/^id *= *"\([^"]*\)".*/\1/p' "$1"
+}
+
+# Copies standard input to a file in /etc/raftkv. A running node never sees a part of it.
+put() {
+    (umask 077 && cat >"/etc/raftkv/$1.new")
+    chown raftkv: "/etc/raftkv/$1.new"
+    mv "/etc/raftkv/$1.new" "/etc/raftkv/$1"
+}
+
+here=$(dirname "$0")
+config=/etc/raftkv/raftkv.toml
+node=$(ids "$here/raftkv.toml" | tail -n 1)
+umask 022
+
+[ "$(id -u)" = 0 ] || fail "run this as root"
+[ $# -le 1 ] || fail "give one wheel, not $*"
+if [ -e $config ] && [ "$(ids $config)" != "$(ids "$here/raftkv.toml")" ]; then
+    fail "$config belongs to another node or cluster; nothing was changed. To put $node in its place, first run:
+  systemctl stop raftkv && mv /etc/raftkv /etc/raftkv.$(ids $config | tail -n 1)"
+fi
+
+if [ $# = 0 ]; then
+    [ -x /opt/raftkv/bin/raftkv ] || fail "/opt/raftkv has no program; give the wheel that \`make dist\` builds"
+elif systemctl is-active --quiet raftkv; then
+    echo "raftkv is running, so its program stays; to install $1, first run: systemctl stop raftkv"
+else
+    [ -f "$1" ] || fail "$1 does not exist; give the wheel that \`make dist\` builds"
+    [ -x /opt/raftkv/bin/pip ] || "${PYTHON:-python3}" -m venv /opt/raftkv ||
+        fail "this needs Python 3.10 or newer with venv (Debian: python3-venv); PYTHON chooses another"
+    /opt/raftkv/bin/pip install --quiet --disable-pip-version-check "$1"
+fi
+
+id raftkv >/dev/null 2>&1 || useradd --system --user-group --home-dir /var/lib/raftkv --shell /bin/false raftkv
+install -d -o raftkv -g raftkv -m 700 /etc/raftkv
+if [ ! -e $config ]; then
+    for name in node.key cluster.secret admin.token; do
+        put $name <"$here/$name"
+    done
+    install -m 644 "$here/raftkv.service" /etc/systemd/system/raftkv.service
+    sed "s|^data_dir = \"data\"|data_dir = \"/var/lib/raftkv/$node\"|" "$here/raftkv.toml" | put raftkv.toml
+fi
+put ca.pem <"$here/ca.pem"
+put node.pem <"$here/node.pem"
+
+/opt/raftkv/bin/raftkv config check $config
+systemctl enable --quiet --now raftkv
+echo "$node is installed; its log: journalctl -u raftkv"

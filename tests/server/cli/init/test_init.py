@@ -1,0 +1,163 @@
+"""`raftkv init` writes a cluster that is secure as written, and never harms one that exists."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from raftkv_core.config import Config, load_config
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_server.cli.init.hosts import parse_hosts
+from tests.support.commands import said_here
+
+pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.sidecar, pytest.mark.lmdb]
+
+HOSTS = "kv1.example.org,10.0.0.2,2001:db8::3"
+
+
+def contents(folder: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def configuration(folder: Path) -> Config:
+    resolution = load_config(folder / "raftkv.toml", environ={}, options={}, registry=Registry.discover())
+    assert resolution.warnings == []
+    return resolution.config
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Path:
+    folder = tmp_path / "it's $HOME" / "mycluster"
+    before = os.umask(0)
+    try:
+        done = said_here("init", folder, "--hosts", HOSTS, "--etcd")
+    finally:
+        os.umask(before)
+    assert (done.returncode, done.stderr) == (0, "")
+    return folder
+
+
+def test_it_is_secure_as_written(cluster: Path) -> None:
+    """Every listener has TLS and asks for a name, only the owner reads the files, and no node has the authority's
+    key or another's."""
+    nodes = [configuration(cluster / f"node{number}") for number in (1, 2, 3)]
+    members = {"node1": "kv1.example.org:8088", "node2": "10.0.0.2:8088", "node3": "[2001:db8::3]:8088"}
+    assert [node.node.bootstrap for node in nodes] == [True, False, False]
+    assert [node.node.raft_bind for node in nodes] == ["0.0.0.0:8088", members["node2"], members["node3"]]
+    for node in nodes:
+        assert (node.cluster.name, node.cluster.members, node.consensus.name) == ("mycluster", members, "sidecar")
+        assert node.cluster.secret_file
+        assert node.consensus.settings["tls_authority_file"]
+        guards = [
+            (each.name, each.settings["access"], bool(each.settings["tls_cert_file"])) for each in node.transports
+        ]
+        assert guards == [("http", "names", True), ("etcd", "names", True)]
+    assert [path for path in [cluster, *cluster.rglob("*")] if path.stat().st_mode & 0o077] == []
+    keys = {name: content for name, content in contents(cluster).items() if b"PRIVATE KEY" in content}
+    assert sorted(keys) == ["ca.key", "node1/node.key", "node2/node.key", "node3/node.key"]
+    assert len(set(keys.values())) == 4
+
+
+def test_the_admins_environment_works_from_any_folder(cluster: Path) -> None:
+    """A shell reads the paths as they are, whatever letters they have."""
+    script = '. "$1"; echo "$RAFTKV_URL"; echo "$ETCDCTL_USER"; cat "$RAFTKV_TOKEN_FILE" "$RAFTKV_CA_FILE"'
+    said = subprocess.check_output(["sh", "-ec", script, "sh", cluster / "admin.env"], cwd="/", text=True)
+    token, root = ((cluster / "node1" / name).read_text() for name in ("admin.token", "ca.pem"))
+    urls = "https://kv1.example.org:8080,https://10.0.0.2:8080,https://[2001:db8::3]:8080"
+    assert said == f"{urls}\nadmin:{token}{token}{root}"
+
+
+def test_an_added_node_waits_under_a_new_id(cluster: Path, tmp_path: Path) -> None:
+    """No file changes, and no id is given twice, even if its folder was moved away."""
+    before = contents(cluster)
+    grown = said_here("init", cluster, "--add", "KV4.example.org")
+    assert "raftkv members add node4 kv4.example.org:8088" in grown.stdout
+    assert before.items() < contents(cluster).items()
+    added = configuration(cluster / "node4")
+    assert (added.node.bootstrap, added.cluster.members, added.node.join_addr) == (False, {}, "")
+    assert (added.cluster.id, len(added.transports)) == (configuration(cluster / "node1").cluster.id, 2)
+    assert (cluster / "node4/cluster.secret").read_bytes() == before["node1/cluster.secret"]
+    (cluster / "node4").rename(tmp_path / "away")
+    assert "raftkv members replace node4 node5 " in said_here("init", cluster, "--add", "kv4.example.org").stdout
+
+
+def test_renewal_replaces_only_certificates(cluster: Path, tmp_path: Path) -> None:
+    """Keys, secrets and edited files stay, and a folder that was taken away does not come back."""
+    (cluster / "node2").rename(tmp_path / "away")
+    (cluster / "node1/raftkv.toml").write_text("# edited")
+    before = contents(cluster)
+    assert said_here("init", cluster, "--renew").returncode == 0
+    after = contents(cluster)
+    assert after.keys() == before.keys()
+    assert {name for name in after if after[name] != before[name]} == {"node1/node.pem", "node3/node.pem"}
+
+
+def test_a_refusal_changes_nothing(cluster: Path) -> None:
+    """Each names its cause, with status 2."""
+    before, new = contents(cluster.parent), cluster.parent / "new"
+    for words, cause in [
+        ((cluster, "--hosts", HOSTS), "is not an empty folder"),
+        ((cluster, "--add", "127.0.0.9"), "could not reach 127.0.0.9"),
+        ((cluster, "--add", ""), "is empty"),
+        ((cluster, "--add", "kv4", "--etcd"), "--etcd goes with --hosts or --kubernetes, not with --add"),
+        ((cluster, "--add", "kv4", "--renew"), "give one of"),
+        ((new,), "give one of"),
+        ((new, "--renew"), "has no cluster.toml"),
+        ((new, "--hosts", HOSTS, "--consensus", "solo"), "does not replicate over TLS"),
+        ((new, "--hosts", HOSTS, "--consensus", "sidcar"), "Did you mean 'sidecar'?"),
+        ((new, "--hosts", HOSTS, "--ca", new / "ca.pem"), "No such file"),
+        ((new, "--hosts", HOSTS, "--ca-key", cluster / "ca.key"), "--ca-key needs --ca"),
+        ((new / "a\nb", "--hosts", HOSTS), "cannot name a cluster"),
+        ((new / "A.b", "--kubernetes"), "cannot name a StatefulSet"),
+        ((new, "--kubernetes", "--namespace", ""), "--namespace '' is not valid"),
+        ((new, "--kubernetes", "--image", 'a"b'), "is not valid"),
+    ]:
+        done = said_here("init", *words)
+        assert (done.returncode, done.stdout) == (2, ""), done
+        assert cause in done.stderr
+    assert contents(cluster.parent) == before
+    assert not new.exists()
+
+
+def test_two_hosts_get_a_warning(tmp_path: Path) -> None:
+    """They survive no loss. All ports follow --http-port."""
+    done = said_here("init", tmp_path / "two", "--hosts", "127.0.0.2,127.0.0.3", "--http-port", "9080")
+    assert "a cluster of 2 survives the loss of no node" in done.stderr
+    assert configuration(tmp_path / "two/node2").cluster.members["node2"] == "127.0.0.3:9088"
+
+
+@pytest.mark.parametrize(
+    ("hosts", "cause"),
+    [
+        ("a,,b", "is empty"),
+        ("a b", "contains a space"),
+        ("https://a", "without a scheme"),
+        ("root@a", "without a scheme, user"),
+        ("a:8080", "has a port"),
+        ("[::1]:8080", "has a port"),
+        ("10.0.0.256", "not a valid IP address"),
+        ("10.1", "not a valid IP address"),
+        ("1::2::3", "not a valid IP address"),
+        ("0.0.0.0", "not the address of one machine"),
+        ("224.0.0.1", "not the address of one machine"),
+        ("fe80::1%eth0", "network device"),
+        ("bücher.example", "not ASCII"),
+        ("*.example.org", "not a valid host name"),
+        ("-oProxy", "not a valid host name"),
+        ("a_b", "not a valid host name"),
+        ("a" * 64, "not a valid host name"),
+        ("a." * 127 + "a", "longer than"),
+        ("a,b,A.", "listed 2 times"),
+        ("2001:db8::1,[2001:DB8:0::1]", "listed 2 times"),
+        ("a,localhost", "a could not reach localhost"),
+        ("localhost,127.0.0.1", "the same address"),
+    ],
+)
+def test_a_bad_host_is_refused_with_the_cause(hosts: str, cause: str) -> None:
+    """Nothing reaches a certificate or a printed command but a name or an address."""
+    with pytest.raises(ConfigError, match=cause):
+        parse_hosts(hosts)

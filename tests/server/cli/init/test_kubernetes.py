@@ -1,0 +1,143 @@
+"""The manifests of `raftkv init --kubernetes`: a real kube-apiserver accepts them, and their files make a cluster."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import subprocess
+import sys
+from base64 import b64decode
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from raftkv_testing.deployment import DEADLINE_S, wait_for
+from tests.support.apiserver import Apiserver, real_etcd
+from tests.support.commands import said_here
+from tests.support.containers import Image
+from tests.support.machines import PATIENT, Machine, empty_machines
+
+pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.sidecar, pytest.mark.lmdb]
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Path:
+    done = said_here("init", tmp_path / "kv", "--kubernetes", "--namespace", "on", "--etcd")  # YAML's word for true
+    assert (done.returncode, done.stderr) == (0, "")
+    return tmp_path / "kv"
+
+
+def objects(cluster: Path) -> dict[str, Any]:
+    found = [each for path in (cluster / "kubernetes").iterdir() for each in yaml.safe_load_all(path.read_text())]
+    return {f"{each['kind']}/{each['metadata']['name']}": each for each in found}
+
+
+def changed(before: dict[str, Any], after: dict[str, Any]) -> set[str]:
+    return {name for name in after if after[name] != before.get(name)}
+
+
+def test_a_pod_is_replaced_under_a_new_id(cluster: Path) -> None:
+    """Only its own file changes, and names a new data directory. Renewal changes only the certificate."""
+    first = objects(cluster)
+    assert "kv-3 to grow" in said_here("init", cluster, "--add", "kv-4").stderr
+    assert "replace node1 node4 kv-0.kv-members.on.svc:8088" in said_here("init", cluster, "--add", "kv-0").stdout
+    second = objects(cluster)
+    assert changed(first, second) == {"ConfigMap/kv-nodes"}
+    assert changed(first["ConfigMap/kv-nodes"]["data"], files := second["ConfigMap/kv-nodes"]["data"]) == {
+        "kv-0.toml"
+    }
+    assert 'id = "node4"\ndata_dir = "/data/node4"\nraft_bind' in files["kv-0.toml"]
+    said_here("init", cluster, "--renew")
+    third = objects(cluster)
+    assert changed(second, third) == {"Secret/kv-tls"}
+    assert changed(second["Secret/kv-tls"]["data"], third["Secret/kv-tls"]["data"]) == {"node.pem"}
+    assert "`replicas: 4`" in said_here("init", cluster, "--add", "kv-3").stdout
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.needs("kubernetes", "etcd")
+def test_a_real_apiserver_accepts_them(cluster: Path, tmp_path: Path) -> None:
+    """It knows every field, also after a change, and admits the pods under the strictest security standard."""
+    with real_etcd(tmp_path / "etcd") as url, Apiserver(tmp_path / "apiserver", url) as server:
+        labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
+        namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "on", "labels": labels}}
+        server.kubectl("create", "-f", "-", stdin=json.dumps(namespace))
+        server.kubectl("create", "serviceaccount", "default", "--namespace=on")  # a controller would
+        apply = ("apply", "--validate=strict", "--warnings-as-errors", "-f")
+        assert sorted(server.kubectl(*apply, cluster / "kubernetes").stdout.splitlines()) == [
+            "configmap/kv-nodes created",
+            "poddisruptionbudget.policy/kv created",
+            "secret/kv-credentials created",
+            "secret/kv-tls created",
+            "service/kv created",
+            "service/kv-members created",
+            "statefulset.apps/kv created",
+        ]
+        said_here("init", cluster, "--renew")
+        said_here("init", cluster, "--add", "kv-1")
+        again = server.kubectl(*apply, cluster / "kubernetes").stdout.splitlines()
+        assert {"configmap/kv-nodes configured", "secret/kv-tls configured"} <= set(again)
+
+        # The server checks a StatefulSet's template less than it checks a pod.
+        pod = objects(cluster)["StatefulSet/kv"]["spec"]["template"] | {"apiVersion": "v1", "kind": "Pod"}
+        pod["metadata"] |= {"name": "kv-0", "namespace": "on"}
+        pod["spec"]["volumes"].append({"name": "data", "persistentVolumeClaim": {"claimName": "data-kv-0"}})
+        server.kubectl(*apply, "-", "--dry-run=server", stdin=json.dumps(pod))
+        pod["spec"]["securityContext"]["runAsNonRoot"] = False
+        refused = server.kubectl(*apply, "-", "--dry-run=server", stdin=json.dumps(pod), check=False)
+        assert "violates PodSecurity" in refused.stderr
+
+
+def mounted(manifests: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the files of the pods' projected volume."""
+    for source in manifests["StatefulSet/kv"]["spec"]["template"]["spec"]["volumes"][0]["projected"]["sources"]:
+        if "secret" in source:
+            data = manifests[f"Secret/{source['secret']['name']}"]["data"]
+            yield from ((name, b64decode(content).decode()) for name, content in data.items())
+        else:
+            yield from manifests[f"ConfigMap/{source['configMap']['name']}"]["data"].items()
+
+
+def start_pod(manifests: dict[str, Any], pod: str, machine: Machine) -> subprocess.Popen[bytes]:
+    """Run the container's command with the image's and the pod's variables and files. Its volume is `home`."""
+    (container,) = manifests["StatefulSet/kv"]["spec"]["template"]["spec"]["containers"]
+    mounts = {each["name"]: each["mountPath"] for each in container["volumeMounts"]}
+    for name, content in mounted(manifests):
+        moved = content.replace(f'data_dir = "{mounts["data"]}', f'data_dir = "{machine.home}')
+        machine.run(f"mkdir -p {mounts['files']}; cat >{mounts['files']}/{name}", moved)
+    environ = {name: value for name, value in Image().environment.items() if name != "PATH"} | PATIENT
+    environ |= {each["name"]: each.get("value", pod) for each in container["env"]}
+    command = [
+        sys.executable,
+        "-m",
+        "raftkv_server.cli",
+        *(word.replace("$(POD)", pod) for word in container["args"]),
+    ]
+    return subprocess.Popen([*machine.enter, *(f"{name}={value}" for name, value in environ.items()), *command])
+
+
+@pytest.mark.long
+@pytest.mark.needs("root", "packet_filters", "overlays")
+def test_the_pods_files_make_a_cluster(cluster: Path, tmp_path: Path) -> None:
+    """Without a kubelet: under their names in DNS the nodes find each other, and serve the admin at localhost."""
+    manifests = objects(cluster)
+    spec = manifests["StatefulSet/kv"]["spec"]
+    names = [f"kv-{number}.{spec['serviceName']}.on.svc" for number in range(spec["replicas"])]
+    with empty_machines(tmp_path / "pods", names) as machines, ExitStack() as stack:
+        for name, machine in machines.items():
+            process = start_pod(manifests, name.partition(".")[0], machine)
+            stack.callback(process.wait, DEADLINE_S)
+            stack.callback(process.terminate)
+        raftkv = f". {shlex.quote(str(cluster / 'admin.env'))}; {shlex.quote(sys.executable)} -m raftkv_server.cli"
+        first = machines[names[0]]
+        wait_for(lambda: "revision" in first.run(f"{raftkv} put a b || true"), "a write")
+        status = json.loads(first.run(f"{raftkv} status --json"))
+        assert (status["consensus"], status["warnings"]) == ("sidecar", [])
+        assert [each["address"] for each in json.loads(first.run(f"{raftkv} members --json"))] == [
+            f"{name}:8088" for name in names
+        ]
