@@ -13,6 +13,13 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "No node leads, or no metrics arrive: writes fail"}
 
+      # The other rules need a node's metrics. This one expects the name of the job to begin with "raftkv".
+      - alert: RaftkvNodeNotScraped
+        expr: up{job=~"raftkv.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} cannot be scraped: it is down, or its listener fails"}
+
       - alert: RaftkvNodeNotReady
         expr: raftkv_node_up == 0 or raftkv_node_ready == 0
         for: 2m
@@ -45,7 +52,7 @@ groups:
       - alert: RaftkvDiskSlow
         expr: >-
           raftkv_node_figures_consensus_waiting_s > 1 or
-          rate(raftkv_node_figures_consensus_sync_s_total[5m]) / rate(raftkv_node_figures_consensus_groups[5m]) > 0.1
+          raftkv_node_figures_recent_sync_s / raftkv_node_figures_recent_syncs > 0.1
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} waits for its disk"}

@@ -450,6 +450,9 @@ class MachineStore:
             **self.facts,
         }
 
+    async def statuses(self) -> dict[str, dict[str, Any]]:
+        return {"node1": await self.status()}
+
     async def members(self) -> Sequence[MemberStatus]:
         await self._enter("members")
         return [MemberStatus("node1", "127.0.0.1:8088", "leader", reachable=True, match_index=self.index, lag=0)]

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 __all__ = [
     "AlwaysJson",
     "CliClient",
+    "Config",
     "Connect",
     "Json",
     "JsonLines",
@@ -54,6 +55,15 @@ SETTLE_S: Final = 1.0
 
 Timeout = Annotated[
     float, typer.Option("--timeout", help="Seconds to keep retrying while the nodes are unavailable.", min=0.001)
+]
+Config = Annotated[
+    Path | None,
+    typer.Option(
+        "--config",
+        "-c",
+        help="Instead of --url and a token: the configuration file of a node that runs on this machine.",
+        show_default=False,
+    ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 JsonLines = Annotated[bool, typer.Option("--json", help="Print one JSON object per line.")]
@@ -145,6 +155,10 @@ class CliClient(Client):
         ]
         """The options with which another command in this environment reaches the same cluster."""
 
+    @property
+    def urls(self) -> list[str]:
+        return [node.url for node in self._operations.nodes.all]
+
     def __enter__(self) -> CliClient:
         """Connect to a node. Raises InvalidRequest or Unavailable if none accepts."""
         nodes = self._operations.nodes
@@ -155,7 +169,7 @@ class CliClient(Client):
 
             if why := diagnose(nodes.current, error):
                 raise client.InvalidRequest(why) from error
-            where = " or ".join(node.url for node in nodes.all)
+            where = " or ".join(self.urls)
             raise client.Unavailable(
                 f"nothing answers at {where} ({error}); start a node with `raftkv up`, or give the address of one: "
                 f"`{self._example}`"

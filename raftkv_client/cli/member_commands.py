@@ -14,8 +14,9 @@ from urllib.parse import urlencode
 
 import typer
 
-from raftkv_client.cli.asking import MANAGEMENT_URL, MOVED_URL, Connect, Json, document, management_command
+from raftkv_client.cli.asking import MANAGEMENT_URL, MOVED_URL, Config, Connect, Json, document, management_command
 from raftkv_client.cli.printing import print_result, print_table, printable, progress
+from raftkv_client.cli.surveying import ask_locally, suggesting_config
 from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, Unavailable
 
 __all__ = ["app"]
@@ -63,10 +64,10 @@ def _example(connect: Connect, command: str) -> Connect:
 
 @app.callback(invoke_without_command=True)
 @management_command
-def members(connect: Connect, context: typer.Context, *, as_json: Json = False) -> None:
+def members(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
     """Show the members of a cluster, and change them. Works with any node."""
     if context.invoked_subcommand is None:
-        list_members(connect, as_json=as_json)
+        list_members(connect, context, config=config, as_json=as_json)
         return
     for parameter in context.command.params:
         source = context.get_parameter_source(parameter.name or "")
@@ -77,9 +78,10 @@ def members(connect: Connect, context: typer.Context, *, as_json: Json = False) 
             )
 
 
-def list_members(connect: Connect, *, as_json: Json = False) -> None:
+def list_members(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
     """Show the members with their roles, whether they are reachable, and how far they are behind."""
-    found = _read_members(_example(connect, "list"))
+    with suggesting_config("members"):
+        found = ask_locally(context, config).members if config else _read_members(_example(connect, "list"))
     if as_json:
         typer.echo(json.dumps(found, indent=2))
         return

@@ -1,14 +1,17 @@
-"""`raftkv status`: the state of a node and its cluster."""
+"""`raftkv status`: the state of a cluster, as one of its nodes sees it."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from typing import Annotated, Any
 
 import typer
 
-from raftkv_client.cli.asking import Connect, client_command, document
+from raftkv_client.cli.asking import Config, Connect, client_command
 from raftkv_client.cli.printing import print_table
+from raftkv_client.cli.surveying import ask_locally, ask_node, suggesting_config
+from raftkv_client.health import report, size
 
 __all__ = ["status"]
 
@@ -16,44 +19,63 @@ __all__ = ["status"]
 @client_command
 def status(
     connect: Connect,
-    as_json: Annotated[bool, typer.Option("--json", help="Print everything, as JSON.")] = False,
+    context: typer.Context,
+    *,
+    config: Config = None,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print the node's whole status as JSON, with the rest under `cluster`.")
+    ] = False,
 ) -> None:
-    """Show a node's status."""
-    with connect() as db:
-        found = db.ask("GET", "/v1/status", read=document)
-    if as_json:
-        typer.echo(json.dumps(found, indent=2))
+    """Show the cluster: its members with role, lag, release and disk, and what is wrong."""
+    if config:
+        survey = ask_locally(context, config)
     else:
-        print_table(_facts(found))
+        with suggesting_config("status"), connect() as db:
+            survey = ask_node(db)
+    found = report(survey)
+    if as_json:
+        typer.echo(json.dumps({**survey.own, "cluster": found}, indent=2))
+        return
+    print_table(_facts(survey.own))
+    if found["members"]:
+        typer.echo()
+        rows = [_row(member, member["node_id"] in survey.away) for member in found["members"]]
+        print_table(rows, ("member", "address", "role", "state", "lag", "release", "used", "free"))
+    if found["state"] != "ok":
+        typer.echo()
+        print_table(
+            [(each["severity"].upper(), each["summary"]) for each in found["findings"] if each["severity"] != "note"]
+        )
+        typer.echo("`raftkv doctor` says what to do.")
 
 
-def _facts(document: dict[str, Any]) -> list[tuple[str, str]]:
-    """The most important facts of a status document."""
-    reasons = "; ".join(document.get("reasons", ()))
-    state = (
-        f"ready{', see alarms' if document.get('alarms') else ''}"
-        if document.get("ready")
-        else f"not ready: {reasons or 'no reason given'}"
-    )
-    members = ", ".join(f"{member['node_id']} ({member['address']})" for member in document.get("members", ()))
+def _facts(own: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """The most important facts of the asked node's status."""
+    reasons = "; ".join(own.get("reasons", ()))
+    state = "ready" if own.get("ready") else f"not ready: {reasons or 'no reason given'}"
     facts = [
-        ("node", f"{document.get('node_id')}, {document.get('role')}, {state}"),
-        ("leader", f"{document.get('leader') or 'none'} in term {document.get('term')}"),
-        ("members", members),
-        ("revision", f"{document.get('revision')} (history from {document.get('compacted_revision')})"),
-        ("applied index", str(document.get("applied_index"))),
-        ("digest", str(document.get("digest"))),
-        ("storage", str(document.get("storage"))),
-        ("consensus", str(document.get("consensus"))),
-        ("cluster", f"{document.get('cluster_name')} {document.get('cluster_id')}"),
-        ("version", f"{document.get('version')} {document.get('commit', '')}".strip()),
+        ("cluster", f"{own.get('cluster_name')} {own.get('cluster_id')}"),
+        ("leader", f"{own.get('leader') or 'none'} in term {own.get('term')}"),
+        ("node", f"{own.get('node_id')}, {own.get('role')}, {state}"),
+        ("revision", f"{own.get('revision')} (history from {own.get('compacted_revision')})"),
+        ("applied index", str(own.get("applied_index"))),
+        ("digest", str(own.get("digest"))),
+        ("storage", str(own.get("storage"))),
+        ("consensus", str(own.get("consensus"))),
+        ("version", f"{own.get('version')} {own.get('commit', '')}".strip()),
     ]
-    if python := document.get("python"):  # missing from nodes of the first release
+    if python := own.get("python"):  # missing from nodes of the first release
         facts.append(("python", f"{python['version']}, {'' if python['optimised'] else 'un'}optimised build"))
-    if alarms := document.get("alarms"):
-        facts.append(("alarms", "; ".join(alarms)))
-    if warnings := document.get("warnings"):  # they include the insecure listeners
-        facts += [("WARNING", warning) for warning in warnings]
-    elif insecure := document.get("insecure_listeners"):
-        facts.append(("open to the network", ", ".join(insecure)))
     return facts
+
+
+def _row(member: Mapping[str, Any], is_away: bool) -> list[str]:
+    if is_away:
+        state = "AWAY"
+    elif member["answered"]:
+        state = "ready" if member["ready"] else "not ready"
+    else:
+        state = "connected" if member["reachable"] else "-"
+    lag = "-" if member["lag"] is None or is_away else f"{member['lag']:,}"
+    space = ["-" if member[name] is None else size(member[name]) for name in ("used_bytes", "free_bytes")]
+    return [member["node_id"], member["address"], member["role"] or "-", state, lag, member["release"] or "-", *space]

@@ -18,7 +18,7 @@ from urllib.parse import urlencode
 
 import typer
 
-from raftkv_client.cli.asking import MOVED_URL, Connect, Json, document, management_command
+from raftkv_client.cli.asking import MOVED_URL, Config, Connect, Json, document, management_command
 from raftkv_client.cli.past import parse_duration
 from raftkv_client.cli.printing import print_result, print_table, printable
 from raftkv_client.cli.rules import team_rules, warning_for
@@ -36,15 +36,6 @@ Local = Callable[[Path, Callable[[Any], Awaitable[dict[str, Any]]]], Any]
 """Runs a call on the `Administration` of the node with this configuration, and returns its answer."""
 
 Name = Annotated[str, typer.Argument(help="The caller's name.", show_default=False)]
-Config = Annotated[
-    Path | None,
-    typer.Option(
-        "--config",
-        "-c",
-        help="Instead of --url and a token: the configuration file of a node that runs on this machine.",
-        show_default=False,
-    ),
-]
 Read = Annotated[
     list[str] | None,
     typer.Option("--read", help="The right to read a key, or a prefix with *; repeatable.", show_default=False),
@@ -63,7 +54,7 @@ Team = Annotated[
     ),
 ]
 Admin = Annotated[bool, typer.Option("--admin", help="The right to do everything.")]
-Metrics = Annotated[bool, typer.Option("--metrics", help="The right to read /metrics.")]
+Metrics = Annotated[bool, typer.Option("--metrics", help="The right to read /metrics and the cluster's health.")]
 
 
 @app.command()

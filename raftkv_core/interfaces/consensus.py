@@ -252,6 +252,8 @@ class ConsensusContext:
     """The cluster's secret, which peers prove to each other; b"" if none is required."""
     insecure: bool = False
     """The configuration allows peers from beyond loopback without a credential. The core has checked it."""
+    describe: Callable[[], bytes] = bytes
+    """Returns this node's answer to another member's `Consensus.ask_description`: a few KiB."""
 
 
 @dataclass(frozen=True)
@@ -398,6 +400,11 @@ class Consensus(ABC):
     async def ask_member_statuses(self, timeout_s: float) -> Sequence[MemberStatus]:  # noqa: ARG002
         """Return the leader's view of the members, or this node's own if no leader answers in time."""
         return self.member_statuses()
+
+    async def ask_description(self, node_id: str, timeout_s: float) -> bytes:  # noqa: ARG002
+        """Optional. Return `ConsensusContext.describe()` of another member, with or without a leader; b"" if its
+        release cannot answer that. Raises Unavailable if it does not answer in time."""
+        return b""
 
     async def add_member(self, member: Member, timeout_s: float) -> None:  # noqa: ARG002
         """Add a voter, and return when it has caught up. Engines with the capability `membership` override this

@@ -228,6 +228,10 @@ class Store(Protocol):
     async def status(self) -> dict[str, Any]:
         """Return the node's status, as in `/v1/status`."""
 
+    async def statuses(self) -> dict[str, dict[str, Any]]:
+        """Return `status()` of this node, then of each member that answers within two seconds, by node id. It is
+        empty for a member that cannot send it, such as one of release 0.1.2. Needs no quorum."""
+
     def standing(self) -> Standing:
         """Return term, epoch id and compacted revision, as of the node's last answer or later. It costs no more
         than reading an attribute, and never raises. The exact revision for a `Compacted` is in that error."""

@@ -263,14 +263,24 @@ class LimitedStore:
     # ---------------------------------------------------------------- the node and the cluster
 
     async def status(self) -> dict[str, Any]:
-        """Return the status. Only admins get the digest, as it would let a caller test guesses at other values,
-        and the warnings, which name ports that ask for no token."""
         self._current()
-        status = await self._store.status()
+        return self._visible(await self._store.status())
+
+    async def statuses(self) -> dict[str, dict[str, Any]]:
+        """Needs the right `metrics`."""
+        self.require("metrics")
+        found = await self._store.statuses()
+        self.require("metrics")
+        return {node_id: status and self._visible(status) for node_id, status in found.items()}
+
+    def _visible(self, status: dict[str, Any]) -> dict[str, Any]:
+        """Only admins get the digest, as it would let a caller test guesses at other values, and the warnings and
+        listeners, which name ports that ask for no token."""
         caller = self._current()
         if caller.is_admin:
             return status
-        return {**status, "digest": "", "warnings": [], **({} if caller.sees_metrics else {"figures": {}})}
+        hidden = {"digest": "", "warnings": [], "exposed_listeners": []}
+        return {**status, **hidden, **({} if caller.sees_metrics else {"figures": {}})}
 
     def standing(self) -> Standing:
         return self._store.standing()

@@ -72,6 +72,7 @@ __all__ = [
     "die_with_parent",
     "follow_supervisor",
     "keep_logging",
+    "local_store",
     "notify_ready",
     "resolved_config",
     "temporary_places",
@@ -82,6 +83,8 @@ __all__ = [
 CONNECT_WAIT_S: Final = 1.0
 USERS_TIMEOUT_S: Final = 5.0
 """Timeout for the node's answer about users, which it gives within a second."""
+STATUSES_TIMEOUT_S: Final = 10.0
+"""Timeout for the node's answer about all members, whom it gives two seconds."""
 
 ResultT = TypeVar("ResultT")
 
@@ -100,15 +103,22 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
 
 
 @asynccontextmanager
-async def administration(config: Config) -> AsyncIterator[Administration]:
-    """Manage users through the socket of a running node. Only the node's own account can open it, so this needs no
-    token. Requests raise Unavailable if the node is not running."""
+async def local_store(config: Config) -> AsyncIterator[Store]:
+    """Use a running node through its socket. Only the node's own account can open it, so this needs no token.
+    Requests raise Unavailable if the node is not running."""
     store = SocketStore(config, Layout(config.node.data_dir))
     await store.start()
     try:
-        yield Administration(store)
+        yield store
     finally:
         await store.close()
+
+
+@asynccontextmanager
+async def administration(config: Config) -> AsyncIterator[Administration]:
+    """Manage users through `local_store`."""
+    async with local_store(config) as store:
+        yield Administration(store)
 
 
 def resolved_config(path: Path | str | None = None) -> Config:
@@ -253,6 +263,9 @@ class WorkerStore:
 
     async def status(self) -> dict[str, Any]:
         return await self._call("status", NoArguments(), _STATUS)
+
+    async def statuses(self) -> dict[str, dict[str, Any]]:
+        return await self._call("statuses", NoArguments(), _STATUS, STATUSES_TIMEOUT_S)
 
     async def members(self) -> Sequence[MemberStatus]:
         return await self._call("members", NoArguments(), _MEMBERS)

@@ -205,6 +205,7 @@ class Calls:
             "names_unconfirmed": (decoder(UnconfirmedCall), store.names_unconfirmed),
             "audit": (decoder(AuditCall), _untimed(store.audit)),
             "status": (decoder(NoArguments), _untimed(store.status)),
+            "statuses": (decoder(NoArguments), _untimed(store.statuses)),
             "members": (decoder(NoArguments), self._members),
             "add_member": (decoder(MemberCall), self._add_member),
             "remove_member": (decoder(NodeCall), store.remove_member),

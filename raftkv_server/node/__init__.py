@@ -25,7 +25,7 @@ Read it in this order:
     machine                entries coming back from the engine: applied and answered
     storage/               `committer`, then free space, snapshots, backups and integrity checks
     reads/                 `barrier`, then the watch registry and the node's lag
-    join, status           joining a cluster; status and readiness
+    join, status, survey   joining a cluster; status and readiness; the other members' statuses
     users, audit           sending the users to workers; the audit log
     environment, faults    the clock and network given to plugins; blaming a plugin for its errors
 """

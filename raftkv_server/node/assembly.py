@@ -50,7 +50,7 @@ from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.server import NodeServer, Services
-from raftkv_server.node.status import NodeStatus
+from raftkv_server.node.status import NodeStatus, exposed_listeners
 from raftkv_server.node.storage.checks import (
     check_core_log,
     check_engine,
@@ -65,6 +65,7 @@ from raftkv_server.node.storage.snapshot_file import SnapshotFile, make_storage
 from raftkv_server.node.storage.snapshot_sender import SnapshotSender
 from raftkv_server.node.storage.space import Reserves, SpaceMonitor, commit_bytes_max, low_bytes_of, queue_bytes_max
 from raftkv_server.node.store import LocalStore
+from raftkv_server.node.survey import describe
 from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.advertising import Advertiser
@@ -330,6 +331,7 @@ class Assembly:
             digest_check=self.digest_check,
             capabilities=sorted(offered),
             insecure_listeners=insecure_listeners(config, self.env.registry),
+            exposed_listeners=exposed_listeners(config, self.env.registry),
             warnings=[*config_warnings(config, self.env.registry)],
             metrics={
                 "proposer": self.proposer.metrics,
@@ -412,6 +414,7 @@ class Assembly:
             propose=lambda command, timeout_s: self.store.propose(command, timeout_s=timeout_s),
             secret=read_secret(config.cluster.secret_file),
             insecure=config.node.raft_insecure,
+            describe=lambda: describe(self.status, env.logger),
         )
 
     def configured_members(self) -> list[Member]:

@@ -377,6 +377,7 @@ class NodeRuntime:
             parts.genesis.poll()
             parts.advertiser.poll()
             parts.users.poll()
+            parts.status.recent_syncs.poll()
             parts.token_expirer.poll()
             if self._read_only and self._has_room(parts):
                 self._fatal("there is space again: starting anew to replay the log")

@@ -11,17 +11,44 @@ from typing import Any
 import msgspec
 
 from raftkv_core import __version__
+from raftkv_core.addresses import Address
 from raftkv_core.config import Config
+from raftkv_core.config.checks import listeners
 from raftkv_core.interfaces.consensus import Consensus
+from raftkv_core.registry import Registry
 from raftkv_server.fsm.apply import SEALED
 from raftkv_server.fsm.state import StateMachine
+from raftkv_server.fsm.times import TIMES_FORM
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.space import SpaceMonitor
+from raftkv_server.node.storage.sync_times import RecentSyncs
 from raftkv_server.process.build_info import installed_commit
 from raftkv_server.process.python_build import this_python
 
-__all__ = ["NodeStatus"]
+__all__ = ["NodeStatus", "exposed_listeners"]
+
+
+def exposed_listeners(config: Config, registry: Registry) -> list[dict[str, Any]]:
+    """Describe the transports' listeners beyond loopback. `is_encrypted` is None for a transport whose settings are
+    its own."""
+    found = []
+    settings_of = {transport.name: transport.settings for transport in config.transports}
+    for transport, listener in listeners(config, registry):
+        if Address.parse(listener.bind).is_loopback:
+            continue
+        settings, asks, is_encrypted = settings_of[transport], listener.protected, None
+        if "access" in settings:  # a listener with TLS alone is `protected`, but admits everybody
+            keys = [
+                "token_file",
+                "tls_client_ca_file",
+                *(["join_token_file"] if listener.name == "management" else []),
+            ]
+            asks = settings["access"] == "names" or any(map(settings.get, keys))
+            is_encrypted = bool(settings.get("tls_cert_file"))
+        name = f"{transport}.{listener.name}"
+        found.append({"name": name, "bind": listener.bind, "asks_for_credential": asks, "is_encrypted": is_encrypted})
+    return found
 
 
 @dataclass
@@ -35,6 +62,7 @@ class NodeStatus:
     digest_check: DigestCheck
     capabilities: Sequence[str]
     insecure_listeners: Sequence[str]
+    exposed_listeners: Sequence[Mapping[str, Any]]
     warnings: Sequence[str]
     """Risks of the configuration."""
     metrics: Mapping[str, Callable[[], Mapping[str, int | float]]]
@@ -46,6 +74,7 @@ class NodeStatus:
     """Returns why a member refuses to let this node join, or ""."""
 
     def __post_init__(self) -> None:
+        self.recent_syncs = RecentSyncs(lambda: self.engine.status().figures)
         self._began = time.monotonic()
         self._commit = installed_commit()
         self._python = this_python()._asdict()
@@ -79,6 +108,12 @@ class NodeStatus:
             f"it was removed; the members are {', '.join(members)}. Stop it for good, and have a new node join with "
             "an empty data directory and another node id"
         )
+
+    def _older_members(self) -> list[str]:
+        """Members that have reported that they cannot read format 5."""
+        reports = self.machine.members
+        members = (member.node_id for member in self.engine.members())
+        return [member for member in members if member in reports and TIMES_FORM not in reports[member].formats]
 
     def _sealed(self) -> dict[str, Any] | None:
         machine = self.machine
@@ -130,17 +165,24 @@ class NodeStatus:
             "alarms": self._alarms(),
             "warnings": list(self.warnings),
             "members": msgspec.to_builtins(self.engine.member_statuses()),
+            "configured_members": [
+                {"node_id": node_id, "address": address} for node_id, address in config.cluster.members.items()
+            ],
+            "older_members": self._older_members(),
             "space": {
                 "used_bytes": self.space.used_bytes,
                 "free_bytes": self.space.free_bytes,
                 "low": self.space.low,
+                "low_bytes": self.space.store_low_bytes,
             },
             "limits": msgspec.to_builtins(config.limits),
             "settings": dict(sorted(machine.settings.items())),
             "insecure_listeners": list(self.insecure_listeners),
+            "exposed_listeners": list(self.exposed_listeners),
             "uptime_s": round(time.monotonic() - self._began, 3),
             "figures": {
                 "consensus": status.figures,
+                "recent": self.recent_syncs.metrics(),
                 **{part: dict(metrics()) for part, metrics in self.metrics.items()},
             },
         }

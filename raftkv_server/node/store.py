@@ -18,6 +18,7 @@ from raftkv_server.fsm.storage.history import history_room, read_history, revisi
 from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.watch_registry import WatchRegistry
+from raftkv_server.node.survey import ask_members
 from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.advertising import Advertiser
@@ -142,6 +143,10 @@ class LocalStore(ReadingStore):
     async def status(self) -> dict[str, Any]:
         status = self._status()
         return {**status, "figures": {**status["figures"], "transports": dict(self._transports)}}
+
+    async def statuses(self) -> dict[str, dict[str, Any]]:
+        own = await self.status()
+        return {own["node_id"]: own, **await ask_members(self._engine, own["node_id"])}
 
     async def raise_floor(self, revision: int) -> int:
         return self._watched.raise_floor(revision)

@@ -379,6 +379,9 @@ class PySyncObjConsensus(RaftNode, Consensus):
     async def ask_member_statuses(self, timeout_s: float) -> Sequence[MemberStatus]:
         return await self.statuses.of_leader(timeout_s)
 
+    async def ask_description(self, node_id: str, timeout_s: float) -> bytes:
+        return await self.statuses.description_of(node_id, timeout_s)
+
     async def add_member(self, member: Member, timeout_s: float) -> None:
         await self.changes.ask(ADD, member.node_id, member.address, timeout_s)
 

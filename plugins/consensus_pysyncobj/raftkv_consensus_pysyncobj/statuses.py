@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -18,6 +19,8 @@ __all__ = ["Statuses"]
 ALONE_ELECTIONS: Final = 5
 """Failed elections in a row before a node asks whether it was removed."""
 ASK_TIMEOUT_S: Final = 2.0
+DESCRIBED: Final = "described"
+"""The code of an answer with a description. Release 0.1.2 answers that request with the members, or refuses it."""
 
 _decoder: Final = msgspec.msgpack.Decoder(list[MemberStatus])
 
@@ -101,6 +104,14 @@ class Statuses:
                 return _decoder.decode(answer.data)
         return []
 
+    async def description_of(self, peer: str, timeout_s: float) -> bytes:
+        """Implement `Consensus.ask_description`."""
+        engine = self._engine
+        answer = await engine.ask(peer, partial(MembersAsked, describe=True), engine.deadline(timeout_s))
+        if answer is None:
+            raise Unavailable(f"{peer} did not answer; retry")
+        return answer.data if answer.code == DESCRIBED else b""
+
     def led(self) -> None:
         """Reset the count: a leader is known."""
         self._alone = 0
@@ -121,8 +132,11 @@ class Statuses:
             self.removed_from = members
 
     def asked(self, peer: str, message: MembersAsked) -> None:
-        """Answer a peer that believes this node is the leader."""
+        """Answer a peer that wants this node's description, or believes that it is the leader."""
         engine = self._engine
+        if message.describe:
+            engine.send(peer, Answer(message.id, 0, 0, "", DESCRIBED, engine.context.describe()))
+            return
         refused = "" if engine.leads else f"{engine.me} is no longer the leader"
         data = b"" if refused else msgspec.msgpack.encode(self.here())
         engine.send(peer, Answer(message.id, 0, 0, refused, "", data))

@@ -139,6 +139,10 @@ class Boundary(StateMachineServicer):
     async def Restore(self, requests: AsyncIterator[pb.RestoreRequest], context: Context) -> pb.NodeState:
         return await self._serve(context, lambda machine: self._restore(machine, requests))
 
+    async def Describe(self, _request: pb.DescribeRequest, context: Context) -> pb.Description:
+        await self._begin(context)
+        return pb.Description(data=self._context.describe())
+
     async def Apply(self, command: pb.Command, context: Context) -> pb.ApplyResponse:
         """Propose a command from the sidecar or a first-version program.
 

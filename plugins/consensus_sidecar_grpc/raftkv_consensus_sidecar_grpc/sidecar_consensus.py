@@ -315,6 +315,15 @@ class SidecarConsensus(Consensus):
             return self.member_statuses()
         return self._with_configured_addresses([member_status(status) for status in answer.members])
 
+    async def ask_description(self, node_id: str, timeout_s: float) -> bytes:
+        session = self._serving()
+        request = pb.DescribeMemberRequest(node_id=node_id, timeout_ms=timeout_ms(timeout_s))
+        try:
+            answer: pb.Description = await session.ask(session.stub.DescribeMember, request, timeout_s)
+        except CallFailed as error:
+            raise Unavailable(f"{error}; retry") from error
+        return bytes(answer.data)
+
     # ---------------------------------------------------------------- members
 
     async def add_member(self, member: Member, timeout_s: float) -> None:

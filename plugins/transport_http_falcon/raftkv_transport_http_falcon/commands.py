@@ -19,7 +19,9 @@ except ModuleNotFoundError:  # a node must start whichever client is installed b
     )
     CLIENT_COMMANDS = ()  # type: ignore[misc]
 
+_LOCAL = ("doctor", "members", "settings", "status", "token")
+
 COMMANDS = tuple(
-    (name, f"{__package__}.local_commands:{name}" if name in ("settings", "token") else load, summary)
+    (name, f"{__package__}.local_commands:{name}" if name in _LOCAL else load, summary)
     for name, load, summary in CLIENT_COMMANDS
 )

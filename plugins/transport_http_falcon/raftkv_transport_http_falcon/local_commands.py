@@ -1,12 +1,14 @@
-"""`raftkv token` and `raftkv settings` of the client, with the parts that need the server: `--config`, and the
-descriptions of settings. The client's commands find these in their context, and import nothing of the server."""
+"""The client's commands that have parts which need the server: `--config`, and the descriptions of settings.
+
+They find these in their context, and import nothing of the server.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import typer
 import typer.main
@@ -14,9 +16,12 @@ import typer.main
 from raftkv_client.cli import COMMANDS
 
 if TYPE_CHECKING:
+    from raftkv_core.interfaces.transport import Store
     from raftkv_server.auth import Administration
 
-__all__ = ["settings", "token"]
+__all__ = ["doctor", "members", "settings", "status", "token"]
+
+T = TypeVar("T")
 
 
 def _load(name: str) -> Any:
@@ -24,19 +29,36 @@ def _load(name: str) -> Any:
     return getattr(import_module(module), attribute)
 
 
-def _administer(path: Path, call: Callable[[Administration], Awaitable[dict[str, Any]]]) -> dict[str, Any]:
-    """Return the answer of the local node with this configuration."""
+def _run_locally(path: Path, call: Callable[[Store], Awaitable[T]]) -> T:
+    """Run a call on the store of the local node with this configuration."""
     import asyncio  # noqa: PLC0415 - slow to import, like the next three
 
     from raftkv_core.config import load_config  # noqa: PLC0415
     from raftkv_core.registry import Registry  # noqa: PLC0415
-    from raftkv_server.frontend.worker import administration  # noqa: PLC0415
+    from raftkv_server.frontend.worker import local_store  # noqa: PLC0415
 
-    async def run() -> dict[str, Any]:
-        async with administration(load_config(path, registry=Registry.discover()).config) as users:
-            return await call(users)
+    async def run() -> T:
+        async with local_store(load_config(path, registry=Registry.discover()).config) as store:
+            return await call(store)
 
     return asyncio.run(run())
+
+
+def _administer(path: Path, call: Callable[[Administration], Awaitable[dict[str, Any]]]) -> dict[str, Any]:
+    from raftkv_server.auth import Administration  # noqa: PLC0415 - slow to import
+
+    return _run_locally(path, lambda store: call(Administration(store)))
+
+
+def _survey(path: Path) -> tuple[str, dict[str, Any], list[Any]]:
+    """Return the local node's id, all statuses, and the members."""
+    import msgspec  # noqa: PLC0415 - slow to import
+
+    async def ask(store: Store) -> tuple[str, dict[str, Any], list[Any]]:
+        statuses = await store.statuses()
+        return next(iter(statuses)), statuses, msgspec.to_builtins(list(await store.members()))
+
+    return _run_locally(path, ask)
 
 
 def _descriptions() -> dict[str, str]:
@@ -45,8 +67,18 @@ def _descriptions() -> dict[str, str]:
     return {name: setting.doc for name, setting in SETTINGS.items()}
 
 
-token = typer.main.get_group(_load("token"))
-token.context_settings["obj"] = _administer
+def _with_object(name: str, given: Callable[..., Any]) -> Any:
+    """Return a command or group of the client whose context has this object."""
+    command = _load(name)
+    if isinstance(command, typer.Typer):
+        group = typer.main.get_group(command)
+        group.context_settings["obj"] = given
+        return group
+    app = typer.Typer(add_completion=False)
+    app.command(context_settings={"obj": given})(command)
+    return app
 
-settings = typer.Typer(add_completion=False)
-settings.command(context_settings={"obj": _descriptions})(_load("settings"))
+
+token = _with_object("token", _administer)
+settings = _with_object("settings", _descriptions)
+doctor, members, status = (_with_object(name, _survey) for name in ("doctor", "members", "status"))

@@ -68,6 +68,7 @@ ROWS = {
     "http GET /livez": Row("nothing", "/livez"),
     "http GET /readyz": Row("nothing", "/readyz"),
     "http GET /health": Row("nothing", "/health"),
+    "http GET /v1/cluster": Row("metrics", "/v1/cluster"),
     "http GET /metrics": Row("metrics", "/metrics"),
     "http GET /version": Row("token", "/version"),
     "http GET /openapi.json": Row("token", "/openapi.json"),

@@ -152,7 +152,7 @@ class SpaceMonitor:
         self._away = away
         self._directories = directories
         self._low_bytes = low_bytes
-        self._store_low_bytes = store_low_bytes
+        self.store_low_bytes = store_low_bytes
         self._logger = logger
         self._free = free
         self._committer = committer
@@ -212,7 +212,7 @@ class SpaceMonitor:
         self._measured_at_bytes = self._committer.logged_bytes
         space = self._storage.space()
         self.used_bytes = space.used_bytes
-        places = [(space.free_bytes, self._store_low_bytes)]
+        places = [(space.free_bytes, self.store_low_bytes)]
         places += [(self._free(directory), self._low_bytes) for directory in self._directories]
         self.free_bytes = min(free for free, _low in places)
         self._lacking_bytes = max(int(low * _RECOVERED) - free for free, low in places)
@@ -234,7 +234,7 @@ class SpaceMonitor:
         machine = self._machine
         if not self._is_low_reported:  # until then, a replay may bring what was added before space ran low
             self._leases_max = machine.state.leases + EXTRA_LEASES_MAX
-            self._live_bytes_max = machine.state.live_bytes + max(self._store_low_bytes, LOW_BYTES_MIN) // 2
+            self._live_bytes_max = machine.state.live_bytes + max(self.store_low_bytes, LOW_BYTES_MIN) // 2
         self._is_low_reported = any(report.low_space for report in machine.members.values())
         self.may_refuse = self.low or self._is_low_reported
         is_well = machine.accepts_commands and not self.may_refuse and not self._reporting

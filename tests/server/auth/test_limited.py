@@ -31,6 +31,7 @@ REFUSED = {
     "remove_member": lambda store: store.remove_member("x"),
     "transfer_leadership": lambda store: store.transfer_leadership(None),
     "backup": lambda store: store.backup(),
+    "statuses": lambda store: store.statuses(),
     "names": lambda store: store.names(),
     "audit": lambda store: store.audit({"event": "forged"}),
     "advertise": lambda store: store.advertise("etcd", ["http://127.0.0.1:1"]),

@@ -314,6 +314,24 @@ class ListMembersResponse(_message.Message):
     members: _containers.RepeatedCompositeFieldContainer[MemberStatus]
     def __init__(self, members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ...) -> None: ...
 
+class DescribeMemberRequest(_message.Message):
+    __slots__ = ("node_id", "timeout_ms")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    node_id: str
+    timeout_ms: int
+    def __init__(self, node_id: _Optional[str] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+
+class DescribeRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class Description(_message.Message):
+    __slots__ = ("data",)
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    data: bytes
+    def __init__(self, data: _Optional[bytes] = ...) -> None: ...
+
 class MemberStatus(_message.Message):
     __slots__ = ("member", "role", "reachable", "match_index", "lag")
     MEMBER_FIELD_NUMBER: _ClassVar[int]

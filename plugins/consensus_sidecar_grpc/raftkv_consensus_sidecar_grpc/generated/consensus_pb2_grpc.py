@@ -81,6 +81,11 @@ class RaftNodeStub(object):
                 request_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.ListMembersRequest.SerializeToString,
                 response_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.ListMembersResponse.FromString,
                 _registered_method=True)
+        self.DescribeMember = channel.unary_unary(
+                '/consensus.RaftNode/DescribeMember',
+                request_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.DescribeMemberRequest.SerializeToString,
+                response_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.Description.FromString,
+                _registered_method=True)
         self.Change = channel.unary_unary(
                 '/consensus.RaftNode/Change',
                 request_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.ChangeRequest.SerializeToString,
@@ -173,6 +178,14 @@ class RaftNodeServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DescribeMember(self, request, context):
+        """Returns StateMachine.Describe of another member, with or without a leader; an empty description if that member is
+        of a release without this call. UNAVAILABLE: it did not answer in time, or is no member.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Change(self, request, context):
         """Makes one membership change, or transfers leadership. Any member accepts the request; the leader carries it out.
         """
@@ -244,6 +257,11 @@ def add_RaftNodeServicer_to_server(servicer, server):
                     servicer.ListMembers,
                     request_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.ListMembersRequest.FromString,
                     response_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.ListMembersResponse.SerializeToString,
+            ),
+            'DescribeMember': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeMember,
+                    request_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.DescribeMemberRequest.FromString,
+                    response_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.Description.SerializeToString,
             ),
             'Change': grpc.unary_unary_rpc_method_handler(
                     servicer.Change,
@@ -517,6 +535,33 @@ class RaftNode(object):
             _registered_method=True)
 
     @staticmethod
+    def DescribeMember(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/consensus.RaftNode/DescribeMember',
+            raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.DescribeMemberRequest.SerializeToString,
+            raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.Description.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def Change(request,
             target,
             options=(),
@@ -634,6 +679,11 @@ class StateMachineStub(object):
                 request_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.RestoreRequest.SerializeToString,
                 response_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.NodeState.FromString,
                 _registered_method=True)
+        self.Describe = channel.unary_unary(
+                '/consensus.StateMachine/Describe',
+                request_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.DescribeRequest.SerializeToString,
+                response_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.Description.FromString,
+                _registered_method=True)
 
 
 class StateMachineServicer(object):
@@ -681,6 +731,13 @@ class StateMachineServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Describe(self, request, context):
+        """Returns the node's description for another member (ConsensusContext.describe).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_StateMachineServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -708,6 +765,11 @@ def add_StateMachineServicer_to_server(servicer, server):
                     servicer.Restore,
                     request_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.RestoreRequest.FromString,
                     response_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.NodeState.SerializeToString,
+            ),
+            'Describe': grpc.unary_unary_rpc_method_handler(
+                    servicer.Describe,
+                    request_deserializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.DescribeRequest.FromString,
+                    response_serializer=raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.Description.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -847,6 +909,33 @@ class StateMachine(object):
             '/consensus.StateMachine/Restore',
             raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.RestoreRequest.SerializeToString,
             raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.NodeState.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Describe(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/consensus.StateMachine/Describe',
+            raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.DescribeRequest.SerializeToString,
+            raftkv__consensus__sidecar__grpc_dot_generated_dot_consensus__pb2.Description.FromString,
             options,
             channel_credentials,
             insecure,

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
+import msgspec
 from falcon import HTTP_503
 from falcon.asgi import Response
 
@@ -18,6 +20,7 @@ from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.metrics import exposition
 
 __all__ = [
+    "ClusterResource",
     "HealthResource",
     "LiveResource",
     "MetricsResource",
@@ -45,6 +48,25 @@ class StatusResource(Resource):
         respond(req, resp, await req.store.status())
 
     on_head = on_get
+
+
+class ClusterResource(Resource):
+    """GET `/v1/cluster`: every member's state, and the findings of `raftkv doctor`."""
+
+    @Operation(
+        "[the cluster's health](health.md#over-http)",
+        "metrics",
+        (document(schemas.Cluster),),
+        ("statuses",),
+        errors=frozenset({406}),
+    )
+    async def on_get(self, req: Request, resp: Response) -> None:
+        from raftkv_client.health import Survey, report  # noqa: PLC0415 - a node starts beside any client
+
+        with_statuses = req.query().flag("statuses")
+        statuses, members = await asyncio.gather(req.store.statuses(), req.store.members())
+        found = report(Survey(self._service.config.node.id, statuses, msgspec.to_builtins(list(members))))
+        respond(req, resp, {**found, "statuses": statuses} if with_statuses else found)
 
 
 class LiveResource(Resource):

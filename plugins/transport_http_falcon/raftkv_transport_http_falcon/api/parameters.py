@@ -56,6 +56,7 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
     "previous": (bool, "include the previous value of each changed key"),
     "wait_s": (Seconds, "how long to wait if there are no changes yet"),
     "verbose": (bool, "one line per check"),
+    "statuses": (bool, "also return each member's whole status"),
     "node_id": (str, "the member's node id"),
     "address": (Port, "the address at which other members reach the node"),
     "replaces": (str, "the member to replace"),

@@ -261,6 +261,57 @@ class Members(Struct, kw_only=True):
     members: list[MemberStatus]
 
 
+class MemberHealth(Struct, kw_only=True):
+    """A member. Unless it has `answered`, the fields after that one are null. Totals restart with the node."""
+
+    node_id: str
+    address: str
+    role: str | None
+    reachable: bool | None
+    lag: Number | None
+    answered: bool
+    ready: bool | None
+    release: str | None
+    uptime_s: Seconds | None
+    revision: Number | None
+    used_bytes: Number | None
+    free_bytes: Number | None
+    space_low: bool | None
+    alarms: list[str]
+    commands_total: Number | None
+    entries_total: Number | None
+    commit_s_total: Seconds | None
+    syncs_total: Number | None
+    sync_s_total: Seconds | None
+
+
+class Finding(Struct, kw_only=True):
+    """One result of a check, in plain text. `command` may be empty."""
+
+    check: str
+    severity: Literal["critical", "warning", "note"]
+    node_id: str | None
+    summary: str
+    remedy: str
+    command: str
+
+
+class Cluster(Struct, kw_only=True):
+    """The cluster's health, as the node `asked` sees it. The worst findings come first."""
+
+    cluster_name: str | None
+    cluster_id: str
+    asked: str
+    leader: str | None
+    term: Number
+    revision: Number
+    keys: Number | None
+    state: Literal["ok", "warning", "critical"]
+    members: list[MemberHealth]
+    findings: list[Finding]
+    statuses: dict[str, dict[str, Any]] | UnsetType = UNSET
+
+
 class Settings(Struct, kw_only=True):
     """The replicated settings, which apply to all members."""
 

@@ -89,6 +89,7 @@ ROUTES: Final = (
     Route("http", "/v1/revision", history.RevisionResource),
     Route("http", "/v1/revert", revert.RevertResource),
     Route("http", "/v1/status", monitoring.StatusResource),
+    Route("http", "/v1/cluster", monitoring.ClusterResource),
     Route("http", "/v1/members", cluster.MembersResource),
     Route("http", "/v1/whoami", users.WhoamiResource),
     Route("http", "/livez", monitoring.LiveResource),

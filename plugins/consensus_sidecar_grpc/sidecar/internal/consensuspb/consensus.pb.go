@@ -1888,6 +1888,138 @@ func (x *ListMembersResponse) GetMembers() []*MemberStatus {
 	return nil
 }
 
+type DescribeMemberRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeId        string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	TimeoutMs     uint64                 `protobuf:"varint,2,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DescribeMemberRequest) Reset() {
+	*x = DescribeMemberRequest{}
+	mi := &file_consensus_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DescribeMemberRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DescribeMemberRequest) ProtoMessage() {}
+
+func (x *DescribeMemberRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_consensus_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DescribeMemberRequest.ProtoReflect.Descriptor instead.
+func (*DescribeMemberRequest) Descriptor() ([]byte, []int) {
+	return file_consensus_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *DescribeMemberRequest) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *DescribeMemberRequest) GetTimeoutMs() uint64 {
+	if x != nil {
+		return x.TimeoutMs
+	}
+	return 0
+}
+
+type DescribeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DescribeRequest) Reset() {
+	*x = DescribeRequest{}
+	mi := &file_consensus_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DescribeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DescribeRequest) ProtoMessage() {}
+
+func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_consensus_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DescribeRequest.ProtoReflect.Descriptor instead.
+func (*DescribeRequest) Descriptor() ([]byte, []int) {
+	return file_consensus_proto_rawDescGZIP(), []int{31}
+}
+
+type Description struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Data          []byte                 `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"` // sidecars only pass it on
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Description) Reset() {
+	*x = Description{}
+	mi := &file_consensus_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Description) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Description) ProtoMessage() {}
+
+func (x *Description) ProtoReflect() protoreflect.Message {
+	mi := &file_consensus_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Description.ProtoReflect.Descriptor instead.
+func (*Description) Descriptor() ([]byte, []int) {
+	return file_consensus_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *Description) GetData() []byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
 // Members sorted by node id, then learners. Absent fields are unknown to the answering node.
 type MemberStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1902,7 +2034,7 @@ type MemberStatus struct {
 
 func (x *MemberStatus) Reset() {
 	*x = MemberStatus{}
-	mi := &file_consensus_proto_msgTypes[30]
+	mi := &file_consensus_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1914,7 +2046,7 @@ func (x *MemberStatus) String() string {
 func (*MemberStatus) ProtoMessage() {}
 
 func (x *MemberStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[30]
+	mi := &file_consensus_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1927,7 +2059,7 @@ func (x *MemberStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberStatus.ProtoReflect.Descriptor instead.
 func (*MemberStatus) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{30}
+	return file_consensus_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MemberStatus) GetMember() *Member {
@@ -1980,7 +2112,7 @@ type ChangeRequest struct {
 
 func (x *ChangeRequest) Reset() {
 	*x = ChangeRequest{}
-	mi := &file_consensus_proto_msgTypes[31]
+	mi := &file_consensus_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1992,7 +2124,7 @@ func (x *ChangeRequest) String() string {
 func (*ChangeRequest) ProtoMessage() {}
 
 func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[31]
+	mi := &file_consensus_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2005,7 +2137,7 @@ func (x *ChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeRequest.ProtoReflect.Descriptor instead.
 func (*ChangeRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{31}
+	return file_consensus_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ChangeRequest) GetChange() isChangeRequest_Change {
@@ -2082,7 +2214,7 @@ type ChangeResponse struct {
 
 func (x *ChangeResponse) Reset() {
 	*x = ChangeResponse{}
-	mi := &file_consensus_proto_msgTypes[32]
+	mi := &file_consensus_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2094,7 +2226,7 @@ func (x *ChangeResponse) String() string {
 func (*ChangeResponse) ProtoMessage() {}
 
 func (x *ChangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[32]
+	mi := &file_consensus_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2107,7 +2239,7 @@ func (x *ChangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeResponse.ProtoReflect.Descriptor instead.
 func (*ChangeResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{32}
+	return file_consensus_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ChangeResponse) GetOutcome() Outcome {
@@ -2140,7 +2272,7 @@ type RefuseToLeadRequest struct {
 
 func (x *RefuseToLeadRequest) Reset() {
 	*x = RefuseToLeadRequest{}
-	mi := &file_consensus_proto_msgTypes[33]
+	mi := &file_consensus_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2152,7 +2284,7 @@ func (x *RefuseToLeadRequest) String() string {
 func (*RefuseToLeadRequest) ProtoMessage() {}
 
 func (x *RefuseToLeadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[33]
+	mi := &file_consensus_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2165,7 +2297,7 @@ func (x *RefuseToLeadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefuseToLeadRequest.ProtoReflect.Descriptor instead.
 func (*RefuseToLeadRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{33}
+	return file_consensus_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RefuseToLeadRequest) GetReason() string {
@@ -2183,7 +2315,7 @@ type RefuseToLeadResponse struct {
 
 func (x *RefuseToLeadResponse) Reset() {
 	*x = RefuseToLeadResponse{}
-	mi := &file_consensus_proto_msgTypes[34]
+	mi := &file_consensus_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2195,7 +2327,7 @@ func (x *RefuseToLeadResponse) String() string {
 func (*RefuseToLeadResponse) ProtoMessage() {}
 
 func (x *RefuseToLeadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[34]
+	mi := &file_consensus_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2208,7 +2340,7 @@ func (x *RefuseToLeadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefuseToLeadResponse.ProtoReflect.Descriptor instead.
 func (*RefuseToLeadResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{34}
+	return file_consensus_proto_rawDescGZIP(), []int{37}
 }
 
 type TrimRequest struct {
@@ -2220,7 +2352,7 @@ type TrimRequest struct {
 
 func (x *TrimRequest) Reset() {
 	*x = TrimRequest{}
-	mi := &file_consensus_proto_msgTypes[35]
+	mi := &file_consensus_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2232,7 +2364,7 @@ func (x *TrimRequest) String() string {
 func (*TrimRequest) ProtoMessage() {}
 
 func (x *TrimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[35]
+	mi := &file_consensus_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2245,7 +2377,7 @@ func (x *TrimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimRequest.ProtoReflect.Descriptor instead.
 func (*TrimRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{35}
+	return file_consensus_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *TrimRequest) GetIndex() uint64 {
@@ -2264,7 +2396,7 @@ type TrimResponse struct {
 
 func (x *TrimResponse) Reset() {
 	*x = TrimResponse{}
-	mi := &file_consensus_proto_msgTypes[36]
+	mi := &file_consensus_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2276,7 +2408,7 @@ func (x *TrimResponse) String() string {
 func (*TrimResponse) ProtoMessage() {}
 
 func (x *TrimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[36]
+	mi := &file_consensus_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2289,7 +2421,7 @@ func (x *TrimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimResponse.ProtoReflect.Descriptor instead.
 func (*TrimResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{36}
+	return file_consensus_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *TrimResponse) GetFirstIndex() uint64 {
@@ -2308,7 +2440,7 @@ type HandshakeRequest struct {
 
 func (x *HandshakeRequest) Reset() {
 	*x = HandshakeRequest{}
-	mi := &file_consensus_proto_msgTypes[37]
+	mi := &file_consensus_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2320,7 +2452,7 @@ func (x *HandshakeRequest) String() string {
 func (*HandshakeRequest) ProtoMessage() {}
 
 func (x *HandshakeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[37]
+	mi := &file_consensus_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2333,7 +2465,7 @@ func (x *HandshakeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandshakeRequest.ProtoReflect.Descriptor instead.
 func (*HandshakeRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{37}
+	return file_consensus_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *HandshakeRequest) GetProtocol() uint32 {
@@ -2353,7 +2485,7 @@ type ApplyEntriesRequest struct {
 
 func (x *ApplyEntriesRequest) Reset() {
 	*x = ApplyEntriesRequest{}
-	mi := &file_consensus_proto_msgTypes[38]
+	mi := &file_consensus_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2365,7 +2497,7 @@ func (x *ApplyEntriesRequest) String() string {
 func (*ApplyEntriesRequest) ProtoMessage() {}
 
 func (x *ApplyEntriesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[38]
+	mi := &file_consensus_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2378,7 +2510,7 @@ func (x *ApplyEntriesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyEntriesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyEntriesRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{38}
+	return file_consensus_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ApplyEntriesRequest) GetPrevIndex() uint64 {
@@ -2404,7 +2536,7 @@ type MakeDurableRequest struct {
 
 func (x *MakeDurableRequest) Reset() {
 	*x = MakeDurableRequest{}
-	mi := &file_consensus_proto_msgTypes[39]
+	mi := &file_consensus_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2416,7 +2548,7 @@ func (x *MakeDurableRequest) String() string {
 func (*MakeDurableRequest) ProtoMessage() {}
 
 func (x *MakeDurableRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[39]
+	mi := &file_consensus_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2429,7 +2561,7 @@ func (x *MakeDurableRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MakeDurableRequest.ProtoReflect.Descriptor instead.
 func (*MakeDurableRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{39}
+	return file_consensus_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *MakeDurableRequest) GetIndex() uint64 {
@@ -2447,7 +2579,7 @@ type SnapshotRequest struct {
 
 func (x *SnapshotRequest) Reset() {
 	*x = SnapshotRequest{}
-	mi := &file_consensus_proto_msgTypes[40]
+	mi := &file_consensus_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2459,7 +2591,7 @@ func (x *SnapshotRequest) String() string {
 func (*SnapshotRequest) ProtoMessage() {}
 
 func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[40]
+	mi := &file_consensus_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2472,7 +2604,7 @@ func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{40}
+	return file_consensus_proto_rawDescGZIP(), []int{43}
 }
 
 type SnapshotResponse struct {
@@ -2488,7 +2620,7 @@ type SnapshotResponse struct {
 
 func (x *SnapshotResponse) Reset() {
 	*x = SnapshotResponse{}
-	mi := &file_consensus_proto_msgTypes[41]
+	mi := &file_consensus_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2500,7 +2632,7 @@ func (x *SnapshotResponse) String() string {
 func (*SnapshotResponse) ProtoMessage() {}
 
 func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[41]
+	mi := &file_consensus_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2513,7 +2645,7 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{41}
+	return file_consensus_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *SnapshotResponse) GetPart() isSnapshotResponse_Part {
@@ -2570,7 +2702,7 @@ type RestoreRequest struct {
 
 func (x *RestoreRequest) Reset() {
 	*x = RestoreRequest{}
-	mi := &file_consensus_proto_msgTypes[42]
+	mi := &file_consensus_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2582,7 +2714,7 @@ func (x *RestoreRequest) String() string {
 func (*RestoreRequest) ProtoMessage() {}
 
 func (x *RestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[42]
+	mi := &file_consensus_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2595,7 +2727,7 @@ func (x *RestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{42}
+	return file_consensus_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RestoreRequest) GetPart() isRestoreRequest_Part {
@@ -2649,7 +2781,7 @@ type StreamHeader struct {
 
 func (x *StreamHeader) Reset() {
 	*x = StreamHeader{}
-	mi := &file_consensus_proto_msgTypes[43]
+	mi := &file_consensus_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2661,7 +2793,7 @@ func (x *StreamHeader) String() string {
 func (*StreamHeader) ProtoMessage() {}
 
 func (x *StreamHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[43]
+	mi := &file_consensus_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2674,7 +2806,7 @@ func (x *StreamHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamHeader.ProtoReflect.Descriptor instead.
 func (*StreamHeader) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{43}
+	return file_consensus_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *StreamHeader) GetLabel() *Position {
@@ -2806,7 +2938,14 @@ const file_consensus_proto_rawDesc = "" +
 	"\n" +
 	"timeout_ms\x18\x01 \x01(\x04R\ttimeoutMs\"H\n" +
 	"\x13ListMembersResponse\x121\n" +
-	"\amembers\x18\x01 \x03(\v2\x17.consensus.MemberStatusR\amembers\"\xe4\x01\n" +
+	"\amembers\x18\x01 \x03(\v2\x17.consensus.MemberStatusR\amembers\"O\n" +
+	"\x15DescribeMemberRequest\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1d\n" +
+	"\n" +
+	"timeout_ms\x18\x02 \x01(\x04R\ttimeoutMs\"\x11\n" +
+	"\x0fDescribeRequest\"!\n" +
+	"\vDescription\x12\x12\n" +
+	"\x04data\x18\x01 \x01(\fR\x04data\"\xe4\x01\n" +
 	"\fMemberStatus\x12)\n" +
 	"\x06member\x18\x01 \x01(\v2\x11.consensus.MemberR\x06member\x12#\n" +
 	"\x04role\x18\x02 \x01(\x0e2\x0f.consensus.RoleR\x04role\x12!\n" +
@@ -2880,7 +3019,7 @@ const file_consensus_proto_rawDesc = "" +
 	"\x0eROLE_CANDIDATE\x10\x03\x12\x10\n" +
 	"\fROLE_LEARNER\x10\x04\x12\x11\n" +
 	"\rROLE_STARTING\x10\x05\x12\x10\n" +
-	"\fROLE_STOPPED\x10\x062\xb3\x06\n" +
+	"\fROLE_STOPPED\x10\x062\xff\x06\n" +
 	"\bRaftNode\x129\n" +
 	"\aPropose\x12\x12.consensus.Command\x1a\x1a.consensus.ProposeResponse\x12:\n" +
 	"\x05Hello\x12\x17.consensus.HelloRequest\x1a\x18.consensus.HelloResponse\x12a\n" +
@@ -2890,16 +3029,18 @@ const file_consensus_proto_rawDesc = "" +
 	"\x05Start\x12\x17.consensus.StartRequest\x1a\x18.consensus.StartResponse\x127\n" +
 	"\x04Stop\x12\x16.consensus.StopRequest\x1a\x17.consensus.StopResponse\x125\n" +
 	"\x05Watch\x12\x17.consensus.WatchRequest\x1a\x11.consensus.Status0\x01\x12L\n" +
-	"\vListMembers\x12\x1d.consensus.ListMembersRequest\x1a\x1e.consensus.ListMembersResponse\x12=\n" +
+	"\vListMembers\x12\x1d.consensus.ListMembersRequest\x1a\x1e.consensus.ListMembersResponse\x12J\n" +
+	"\x0eDescribeMember\x12 .consensus.DescribeMemberRequest\x1a\x16.consensus.Description\x12=\n" +
 	"\x06Change\x12\x18.consensus.ChangeRequest\x1a\x19.consensus.ChangeResponse\x12O\n" +
 	"\fRefuseToLead\x12\x1e.consensus.RefuseToLeadRequest\x1a\x1f.consensus.RefuseToLeadResponse\x127\n" +
-	"\x04Trim\x12\x16.consensus.TrimRequest\x1a\x17.consensus.TrimResponse2\xce\x02\n" +
+	"\x04Trim\x12\x16.consensus.TrimRequest\x1a\x17.consensus.TrimResponse2\x8e\x03\n" +
 	"\fStateMachine\x125\n" +
 	"\x05Apply\x12\x12.consensus.Command\x1a\x18.consensus.ApplyResponse\x12>\n" +
 	"\tHandshake\x12\x1b.consensus.HandshakeRequest\x1a\x14.consensus.NodeState\x12B\n" +
 	"\vMakeDurable\x12\x1d.consensus.MakeDurableRequest\x1a\x14.consensus.NodeState\x12E\n" +
 	"\bSnapshot\x12\x1a.consensus.SnapshotRequest\x1a\x1b.consensus.SnapshotResponse0\x01\x12<\n" +
-	"\aRestore\x12\x19.consensus.RestoreRequest\x1a\x14.consensus.NodeState(\x01B%Z#raftkv/sidecar/internal/consensuspbb\x06proto3"
+	"\aRestore\x12\x19.consensus.RestoreRequest\x1a\x14.consensus.NodeState(\x01\x12>\n" +
+	"\bDescribe\x12\x1a.consensus.DescribeRequest\x1a\x16.consensus.DescriptionB%Z#raftkv/sidecar/internal/consensuspbb\x06proto3"
 
 var (
 	file_consensus_proto_rawDescOnce sync.Once
@@ -2914,7 +3055,7 @@ func file_consensus_proto_rawDescGZIP() []byte {
 }
 
 var file_consensus_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_consensus_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
+var file_consensus_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
 var file_consensus_proto_goTypes = []any{
 	(Frame)(0),                         // 0: consensus.Frame
 	(Outcome)(0),                       // 1: consensus.Outcome
@@ -2950,21 +3091,24 @@ var file_consensus_proto_goTypes = []any{
 	(*Status)(nil),                     // 31: consensus.Status
 	(*ListMembersRequest)(nil),         // 32: consensus.ListMembersRequest
 	(*ListMembersResponse)(nil),        // 33: consensus.ListMembersResponse
-	(*MemberStatus)(nil),               // 34: consensus.MemberStatus
-	(*ChangeRequest)(nil),              // 35: consensus.ChangeRequest
-	(*ChangeResponse)(nil),             // 36: consensus.ChangeResponse
-	(*RefuseToLeadRequest)(nil),        // 37: consensus.RefuseToLeadRequest
-	(*RefuseToLeadResponse)(nil),       // 38: consensus.RefuseToLeadResponse
-	(*TrimRequest)(nil),                // 39: consensus.TrimRequest
-	(*TrimResponse)(nil),               // 40: consensus.TrimResponse
-	(*HandshakeRequest)(nil),           // 41: consensus.HandshakeRequest
-	(*ApplyEntriesRequest)(nil),        // 42: consensus.ApplyEntriesRequest
-	(*MakeDurableRequest)(nil),         // 43: consensus.MakeDurableRequest
-	(*SnapshotRequest)(nil),            // 44: consensus.SnapshotRequest
-	(*SnapshotResponse)(nil),           // 45: consensus.SnapshotResponse
-	(*RestoreRequest)(nil),             // 46: consensus.RestoreRequest
-	(*StreamHeader)(nil),               // 47: consensus.StreamHeader
-	nil,                                // 48: consensus.Status.FiguresEntry
+	(*DescribeMemberRequest)(nil),      // 34: consensus.DescribeMemberRequest
+	(*DescribeRequest)(nil),            // 35: consensus.DescribeRequest
+	(*Description)(nil),                // 36: consensus.Description
+	(*MemberStatus)(nil),               // 37: consensus.MemberStatus
+	(*ChangeRequest)(nil),              // 38: consensus.ChangeRequest
+	(*ChangeResponse)(nil),             // 39: consensus.ChangeResponse
+	(*RefuseToLeadRequest)(nil),        // 40: consensus.RefuseToLeadRequest
+	(*RefuseToLeadResponse)(nil),       // 41: consensus.RefuseToLeadResponse
+	(*TrimRequest)(nil),                // 42: consensus.TrimRequest
+	(*TrimResponse)(nil),               // 43: consensus.TrimResponse
+	(*HandshakeRequest)(nil),           // 44: consensus.HandshakeRequest
+	(*ApplyEntriesRequest)(nil),        // 45: consensus.ApplyEntriesRequest
+	(*MakeDurableRequest)(nil),         // 46: consensus.MakeDurableRequest
+	(*SnapshotRequest)(nil),            // 47: consensus.SnapshotRequest
+	(*SnapshotResponse)(nil),           // 48: consensus.SnapshotResponse
+	(*RestoreRequest)(nil),             // 49: consensus.RestoreRequest
+	(*StreamHeader)(nil),               // 50: consensus.StreamHeader
+	nil,                                // 51: consensus.Status.FiguresEntry
 }
 var file_consensus_proto_depIdxs = []int32{
 	1,  // 0: consensus.ApplyResponse.outcome:type_name -> consensus.Outcome
@@ -2985,16 +3129,16 @@ var file_consensus_proto_depIdxs = []int32{
 	8,  // 15: consensus.SubmitResult.position:type_name -> consensus.Position
 	3,  // 16: consensus.Status.role:type_name -> consensus.Role
 	11, // 17: consensus.Status.membership:type_name -> consensus.Membership
-	34, // 18: consensus.Status.members:type_name -> consensus.MemberStatus
-	48, // 19: consensus.Status.figures:type_name -> consensus.Status.FiguresEntry
-	34, // 20: consensus.ListMembersResponse.members:type_name -> consensus.MemberStatus
+	37, // 18: consensus.Status.members:type_name -> consensus.MemberStatus
+	51, // 19: consensus.Status.figures:type_name -> consensus.Status.FiguresEntry
+	37, // 20: consensus.ListMembersResponse.members:type_name -> consensus.MemberStatus
 	10, // 21: consensus.MemberStatus.member:type_name -> consensus.Member
 	3,  // 22: consensus.MemberStatus.role:type_name -> consensus.Role
 	10, // 23: consensus.ChangeRequest.add:type_name -> consensus.Member
 	1,  // 24: consensus.ChangeResponse.outcome:type_name -> consensus.Outcome
 	9,  // 25: consensus.ApplyEntriesRequest.entries:type_name -> consensus.Entry
-	47, // 26: consensus.SnapshotResponse.header:type_name -> consensus.StreamHeader
-	47, // 27: consensus.RestoreRequest.header:type_name -> consensus.StreamHeader
+	50, // 26: consensus.SnapshotResponse.header:type_name -> consensus.StreamHeader
+	50, // 27: consensus.RestoreRequest.header:type_name -> consensus.StreamHeader
 	8,  // 28: consensus.StreamHeader.label:type_name -> consensus.Position
 	5,  // 29: consensus.RaftNode.Propose:input_type -> consensus.Command
 	13, // 30: consensus.RaftNode.Hello:input_type -> consensus.HelloRequest
@@ -3005,33 +3149,37 @@ var file_consensus_proto_depIdxs = []int32{
 	23, // 35: consensus.RaftNode.Stop:input_type -> consensus.StopRequest
 	30, // 36: consensus.RaftNode.Watch:input_type -> consensus.WatchRequest
 	32, // 37: consensus.RaftNode.ListMembers:input_type -> consensus.ListMembersRequest
-	35, // 38: consensus.RaftNode.Change:input_type -> consensus.ChangeRequest
-	37, // 39: consensus.RaftNode.RefuseToLead:input_type -> consensus.RefuseToLeadRequest
-	39, // 40: consensus.RaftNode.Trim:input_type -> consensus.TrimRequest
-	5,  // 41: consensus.StateMachine.Apply:input_type -> consensus.Command
-	41, // 42: consensus.StateMachine.Handshake:input_type -> consensus.HandshakeRequest
-	43, // 43: consensus.StateMachine.MakeDurable:input_type -> consensus.MakeDurableRequest
-	44, // 44: consensus.StateMachine.Snapshot:input_type -> consensus.SnapshotRequest
-	46, // 45: consensus.StateMachine.Restore:input_type -> consensus.RestoreRequest
-	6,  // 46: consensus.RaftNode.Propose:output_type -> consensus.ProposeResponse
-	14, // 47: consensus.RaftNode.Hello:output_type -> consensus.HelloResponse
-	16, // 48: consensus.RaftNode.AskBeforeBootstrap:output_type -> consensus.AskBeforeBootstrapResponse
-	18, // 49: consensus.RaftNode.Bootstrap:output_type -> consensus.BootstrapResponse
-	20, // 50: consensus.RaftNode.ReadLog:output_type -> consensus.ReadLogResponse
-	22, // 51: consensus.RaftNode.Start:output_type -> consensus.StartResponse
-	24, // 52: consensus.RaftNode.Stop:output_type -> consensus.StopResponse
-	31, // 53: consensus.RaftNode.Watch:output_type -> consensus.Status
-	33, // 54: consensus.RaftNode.ListMembers:output_type -> consensus.ListMembersResponse
-	36, // 55: consensus.RaftNode.Change:output_type -> consensus.ChangeResponse
-	38, // 56: consensus.RaftNode.RefuseToLead:output_type -> consensus.RefuseToLeadResponse
-	40, // 57: consensus.RaftNode.Trim:output_type -> consensus.TrimResponse
-	7,  // 58: consensus.StateMachine.Apply:output_type -> consensus.ApplyResponse
-	12, // 59: consensus.StateMachine.Handshake:output_type -> consensus.NodeState
-	12, // 60: consensus.StateMachine.MakeDurable:output_type -> consensus.NodeState
-	45, // 61: consensus.StateMachine.Snapshot:output_type -> consensus.SnapshotResponse
-	12, // 62: consensus.StateMachine.Restore:output_type -> consensus.NodeState
-	46, // [46:63] is the sub-list for method output_type
-	29, // [29:46] is the sub-list for method input_type
+	34, // 38: consensus.RaftNode.DescribeMember:input_type -> consensus.DescribeMemberRequest
+	38, // 39: consensus.RaftNode.Change:input_type -> consensus.ChangeRequest
+	40, // 40: consensus.RaftNode.RefuseToLead:input_type -> consensus.RefuseToLeadRequest
+	42, // 41: consensus.RaftNode.Trim:input_type -> consensus.TrimRequest
+	5,  // 42: consensus.StateMachine.Apply:input_type -> consensus.Command
+	44, // 43: consensus.StateMachine.Handshake:input_type -> consensus.HandshakeRequest
+	46, // 44: consensus.StateMachine.MakeDurable:input_type -> consensus.MakeDurableRequest
+	47, // 45: consensus.StateMachine.Snapshot:input_type -> consensus.SnapshotRequest
+	49, // 46: consensus.StateMachine.Restore:input_type -> consensus.RestoreRequest
+	35, // 47: consensus.StateMachine.Describe:input_type -> consensus.DescribeRequest
+	6,  // 48: consensus.RaftNode.Propose:output_type -> consensus.ProposeResponse
+	14, // 49: consensus.RaftNode.Hello:output_type -> consensus.HelloResponse
+	16, // 50: consensus.RaftNode.AskBeforeBootstrap:output_type -> consensus.AskBeforeBootstrapResponse
+	18, // 51: consensus.RaftNode.Bootstrap:output_type -> consensus.BootstrapResponse
+	20, // 52: consensus.RaftNode.ReadLog:output_type -> consensus.ReadLogResponse
+	22, // 53: consensus.RaftNode.Start:output_type -> consensus.StartResponse
+	24, // 54: consensus.RaftNode.Stop:output_type -> consensus.StopResponse
+	31, // 55: consensus.RaftNode.Watch:output_type -> consensus.Status
+	33, // 56: consensus.RaftNode.ListMembers:output_type -> consensus.ListMembersResponse
+	36, // 57: consensus.RaftNode.DescribeMember:output_type -> consensus.Description
+	39, // 58: consensus.RaftNode.Change:output_type -> consensus.ChangeResponse
+	41, // 59: consensus.RaftNode.RefuseToLead:output_type -> consensus.RefuseToLeadResponse
+	43, // 60: consensus.RaftNode.Trim:output_type -> consensus.TrimResponse
+	7,  // 61: consensus.StateMachine.Apply:output_type -> consensus.ApplyResponse
+	12, // 62: consensus.StateMachine.Handshake:output_type -> consensus.NodeState
+	12, // 63: consensus.StateMachine.MakeDurable:output_type -> consensus.NodeState
+	48, // 64: consensus.StateMachine.Snapshot:output_type -> consensus.SnapshotResponse
+	12, // 65: consensus.StateMachine.Restore:output_type -> consensus.NodeState
+	36, // 66: consensus.StateMachine.Describe:output_type -> consensus.Description
+	48, // [48:67] is the sub-list for method output_type
+	29, // [29:48] is the sub-list for method input_type
 	29, // [29:29] is the sub-list for extension type_name
 	29, // [29:29] is the sub-list for extension extendee
 	0,  // [0:29] is the sub-list for field type_name
@@ -3042,17 +3190,17 @@ func file_consensus_proto_init() {
 	if File_consensus_proto != nil {
 		return
 	}
-	file_consensus_proto_msgTypes[30].OneofWrappers = []any{}
-	file_consensus_proto_msgTypes[31].OneofWrappers = []any{
+	file_consensus_proto_msgTypes[33].OneofWrappers = []any{}
+	file_consensus_proto_msgTypes[34].OneofWrappers = []any{
 		(*ChangeRequest_Add)(nil),
 		(*ChangeRequest_Remove)(nil),
 		(*ChangeRequest_Transfer)(nil),
 	}
-	file_consensus_proto_msgTypes[41].OneofWrappers = []any{
+	file_consensus_proto_msgTypes[44].OneofWrappers = []any{
 		(*SnapshotResponse_Header)(nil),
 		(*SnapshotResponse_Chunk)(nil),
 	}
-	file_consensus_proto_msgTypes[42].OneofWrappers = []any{
+	file_consensus_proto_msgTypes[45].OneofWrappers = []any{
 		(*RestoreRequest_Header)(nil),
 		(*RestoreRequest_Chunk)(nil),
 	}
@@ -3062,7 +3210,7 @@ func file_consensus_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_consensus_proto_rawDesc), len(file_consensus_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   45,
+			NumMessages:   48,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

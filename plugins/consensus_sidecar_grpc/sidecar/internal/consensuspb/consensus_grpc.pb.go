@@ -52,6 +52,7 @@ const (
 	RaftNode_Stop_FullMethodName               = "/consensus.RaftNode/Stop"
 	RaftNode_Watch_FullMethodName              = "/consensus.RaftNode/Watch"
 	RaftNode_ListMembers_FullMethodName        = "/consensus.RaftNode/ListMembers"
+	RaftNode_DescribeMember_FullMethodName     = "/consensus.RaftNode/DescribeMember"
 	RaftNode_Change_FullMethodName             = "/consensus.RaftNode/Change"
 	RaftNode_RefuseToLead_FullMethodName       = "/consensus.RaftNode/RefuseToLead"
 	RaftNode_Trim_FullMethodName               = "/consensus.RaftNode/Trim"
@@ -86,6 +87,9 @@ type RaftNodeClient interface {
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Status], error)
 	// Returns the members as the leader sees them; as this node does, if no leader answers in time.
 	ListMembers(ctx context.Context, in *ListMembersRequest, opts ...grpc.CallOption) (*ListMembersResponse, error)
+	// Returns StateMachine.Describe of another member, with or without a leader; an empty description if that member is
+	// of a release without this call. UNAVAILABLE: it did not answer in time, or is no member.
+	DescribeMember(ctx context.Context, in *DescribeMemberRequest, opts ...grpc.CallOption) (*Description, error)
 	// Makes one membership change, or transfers leadership. Any member accepts the request; the leader carries it out.
 	Change(ctx context.Context, in *ChangeRequest, opts ...grpc.CallOption) (*ChangeResponse, error)
 	// Tells the sidecar that this node's data is faulty. Until it exits, the sidecar never stands for election and
@@ -213,6 +217,16 @@ func (c *raftNodeClient) ListMembers(ctx context.Context, in *ListMembersRequest
 	return out, nil
 }
 
+func (c *raftNodeClient) DescribeMember(ctx context.Context, in *DescribeMemberRequest, opts ...grpc.CallOption) (*Description, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Description)
+	err := c.cc.Invoke(ctx, RaftNode_DescribeMember_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *raftNodeClient) Change(ctx context.Context, in *ChangeRequest, opts ...grpc.CallOption) (*ChangeResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ChangeResponse)
@@ -272,6 +286,9 @@ type RaftNodeServer interface {
 	Watch(*WatchRequest, grpc.ServerStreamingServer[Status]) error
 	// Returns the members as the leader sees them; as this node does, if no leader answers in time.
 	ListMembers(context.Context, *ListMembersRequest) (*ListMembersResponse, error)
+	// Returns StateMachine.Describe of another member, with or without a leader; an empty description if that member is
+	// of a release without this call. UNAVAILABLE: it did not answer in time, or is no member.
+	DescribeMember(context.Context, *DescribeMemberRequest) (*Description, error)
 	// Makes one membership change, or transfers leadership. Any member accepts the request; the leader carries it out.
 	Change(context.Context, *ChangeRequest) (*ChangeResponse, error)
 	// Tells the sidecar that this node's data is faulty. Until it exits, the sidecar never stands for election and
@@ -317,6 +334,9 @@ func (UnimplementedRaftNodeServer) Watch(*WatchRequest, grpc.ServerStreamingServ
 }
 func (UnimplementedRaftNodeServer) ListMembers(context.Context, *ListMembersRequest) (*ListMembersResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListMembers not implemented")
+}
+func (UnimplementedRaftNodeServer) DescribeMember(context.Context, *DescribeMemberRequest) (*Description, error) {
+	return nil, status.Error(codes.Unimplemented, "method DescribeMember not implemented")
 }
 func (UnimplementedRaftNodeServer) Change(context.Context, *ChangeRequest) (*ChangeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Change not implemented")
@@ -496,6 +516,24 @@ func _RaftNode_ListMembers_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _RaftNode_DescribeMember_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DescribeMemberRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RaftNodeServer).DescribeMember(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: RaftNode_DescribeMember_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RaftNodeServer).DescribeMember(ctx, req.(*DescribeMemberRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _RaftNode_Change_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ChangeRequest)
 	if err := dec(in); err != nil {
@@ -586,6 +624,10 @@ var RaftNode_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _RaftNode_ListMembers_Handler,
 		},
 		{
+			MethodName: "DescribeMember",
+			Handler:    _RaftNode_DescribeMember_Handler,
+		},
+		{
 			MethodName: "Change",
 			Handler:    _RaftNode_Change_Handler,
 		},
@@ -619,6 +661,7 @@ const (
 	StateMachine_MakeDurable_FullMethodName = "/consensus.StateMachine/MakeDurable"
 	StateMachine_Snapshot_FullMethodName    = "/consensus.StateMachine/Snapshot"
 	StateMachine_Restore_FullMethodName     = "/consensus.StateMachine/Restore"
+	StateMachine_Describe_FullMethodName    = "/consensus.StateMachine/Describe"
 )
 
 // StateMachineClient is the client API for StateMachine service.
@@ -640,6 +683,8 @@ type StateMachineClient interface {
 	// installs only a complete stream; if the client cancels, the store stays as it was. FAILED_PRECONDITION: the
 	// stream is damaged, or from another cluster or history.
 	Restore(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[RestoreRequest, NodeState], error)
+	// Returns the node's description for another member (ConsensusContext.describe).
+	Describe(ctx context.Context, in *DescribeRequest, opts ...grpc.CallOption) (*Description, error)
 }
 
 type stateMachineClient struct {
@@ -712,6 +757,16 @@ func (c *stateMachineClient) Restore(ctx context.Context, opts ...grpc.CallOptio
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type StateMachine_RestoreClient = grpc.ClientStreamingClient[RestoreRequest, NodeState]
 
+func (c *stateMachineClient) Describe(ctx context.Context, in *DescribeRequest, opts ...grpc.CallOption) (*Description, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Description)
+	err := c.cc.Invoke(ctx, StateMachine_Describe_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // StateMachineServer is the server API for StateMachine service.
 // All implementations must embed UnimplementedStateMachineServer
 // for forward compatibility.
@@ -731,6 +786,8 @@ type StateMachineServer interface {
 	// installs only a complete stream; if the client cancels, the store stays as it was. FAILED_PRECONDITION: the
 	// stream is damaged, or from another cluster or history.
 	Restore(grpc.ClientStreamingServer[RestoreRequest, NodeState]) error
+	// Returns the node's description for another member (ConsensusContext.describe).
+	Describe(context.Context, *DescribeRequest) (*Description, error)
 	mustEmbedUnimplementedStateMachineServer()
 }
 
@@ -755,6 +812,9 @@ func (UnimplementedStateMachineServer) Snapshot(*SnapshotRequest, grpc.ServerStr
 }
 func (UnimplementedStateMachineServer) Restore(grpc.ClientStreamingServer[RestoreRequest, NodeState]) error {
 	return status.Error(codes.Unimplemented, "method Restore not implemented")
+}
+func (UnimplementedStateMachineServer) Describe(context.Context, *DescribeRequest) (*Description, error) {
+	return nil, status.Error(codes.Unimplemented, "method Describe not implemented")
 }
 func (UnimplementedStateMachineServer) mustEmbedUnimplementedStateMachineServer() {}
 func (UnimplementedStateMachineServer) testEmbeddedByValue()                      {}
@@ -849,6 +909,24 @@ func _StateMachine_Restore_Handler(srv interface{}, stream grpc.ServerStream) er
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type StateMachine_RestoreServer = grpc.ClientStreamingServer[RestoreRequest, NodeState]
 
+func _StateMachine_Describe_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DescribeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(StateMachineServer).Describe(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: StateMachine_Describe_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(StateMachineServer).Describe(ctx, req.(*DescribeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // StateMachine_ServiceDesc is the grpc.ServiceDesc for StateMachine service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -867,6 +945,10 @@ var StateMachine_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "MakeDurable",
 			Handler:    _StateMachine_MakeDurable_Handler,
+		},
+		{
+			MethodName: "Describe",
+			Handler:    _StateMachine_Describe_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -802,14 +802,15 @@ const file_peer_proto_rawDesc = "" +
 	"KIND_CALLS\x10\x02\x12\f\n" +
 	"\bKIND_ASK\x10\x032[\n" +
 	"\tBeginning\x12N\n" +
-	"\x05Stand\x12!.raftkv.sidecar.peer.StandRequest\x1a\".raftkv.sidecar.peer.StandResponse2\xda\x03\n" +
+	"\x05Stand\x12!.raftkv.sidecar.peer.StandRequest\x1a\".raftkv.sidecar.peer.StandResponse2\x9a\x04\n" +
 	"\x04Peer\x12I\n" +
 	"\aForward\x12#.raftkv.sidecar.peer.ForwardRequest\x1a\x19.consensus.SubmitResponse\x12F\n" +
 	"\tReadIndex\x12\x1b.consensus.ReadIndexRequest\x1a\x1c.consensus.ReadIndexResponse\x12T\n" +
 	"\aConfirm\x12#.raftkv.sidecar.peer.ConfirmRequest\x1a$.raftkv.sidecar.peer.ConfirmResponse\x12K\n" +
 	"\x06Change\x12\x18.consensus.ChangeRequest\x1a'.raftkv.sidecar.peer.PeerChangeResponse\x12L\n" +
 	"\vListMembers\x12\x1d.consensus.ListMembersRequest\x1a\x1e.consensus.ListMembersResponse\x12N\n" +
-	"\x05Probe\x12!.raftkv.sidecar.peer.ProbeRequest\x1a\".raftkv.sidecar.peer.ProbeResponseB Z\x1eraftkv/sidecar/internal/peerpbb\x06proto3"
+	"\x05Probe\x12!.raftkv.sidecar.peer.ProbeRequest\x1a\".raftkv.sidecar.peer.ProbeResponse\x12>\n" +
+	"\bDescribe\x12\x1a.consensus.DescribeRequest\x1a\x16.consensus.DescriptionB Z\x1eraftkv/sidecar/internal/peerpbb\x06proto3"
 
 var (
 	file_peer_proto_rawDescOnce sync.Once
@@ -845,9 +846,11 @@ var file_peer_proto_goTypes = []any{
 	(*consensuspb.ReadIndexRequest)(nil),    // 16: consensus.ReadIndexRequest
 	(*consensuspb.ChangeRequest)(nil),       // 17: consensus.ChangeRequest
 	(*consensuspb.ListMembersRequest)(nil),  // 18: consensus.ListMembersRequest
-	(*consensuspb.SubmitResponse)(nil),      // 19: consensus.SubmitResponse
-	(*consensuspb.ReadIndexResponse)(nil),   // 20: consensus.ReadIndexResponse
-	(*consensuspb.ListMembersResponse)(nil), // 21: consensus.ListMembersResponse
+	(*consensuspb.DescribeRequest)(nil),     // 19: consensus.DescribeRequest
+	(*consensuspb.SubmitResponse)(nil),      // 20: consensus.SubmitResponse
+	(*consensuspb.ReadIndexResponse)(nil),   // 21: consensus.ReadIndexResponse
+	(*consensuspb.ListMembersResponse)(nil), // 22: consensus.ListMembersResponse
+	(*consensuspb.Description)(nil),         // 23: consensus.Description
 }
 var file_peer_proto_depIdxs = []int32{
 	0,  // 0: raftkv.sidecar.peer.Greeting.kind:type_name -> raftkv.sidecar.peer.Kind
@@ -861,15 +864,17 @@ var file_peer_proto_depIdxs = []int32{
 	17, // 8: raftkv.sidecar.peer.Peer.Change:input_type -> consensus.ChangeRequest
 	18, // 9: raftkv.sidecar.peer.Peer.ListMembers:input_type -> consensus.ListMembersRequest
 	11, // 10: raftkv.sidecar.peer.Peer.Probe:input_type -> raftkv.sidecar.peer.ProbeRequest
-	6,  // 11: raftkv.sidecar.peer.Beginning.Stand:output_type -> raftkv.sidecar.peer.StandResponse
-	19, // 12: raftkv.sidecar.peer.Peer.Forward:output_type -> consensus.SubmitResponse
-	20, // 13: raftkv.sidecar.peer.Peer.ReadIndex:output_type -> consensus.ReadIndexResponse
-	9,  // 14: raftkv.sidecar.peer.Peer.Confirm:output_type -> raftkv.sidecar.peer.ConfirmResponse
-	10, // 15: raftkv.sidecar.peer.Peer.Change:output_type -> raftkv.sidecar.peer.PeerChangeResponse
-	21, // 16: raftkv.sidecar.peer.Peer.ListMembers:output_type -> consensus.ListMembersResponse
-	12, // 17: raftkv.sidecar.peer.Peer.Probe:output_type -> raftkv.sidecar.peer.ProbeResponse
-	11, // [11:18] is the sub-list for method output_type
-	4,  // [4:11] is the sub-list for method input_type
+	19, // 11: raftkv.sidecar.peer.Peer.Describe:input_type -> consensus.DescribeRequest
+	6,  // 12: raftkv.sidecar.peer.Beginning.Stand:output_type -> raftkv.sidecar.peer.StandResponse
+	20, // 13: raftkv.sidecar.peer.Peer.Forward:output_type -> consensus.SubmitResponse
+	21, // 14: raftkv.sidecar.peer.Peer.ReadIndex:output_type -> consensus.ReadIndexResponse
+	9,  // 15: raftkv.sidecar.peer.Peer.Confirm:output_type -> raftkv.sidecar.peer.ConfirmResponse
+	10, // 16: raftkv.sidecar.peer.Peer.Change:output_type -> raftkv.sidecar.peer.PeerChangeResponse
+	22, // 17: raftkv.sidecar.peer.Peer.ListMembers:output_type -> consensus.ListMembersResponse
+	12, // 18: raftkv.sidecar.peer.Peer.Probe:output_type -> raftkv.sidecar.peer.ProbeResponse
+	23, // 19: raftkv.sidecar.peer.Peer.Describe:output_type -> consensus.Description
+	12, // [12:20] is the sub-list for method output_type
+	4,  // [4:12] is the sub-list for method input_type
 	4,  // [4:4] is the sub-list for extension type_name
 	4,  // [4:4] is the sub-list for extension extendee
 	0,  // [0:4] is the sub-list for field type_name

@@ -130,6 +130,7 @@ const (
 	Peer_Change_FullMethodName      = "/raftkv.sidecar.peer.Peer/Change"
 	Peer_ListMembers_FullMethodName = "/raftkv.sidecar.peer.Peer/ListMembers"
 	Peer_Probe_FullMethodName       = "/raftkv.sidecar.peer.Peer/Probe"
+	Peer_Describe_FullMethodName    = "/raftkv.sidecar.peer.Peer/Describe"
 )
 
 // PeerClient is the client API for Peer service.
@@ -147,6 +148,8 @@ type PeerClient interface {
 	Change(ctx context.Context, in *consensuspb.ChangeRequest, opts ...grpc.CallOption) (*PeerChangeResponse, error)
 	ListMembers(ctx context.Context, in *consensuspb.ListMembersRequest, opts ...grpc.CallOption) (*consensuspb.ListMembersResponse, error)
 	Probe(ctx context.Context, in *ProbeRequest, opts ...grpc.CallOption) (*ProbeResponse, error)
+	// Returns StateMachine.Describe of this member's node. Release 0.1.2 lacks this call.
+	Describe(ctx context.Context, in *consensuspb.DescribeRequest, opts ...grpc.CallOption) (*consensuspb.Description, error)
 }
 
 type peerClient struct {
@@ -217,6 +220,16 @@ func (c *peerClient) Probe(ctx context.Context, in *ProbeRequest, opts ...grpc.C
 	return out, nil
 }
 
+func (c *peerClient) Describe(ctx context.Context, in *consensuspb.DescribeRequest, opts ...grpc.CallOption) (*consensuspb.Description, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(consensuspb.Description)
+	err := c.cc.Invoke(ctx, Peer_Describe_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // PeerServer is the server API for Peer service.
 // All implementations must embed UnimplementedPeerServer
 // for forward compatibility.
@@ -232,6 +245,8 @@ type PeerServer interface {
 	Change(context.Context, *consensuspb.ChangeRequest) (*PeerChangeResponse, error)
 	ListMembers(context.Context, *consensuspb.ListMembersRequest) (*consensuspb.ListMembersResponse, error)
 	Probe(context.Context, *ProbeRequest) (*ProbeResponse, error)
+	// Returns StateMachine.Describe of this member's node. Release 0.1.2 lacks this call.
+	Describe(context.Context, *consensuspb.DescribeRequest) (*consensuspb.Description, error)
 	mustEmbedUnimplementedPeerServer()
 }
 
@@ -259,6 +274,9 @@ func (UnimplementedPeerServer) ListMembers(context.Context, *consensuspb.ListMem
 }
 func (UnimplementedPeerServer) Probe(context.Context, *ProbeRequest) (*ProbeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Probe not implemented")
+}
+func (UnimplementedPeerServer) Describe(context.Context, *consensuspb.DescribeRequest) (*consensuspb.Description, error) {
+	return nil, status.Error(codes.Unimplemented, "method Describe not implemented")
 }
 func (UnimplementedPeerServer) mustEmbedUnimplementedPeerServer() {}
 func (UnimplementedPeerServer) testEmbeddedByValue()              {}
@@ -389,6 +407,24 @@ func _Peer_Probe_Handler(srv interface{}, ctx context.Context, dec func(interfac
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Peer_Describe_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(consensuspb.DescribeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServer).Describe(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peer_Describe_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServer).Describe(ctx, req.(*consensuspb.DescribeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Peer_ServiceDesc is the grpc.ServiceDesc for Peer service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -419,6 +455,10 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Probe",
 			Handler:    _Peer_Probe_Handler,
+		},
+		{
+			MethodName: "Describe",
+			Handler:    _Peer_Describe_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -221,6 +221,12 @@ func (s *Service) ListMembers(ctx context.Context, request *pb.ListMembersReques
 	return &pb.ListMembersResponse{Members: s.engine.ListMembers(ctx, request.GetTimeoutMs())}, nil
 }
 
+// DescribeMember asks another member for its node's description.
+func (s *Service) DescribeMember(ctx context.Context, request *pb.DescribeMemberRequest) (*pb.Description, error) {
+	answer, err := s.engine.DescribeMember(ctx, request)
+	return answer, translate(err)
+}
+
 // Change changes the members or the leader.
 func (s *Service) Change(ctx context.Context, request *pb.ChangeRequest) (*pb.ChangeResponse, error) {
 	return s.engine.Change(ctx, request), nil

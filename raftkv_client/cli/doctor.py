@@ -1,0 +1,58 @@
+"""`raftkv doctor`: checks every member, and says what to do about each finding."""
+
+from __future__ import annotations
+
+import json
+from itertools import groupby
+from typing import Any, Final
+
+import typer
+
+from raftkv_client.cli.asking import Config, Connect, Json, client_command
+from raftkv_client.cli.printing import printable
+from raftkv_client.cli.surveying import ask_every_url, ask_locally
+from raftkv_client.health import report
+
+__all__ = ["doctor"]
+
+_COLOURS: Final = {"critical": "red", "warning": "yellow", "note": None}
+_INDENT: Final = 10
+
+
+@client_command
+def doctor(connect: Connect, context: typer.Context, *, config: Config = None, as_json: Json = False) -> None:
+    """Check every member, and say what to do about each finding.
+
+    Looks at quorum, lag, digests, disks, certificates, listeners, releases and
+    cluster.members, and tries each URL. Exits with 0 if nothing needs action, and
+    with 1 if something does. Needs an admin's token for all checks.
+    """
+    found = report(ask_locally(context, config)) if config else report(*ask_every_url(connect))
+    if as_json:
+        typer.echo(json.dumps(found, indent=2))
+    else:
+        _print_findings(found["findings"])
+        typer.echo(printable(_verdict(found)))
+    if found["state"] != "ok":
+        raise typer.Exit(1)
+
+
+def _print_findings(findings: list[dict[str, Any]]) -> None:
+    """Print a remedy once below all findings that share it."""
+    for (remedy, command), group in groupby(findings, lambda finding: (finding["remedy"], finding["command"])):
+        for finding in group:
+            label = typer.style(finding["severity"].ljust(_INDENT), fg=_COLOURS[finding["severity"]], bold=True)
+            typer.echo(f"{label}{printable(finding['summary'])}")
+        typer.echo(f"{' ' * _INDENT}{printable(remedy)}{':' if command else '.'}")
+        if command:
+            typer.secho(f"{' ' * _INDENT}  {printable(command)}", bold=True)
+        typer.echo()
+
+
+def _verdict(found: dict[str, Any]) -> str:
+    count = sum(finding["severity"] != "note" for finding in found["findings"])
+    verdict = {0: "nothing needs action", 1: "1 finding needs action"}.get(count, f"{count} findings need action")
+    members = found["members"]
+    if not members:
+        return verdict
+    return f"checked {sum(member['answered'] for member in members)} of {len(members)} members: {verdict}"

@@ -1,0 +1,67 @@
+"""Judges a cluster by what its members say about themselves: the answer of `/v1/cluster` and of `raftkv doctor`.
+
+    found = report(Survey("node1", statuses, members))
+    found["state"], found["findings"]
+
+It is in the client, because the command must also judge members of release 0.1.2, which only know `/v1/status`.
+Nothing here sends a request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from raftkv_client.health import cluster_checks, node_checks
+from raftkv_client.health.survey import SEVERITIES, Finding, Member, Status, Survey, figure, log_syncs, size
+
+__all__ = ["Finding", "Survey", "report", "size"]
+
+
+def report(survey: Survey, more: Iterable[Finding] = ()) -> dict[str, Any]:
+    """Return the document of `/v1/cluster`. `more`: findings that only the caller can make."""
+    findings = [*more]
+    if survey.statuses:
+        findings = [*cluster_checks.findings(survey), *node_checks.findings(survey), *findings]
+    checks = list(dict.fromkeys(finding.check for finding in findings))
+    findings.sort(key=lambda finding: (SEVERITIES.index(finding.severity), checks.index(finding.check)))
+    own, newest = survey.own, max(survey.statuses.values(), key=lambda each: each.get("revision", 0), default={})
+    return {
+        "cluster_name": own.get("cluster_name"),
+        "cluster_id": own.get("cluster_id"),
+        "asked": survey.asked or None,
+        "leader": survey.leader,
+        "term": own.get("term"),
+        "revision": newest.get("revision"),
+        "keys": figure(newest, "state", "keys"),
+        "state": next((finding.severity for finding in findings if finding.severity != "note"), "ok"),
+        "members": [_member(member, survey.statuses.get(member["node_id"], {})) for member in survey.members],
+        "findings": [finding._asdict() for finding in findings],
+    }
+
+
+def _member(member: Member, status: Status) -> dict[str, Any]:
+    """Join the leader's view of a member with its own status, which is empty if it sent none."""
+    space = status.get("space", {})
+    syncs, sync_s = log_syncs(status)
+    return {
+        "node_id": member["node_id"],
+        "address": member["address"],
+        "role": member["role"] or status.get("role"),
+        "reachable": member["reachable"],
+        "lag": member["lag"],
+        "answered": bool(status),
+        "ready": status.get("ready"),
+        "release": status.get("version"),
+        "uptime_s": status.get("uptime_s"),
+        "revision": status.get("revision"),
+        "used_bytes": space.get("used_bytes"),
+        "free_bytes": space.get("free_bytes"),
+        "space_low": space.get("low"),
+        "alarms": list(status.get("alarms", ())),
+        "commands_total": figure(status, "proposer", "commands"),
+        "entries_total": figure(status, "proposer", "entries"),
+        "commit_s_total": figure(status, "proposer", "entry_s_total"),
+        "syncs_total": syncs,
+        "sync_s_total": sync_s,
+    }

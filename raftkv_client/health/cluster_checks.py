@@ -1,0 +1,174 @@
+"""Checks that compare members: quorum, lag, data, releases, and the members in each configuration."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from typing import Final
+
+from raftkv_client.health.survey import Finding, Survey, listed
+
+__all__ = ["DIFFERS", "findings"]
+
+LAG_ENTRIES_MAX: Final = 10_000
+BEHIND_S_MAX: Final = 60.0
+"""Both as in the alert `RaftkvMemberLags`."""
+NEWEST_FORMAT: Final = 5
+DIFFERS: Final = "the data of "
+"""How the nodes' own alarm about digests begins."""
+
+
+def findings(survey: Survey) -> Iterator[Finding]:
+    """Run all checks of this module."""
+    for check in (_quorum, _absences, _spare_members, _lag, _digests, _releases, _configured_members):
+        yield from check(survey)
+
+
+def _quorum(survey: Survey) -> Iterator[Finding]:
+    voters, away = survey.voters, survey.away
+    up, needed = len(voters) - len(away), len(voters) // 2 + 1
+    if voters and up < needed:
+        yield Finding(
+            "quorum",
+            "critical",
+            None,
+            f"{survey.asked} reaches {up} of {len(voters)} members, and a majority is {needed}: writes and default "
+            "reads fail",
+            f"Start {listed(away)}, or repair the network. Nothing acknowledged is lost. Only if a majority never "
+            "returns, stop a surviving node and run `raftkv recover` there",
+        )
+    elif not survey.leader:
+        yield Finding(
+            "quorum",
+            "critical",
+            None,
+            f"{survey.asked} knows no leader: writes and default reads fail",
+            "An election takes a few seconds. If this stays, the nodes' logs say why",
+        )
+
+
+def _spare_members(survey: Survey) -> Iterator[Finding]:
+    count, away = len(survey.voters), survey.away
+    spare = (count - 1) // 2 - len(away)
+    add = "raftkv members add NEW_ID HOST:PORT"
+    if away and spare == 0:
+        summary = f"{count - len(away)} of {count} members are up: one more failure stops the cluster"
+        yield Finding("spare_members", "warning", None, summary, f"Restart no other node until {away[0]} is back")
+    elif count == 1:
+        summary = "there is only one member: the store stops with it, and is lost with its disk"
+        yield Finding("spare_members", "note", None, summary, "Make backups, or run three members")
+    elif count == 2:
+        summary = "there are two members: a failure of either stops the cluster"
+        yield Finding("spare_members", "warning", None, summary, "Add a third", add)
+    elif count and count % 2 == 0:
+        summary = f"{count} members survive no more failures than {count - 1}"
+        yield Finding("spare_members", "note", None, summary, "Add or remove one")
+
+
+def _absences(survey: Survey) -> Iterator[Finding]:
+    for member in survey.members:
+        node_id, address = member["node_id"], member["address"]
+        if member["role"] == "learner":
+            state = "does not answer" if member["reachable"] is False else "has no vote yet"
+            remedy = "Wait until it has caught up, and check that it runs. Unless it is removed, it then votes"
+            yield Finding("joining", "warning", node_id, f"{node_id} is being added, and {state}", remedy)
+        elif node_id in survey.away and survey.statuses.get(node_id):
+            summary = f"{node_id} runs, but {survey.leader or survey.asked} cannot reach it at {address}"
+            remedy = "Check the network between the members, and their secrets and certificates; its log says more"
+            yield Finding("member_away", "warning", node_id, summary, remedy)
+        elif node_id in survey.away:
+            summary = f"{node_id} is away: it cannot be reached at {address}"
+            remedy, command = "Start it, or check its machine and the network", ""
+            if survey.leader:
+                remedy += ". If its disk is lost, start a new node and replace it"
+                command = f"raftkv members replace {node_id} NEW_ID"
+            yield Finding("member_away", "warning", node_id, summary, remedy, command)
+        elif survey.has_asked_all and node_id not in survey.statuses:
+            summary = f"{node_id} is connected, but its node did not answer {survey.asked} in time"
+            remedy = "Its process may hang or its machine be overloaded; read its log, and restart it if this stays"
+            yield Finding("member_away", "warning", node_id, summary, remedy)
+
+
+def _lag(survey: Survey) -> Iterator[Finding]:
+    """Without a leader, and for a member that is away, lag is no news."""
+    remedy = "That is normal for a while after a pause. If it stays, its disk or network is too slow"
+    for member in survey.members if survey.leader else ():
+        node_id = member["node_id"]
+        if node_id in survey.away or member["role"] == "learner":
+            continue
+        status = survey.statuses.get(node_id, {})
+        entries, behind_s = max(member["lag"] or 0, status.get("lag", 0)), status.get("behind_s") or 0
+        if entries > LAG_ENTRIES_MAX:
+            yield Finding("lag", "warning", node_id, f"{node_id} is {entries:,} log entries behind", remedy)
+        elif behind_s > BEHIND_S_MAX:
+            yield Finding("lag", "warning", node_id, f"{node_id} is {behind_s:,.0f} s behind", remedy)
+
+
+def _digests(survey: Survey) -> Iterator[Finding]:
+    """Nodes compare digests only at every 1,024th entry, which an idle cluster never reaches. But then its members
+    stand at the same entry, so their current digests must be equal."""
+    found = [
+        alarm for each in survey.answers.values() for alarm in each.get("alarms", ()) if alarm.startswith(DIFFERS)
+    ]
+    at_index: dict[tuple[str, int], dict[str, str]] = defaultdict(dict)
+    for node_id, status in survey.answers.items():
+        if status.get("digest"):
+            at_index[status["history_id"], status["applied_index"]][node_id] = status["digest"]
+    for (_history, index), digests in at_index.items():
+        [(commonest, count)] = Counter(digests.values()).most_common(1)
+        if count < len(digests):
+            is_majority = count > len(survey.voters) // 2
+            odd = [node_id for node_id, digest in digests.items() if digest != commonest or not is_majority]
+            found.append(f"{DIFFERS}{' and '.join(odd)} differs at index {index}")
+    if found:
+        named = [node_id for node_id in survey.voters if f" {node_id} " in found[0].removeprefix(DIFFERS.strip())]
+        if len(named) == 1:
+            remedy = "Stop that node, keep its data directory for inspection, start a new node and replace it"
+            yield Finding(
+                "digests", "critical", named[0], found[0], remedy, f"raftkv members replace {named[0]} NEW_ID"
+            )
+        else:
+            remedy = "No majority agrees. Start all members and look again, or else restore a backup"
+            yield Finding("digests", "critical", None, found[0], remedy)
+
+
+def _releases(survey: Survey) -> Iterator[Finding]:
+    running: dict[str, list[str]] = defaultdict(list)
+    older = survey.own.get("older_members", ())
+    for member in survey.members:
+        node_id = member["node_id"]
+        if status := survey.statuses.get(node_id):
+            running[status["version"]].append(node_id)
+        elif node_id in older:
+            running["0.1.2 or older"].append(node_id)
+    if len(running) > 1:
+        summary = "; ".join(f"{release} on {listed(nodes)}" for release, nodes in sorted(running.items()))
+        remedy = "Upgrade the older nodes, one at a time; new features are refused until then"
+        yield Finding("releases", "warning", None, f"members run different releases: {summary}", remedy)
+    elif not older and not survey.away and survey.own.get("format", NEWEST_FORMAT) < NEWEST_FORMAT:
+        summary = "the store still has the format of an older release, so changes get no time"
+        remedy = "Once you are sure that you will not go back, finish the upgrade"
+        yield Finding("releases", "note", None, summary, remedy, "raftkv finish-upgrade")
+
+
+def _configured_members(survey: Survey) -> Iterator[Finding]:
+    """A running cluster takes its members from the log, but addresses from the file; a restore takes both from
+    there."""
+    actual = {each["node_id"]: each["address"] for each in survey.members if each["role"] != "learner"}
+    line = ", ".join(f"{json.dumps(node_id)} = {json.dumps(address)}" for node_id, address in sorted(actual.items()))
+    for node_id, status in survey.answers.items():
+        configured = {each["node_id"]: each["address"] for each in status.get("configured_members", ())}
+        if not configured or node_id not in actual:
+            continue
+        faults = [f"lacks {each}" for each in actual if each not in configured]
+        faults += [f"names {each}, which is no member" for each in configured if each not in actual]
+        faults += [
+            f"has {each} at {address} instead of {actual[each]}"
+            for each, address in configured.items()
+            if actual.get(each, address) != address
+        ]
+        if faults:
+            summary = f"cluster.members of {node_id} {listed(faults)}"
+            remedy = f"A restore would begin with those members. Set `members = {{ {line} }}`, and restart the node"
+            yield Finding("configured_members", "warning", node_id, summary, remedy)

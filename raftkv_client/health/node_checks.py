@@ -1,0 +1,130 @@
+"""Checks of each node's own status: readiness, disk, certificates, listeners, and its other alarms and warnings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from raftkv_client.health.cluster_checks import DIFFERS
+from raftkv_client.health.survey import Finding, Status, Survey, figure, listed, log_syncs, size
+
+__all__ = ["findings"]
+
+SPACE_FACTOR: Final = 2
+"""Times the threshold at which growth is refused. That may be a quarter of a small store, so no more than this."""
+SYNC_S_MAX: Final = 0.1
+WAITING_S_MAX: Final = 1.0
+"""Both as in the alert `RaftkvDiskSlow`."""
+SYNCS_MIN: Final = 20
+"""Fewer syncs say little about a disk."""
+
+_GROWTH_REFUSED: Final = "only deletes and locks are accepted"
+_TLS: Final = "TLS: "
+_RESTART: Final = "Correct the node's configuration, and restart it"
+
+
+def findings(survey: Survey) -> Iterator[Finding]:
+    """Run all checks of this module for each node that sent its status."""
+    for node_id, status in survey.answers.items():
+        yield from _readiness(node_id, status, survey)
+        for check in (_space, _sync_times, _listeners, _warnings):
+            yield from check(node_id, status)
+    yield from _alarms(survey)
+    yield from _gaps(survey)
+
+
+def _readiness(node_id: str, status: Status, survey: Survey) -> Iterator[Finding]:
+    if reasons := status.get("reasons"):
+        remedy = "Wait if it is catching up; otherwise the end of its log says what to do"
+        if not survey.leader and not status.get("leader"):
+            remedy = "It serves again once there is a leader"
+        yield Finding("not_ready", "warning", node_id, f"{node_id} is not ready: {'; '.join(reasons)}", remedy)
+
+
+def _space(node_id: str, status: Status) -> Iterator[Finding]:
+    space = status.get("space", {})
+    free, threshold = space.get("free_bytes"), space.get("low_bytes", status.get("limits", {}).get("space_low_bytes"))
+    remedy = "Give it more space, or delete keys"
+    if space.get("low"):
+        summary = f"{node_id} has only {size(free)} left: the whole cluster refuses new data"
+        yield Finding("disk_space", "critical", node_id, summary, remedy)
+    elif threshold and free < SPACE_FACTOR * threshold:
+        summary = f"{node_id} has {size(free)} left; below {size(threshold)}, the whole cluster refuses new data"
+        yield Finding("disk_space", "warning", node_id, summary, remedy)
+
+
+def _sync_times(node_id: str, status: Status) -> Iterator[Finding]:
+    syncs, seconds = figure(status, "recent", "syncs"), figure(status, "recent", "sync_s")
+    when = "in the last five minutes"
+    if syncs is None:  # release 0.1.2
+        (syncs, seconds), when = log_syncs(status), "since its start"
+    remedy = "Writes wait for these syncs. Find what else writes to that disk, or use a faster one"
+    if (waiting_s := figure(status, "consensus", "waiting_s") or 0) > WAITING_S_MAX:
+        summary = f"{node_id} has been waiting for its disk for {waiting_s:,.0f} s"
+        yield Finding("sync_times", "warning", node_id, summary, remedy)
+    elif syncs and syncs >= SYNCS_MIN and seconds / syncs > SYNC_S_MAX:
+        summary = f"{node_id} needed {1_000 * seconds / syncs:,.0f} ms for a sync of its log, on average {when}"
+        yield Finding("sync_times", "warning", node_id, summary, remedy)
+
+
+def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
+    """Judge the listeners beyond loopback. Release 0.1.2 only names those with neither a credential nor TLS."""
+    exposed = {f"{each['name']} ({each['bind']})": each for each in status.get("exposed_listeners", ())}
+    no_credential = [name for name, each in exposed.items() if not each["asks_for_credential"]]
+    for name in dict.fromkeys([*no_credential, *status.get("insecure_listeners", ())]):
+        key = (
+            "cluster.secret_file" if name.startswith("raft ") else 'access = "names" or token_file for the transport'
+        )
+        summary = f"{node_id} lets everybody on the network in at {name}"
+        yield Finding("open_listener", "critical", node_id, summary, f"Set {key}, and restart the node")
+    for name, each in exposed.items():
+        if each["is_encrypted"] is False:
+            keys = "tls_cert_file and tls_key_file for the transport"
+            if each["name"] == "raft":
+                keys = "the engine's tls_* options, as docs/encryption.md describes for a running cluster"
+            summary = f"{node_id} sends data in clear text at {name}"
+            yield Finding("clear_text", "warning", node_id, summary, f"Set {keys}, and restart the node")
+
+
+def _warnings(node_id: str, status: Status) -> Iterator[Finding]:
+    """Pass on the risks that the node found in its configuration, except those that `_listeners` reports."""
+    for warning in status.get("warnings", ()):
+        if not any(name in warning for name in status.get("insecure_listeners", ())):
+            yield Finding("configuration", "warning", node_id, f"{node_id}: {warning}", _RESTART)
+
+
+def _alarms(survey: Survey) -> Iterator[Finding]:
+    """Pass on the alarms that no other check reports; once, if several nodes raise the same."""
+    is_space_reported = any(status.get("space", {}).get("low") for status in survey.answers.values())
+    raised: dict[str, list[str]] = {}
+    for node_id, status in survey.answers.items():
+        for alarm in status.get("alarms", ()):
+            raised.setdefault(alarm, []).append(node_id)
+    for alarm, nodes in raised.items():
+        one = nodes[0] if len(nodes) == 1 else None
+        if alarm.startswith(_GROWTH_REFUSED):
+            if not is_space_reported:
+                yield Finding("disk_space", "critical", None, alarm, "Give that node more space, or delete keys")
+        elif alarm.startswith(_TLS):
+            ends = [each["left_s"] for node in nodes for each in survey.statuses[node]["tls"]["certificates"]]
+            yield Finding(
+                "certificates",
+                "critical" if min(ends, default=1) <= 0 else "warning",
+                one,
+                f"{listed(nodes)}: {alarm.removeprefix(_TLS)}",
+                "Replace the files; no restart is needed. If `raftkv init` made them, it also renews them",
+                "raftkv init FOLDER --renew",
+            )
+        elif not alarm.startswith(DIFFERS):
+            yield Finding("alarm", "warning", one, f"{listed(nodes)}: {alarm}", "The node's log says more")
+
+
+def _gaps(survey: Survey) -> Iterator[Finding]:
+    """Say what could not be checked, so that silence is not taken for health."""
+    if survey.own.get("digest") == "":
+        summary = "digests, listeners and the configuration were not checked"
+        yield Finding("not_checked", "note", None, summary, "Only an admin may see them")
+    without_status = [each for each in survey.voters if each not in survey.away and not survey.statuses.get(each)]
+    if mute := [each for each in without_status if each in survey.statuses or not survey.has_asked_all]:
+        summary = f"{listed(mute)} sent no status, so disk, data and listeners were not checked there"
+        yield Finding("not_checked", "note", None, summary, "Give `raftkv doctor` the URL of every member")
