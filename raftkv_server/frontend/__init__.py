@@ -9,8 +9,8 @@
 
     LINES = in_workers(LinesSettings, load="raftkv_transport_lines:LinesTransport")   # the TransportPlugin
 
-Transports with a server of their own also use `worker`, `connections`, `requests` and `shared_metrics`. The other
-modules of this package are private.
+Transports with a server of their own also use `worker`, `connections`, `requests`, `shared_metrics` and
+`prometheus`. The other modules of this package are private.
 """
 
 from typing import TYPE_CHECKING, Any

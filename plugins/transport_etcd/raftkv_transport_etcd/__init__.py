@@ -1,4 +1,4 @@
-"""A transport that serves etcd's clients: gRPC and the JSON gateway of etcd 3.4, on one port.
+"""A transport that serves etcd's clients: gRPC and the JSON gateway of etcd 3.6, on one port.
 
 plugin.py      the settings, and the registration
 serving/       one worker: accepts connections, checks deadlines, stops

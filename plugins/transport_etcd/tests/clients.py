@@ -18,8 +18,10 @@ from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_testing.transport import open_socket
 from raftkv_testing.transport_client import ANSWER_S
 
-PACKAGES = {"Lock": "v3lockpb", "Election": "v3electionpb"}
+PACKAGES = {"Lock": "v3lockpb", "Election": "v3electionpb", "Health": "grpc.health.v1"}
 MESSAGES = {"Compact": "Compaction", "Observe": "Leader"}
+ONE_REQUEST = {"KV/RangeStream", "Maintenance/Snapshot", "Health/Watch"}
+"""Streams that begin when the client has closed its side."""
 
 
 def path_of(method):
@@ -29,8 +31,9 @@ def path_of(method):
 
 def kinds_of(method):
     """Return the classes of a method's request and response."""
-    name = method.partition("/")[2]
-    return tuple(getattr(pb, MESSAGES.get(name, name) + end) for end in ("Request", "Response"))
+    name = "HealthCheck" if method.startswith("Health/") else method.partition("/")[2]
+    request, response = (MESSAGES.get(name, name) + end for end in ("Request", "Response"))
+    return getattr(pb, request.replace("RangeStream", "Range")), getattr(pb, response)
 
 
 def framed(message):
@@ -210,7 +213,7 @@ class Grpc(Http2):
         return Stream(self, method, *headers)
 
     def responses(self, method, **fields):
-        return self.stream(method).send(**fields)
+        return self.stream(method).send(end=method in ONE_REQUEST, **fields)
 
 
 class Json:

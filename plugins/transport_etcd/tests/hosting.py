@@ -14,9 +14,16 @@ from raftkv_testing.ports import free_ports
 from raftkv_testing.transport.host import InProcessHost
 from raftkv_testing.transport.kit import eventually
 
-METHODS = {each.path.partition(".")[2]: each for each in methods_of(None, None, EtcdSettings(), None)}
-ROUTES = {name: each.routes.split()[0] for name, each in METHODS.items()}
-FACTS = {"commit_index": 8, "applied_index": 7, "alarms": [], "digest": "00000000000000ff", "compacted_revision": 0}
+METHODS = {each.path.rpartition(".")[2]: each for each in methods_of(None, None, EtcdSettings(), None)}
+ROUTES = {name: each.routes.split()[0] for name, each in METHODS.items() if each.routes}
+FACTS = {
+    "commit_index": 8,
+    "applied_index": 7,
+    "alarms": [],
+    "digest": "00000000000000ff",
+    "compacted_revision": 0,
+    "space": {"used_bytes": 1, "free_bytes": 9, "low": False},
+}
 """What a node's status has beyond that of the kit's store."""
 
 

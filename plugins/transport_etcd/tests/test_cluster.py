@@ -32,7 +32,8 @@ def test_members_have_the_urls_that_they_published(server, etcd, three):
     ]
     status = etcd("Maintenance/Status")
     assert status.leader == status.header.member_id == members[0].ID
-    assert (status.version, status.raftTerm, status.raftIndex, status.raftAppliedIndex) == ("3.4.23", 3, 8, 7)
+    assert (status.version, status.raftTerm, status.raftIndex, status.raftAppliedIndex) == ("3.6.11", 3, 8, 7)
+    assert (status.storageVersion, status.dbSizeQuota, status.HasField("downgradeInfo")) == ("3.6.0", 10, True)
 
 
 @pytest.mark.parametrize(
@@ -85,3 +86,11 @@ def test_the_hash_of_a_revision_stays_while_clients_write(server, etcd):
     server.put(b"a")
     assert etcd("Maintenance/HashKV", revision=2).hash == then.hash != etcd("Maintenance/HashKV").hash
     assert (then.header.revision, then.compact_revision, etcd("Maintenance/Hash").hash) == (2, -1, 0xFF)
+    assert [etcd("Maintenance/HashKV", revision=each).hash_revision for each in (0, 2)] == [3, 2]
+
+
+def test_a_downgrade_is_refused_with_a_remedy(etcd):
+    """The version that clients are told is not that of any program."""
+    stream = etcd.begin("/etcdserverpb.Maintenance/Downgrade")
+    headers = etcd.whole(stream).headers
+    assert (headers["grpc-status"], "`raftkv restore`" in headers["grpc-message"]) == ("12", True)

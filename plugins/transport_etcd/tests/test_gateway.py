@@ -14,7 +14,7 @@ from raftkv_transport_etcd.connections.exchange import AHEAD_BYTES, Exchange
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
 from plugins.transport_etcd.tests.clients import read_all
-from raftkv_core.errors import InvalidRequest, Unavailable
+from raftkv_core.errors import InvalidRequest
 from raftkv_testing.transport import open_socket
 from raftkv_testing.transport.kit import eventually
 
@@ -102,16 +102,6 @@ def test_an_error_has_etcds_document_and_our_headers(server):
     text = "etcdserver: requested lease not found"
     assert (response.status, json.load(response)) == (404, {"error": text, "message": text, "code": 5})
     assert (response.headers["raftkv-code"], response.headers["raftkv-outcome"]) == ("lease_not_found", "not_applied")
-
-
-def test_version_and_health_need_no_token(serve):
-    """Both answer without a token, and the health check fails when the node cannot read."""
-    server = serve(access="names")
-    assert json.load(ask(server, "GET", "/version")) == {"etcdserver": "3.4.23", "etcdcluster": "3.4.0"}
-    assert json.load(ask(server, "GET", "/health")) == {"health": "true"}
-    server.store.error = Unavailable("no quorum")
-    response = ask(server, "GET", "/health")
-    assert (response.status, json.load(response)) == (503, {"health": "false"})
 
 
 @pytest.mark.parametrize("headers", [{}, {"Authorization": "anything"}])

@@ -89,15 +89,6 @@ def test_large_values_are_read_in_small_pages(server, etcd, monkeypatch):
     assert [asked["start"] for what, asked in server.store.asked if what == "range"] == [b"", b"b\0", b"d\0"]
 
 
-def test_a_range_that_is_too_large_names_the_remedy(serve):
-    """The error suggests a limit, and the same range succeeds with one."""
-    server = serve(answers_bytes_max=4 << 20)
-    server.put(b"a", b"b", b"c", value=bytes(1 << 20))
-    with pytest.raises(Failed, match=r"3: raftkv: the range has more than 2097152 bytes; .* limit"):
-        server.grpc()("KV/Range", **ALL)
-    assert server.grpc()("KV/Range", **ALL, limit=1).count == 3
-
-
 def test_bounds_of_any_length_select_the_right_keys():
     """No key is longer than 480 bytes, so a longer bound is replaced by one that the store takes."""
     stored = [b"k", LONGEST, LONGEST[:-1] + b"l", b"l", b"\xff" * KEY_BYTES_MAX]

@@ -14,7 +14,6 @@ ALL = {"key": b"k", "range_end": b"l"}
 @pytest.mark.parametrize(
     ("method", "fields"),
     [
-        ("KV/Range", {**ALL, "sort_target": "VALUE"}),
         ("KV/DeleteRange", {**ALL, "prev_kv": True}),
         ("KV/Txn", {"success": [{"request_range": ALL}]}),
     ],

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import pytest
 from raftkv_transport_etcd.services.node import id_of
-from raftkv_transport_etcd.services.rpc_types import Streaming
+from raftkv_transport_etcd.services.rpc_types import Unary
 
 from plugins.transport_etcd.tests.clients import Failed
 from plugins.transport_etcd.tests.hosting import METHODS, ROUTES, serving
@@ -49,6 +49,10 @@ ROWS = [
     Row("KV/Range", READER, {**MINE, "count_only": True}),
     Row("KV/Range", ADMIN, {"key": b"app"}),
     Row("KV/Range", ADMIN, {**BEYOND, "limit": 1}),
+    Row("KV/RangeStream", READER, {"key": b"app/a"}),
+    Row("KV/RangeStream", READER, MINE),
+    Row("KV/RangeStream", ADMIN, {**BEYOND, "limit": 1}),
+    Row("KV/RangeStream", ADMIN, {**BEYOND, "count_only": True}),
     Row("KV/Put", WRITER, {"key": b"app/a"}),
     Row("KV/Put", WRITER, {"key": b"app/e/5", "ignore_value": True, "ignore_lease": True}),
     Row("KV/Put", OWNER, {"key": b"app/a", "lease": LEASE}),
@@ -85,6 +89,8 @@ ROWS = [
     Row("Election/Leader", READER, {"name": b"app/e"}),
     Row("Election/Observe", READER, {"name": b"app/e"}),
     Row("Election/Resign", WRITER, {"leader": CLAIM}),
+    Row("Health/Check", EVERYBODY, {}),
+    Row("Health/Watch", EVERYBODY, {}),
 ]
 
 
@@ -140,7 +146,7 @@ def shared_teams(tmp_path_factory):
 def refusal(client, row):
     """Return status and text, or None if the call is served."""
     try:
-        if not isinstance(METHODS[row.method], Streaming):
+        if isinstance(METHODS[row.method], Unary):
             client(row.method, **row.fields)
         elif getattr(next(client.responses(row.method, **row.fields)), "cancel_reason", "").endswith(DENIED[1]):
             return DENIED
@@ -154,8 +160,14 @@ def test_every_method_has_a_row():
     assert {row.method for row in ROWS} == METHODS.keys()
 
 
-@pytest.mark.parametrize("way", ["grpc", pytest.param("json", marks=pytest.mark.long)])
-@pytest.mark.parametrize("row", ROWS, ids=lambda row: row.method)
+@pytest.mark.parametrize(
+    ("row", "way"),
+    [
+        *((row, "grpc") for row in ROWS),
+        *(pytest.param(row, "json", marks=pytest.mark.long) for row in ROWS if row.method in ROUTES),
+    ],
+    ids=lambda each: getattr(each, "method", each),
+)
 def test_each_caller_is_served_or_refused(shared_teams, row, way):
     """Refused callers change nothing. After a write, later callers may fail, but not for lack of a right."""
     teams, store = shared_teams, shared_teams.server.store

@@ -303,3 +303,14 @@ def test_only_a_stream_that_needs_a_leader_ends_without_one(serve):
     with pytest.raises(Failed, match="14: raftkv: no quorum"):
         next(patient)
     eventually(lambda: server.in_use() == {"connections": 1}, "the end of the watches")
+
+
+def test_a_watch_from_a_negative_revision_is_cancelled(etcd):
+    """As in etcd 3.6, such a revision counts as compacted, and the stream goes on."""
+    stream = etcd.responses("Watch/Watch", create_request={"key": b"a", "start_revision": -1})
+    refused = next(stream)
+    assert (refused.canceled, refused.cancel_reason) == (
+        True,
+        "etcdserver: mvcc: required revision has been compacted",
+    )
+    assert not next(stream.send(create_request={"key": b"a"})).canceled

@@ -8,9 +8,10 @@ multi-process files take thirty times as long; here it only formats the sums.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from raftkv_server.frontend.prometheus import encode_metrics, node_metrics
 from raftkv_server.frontend.shared_metrics import SharedRows
 
 __all__ = ["BUCKETS_S", "Counters", "WorkerMetrics", "exposition"]
@@ -83,45 +84,34 @@ class WorkerMetrics:
         self._numbers[_REFUSED] += 1
 
 
-class _Collector:
-    """Passes the counters and the node's status to prometheus-client."""
+def _requests(counters: Counters) -> Iterator[Any]:
+    from prometheus_client.metrics_core import (  # noqa: PLC0415 - most workers never show metrics
+        CounterMetricFamily,
+        GaugeMetricFamily,
+        HistogramMetricFamily,
+    )
 
-    def __init__(self, counters: Counters, status: Mapping[str, Any] | None) -> None:
-        self._counters = counters
-        self._status = status
-
-    def collect(self) -> Iterable[Any]:
-        yield from self._requests()
-        yield from _node(self._status)
-
-    def _requests(self) -> Iterator[Any]:
-        from prometheus_client.metrics_core import (  # noqa: PLC0415 - most workers never show metrics
-            CounterMetricFamily,
-            GaugeMetricFamily,
-            HistogramMetricFamily,
-        )
-
-        totals = self._counters.totals()
-        yield GaugeMetricFamily("raftkv_http_connections", "Open connections", totals[_CONNECTIONS])
-        yield CounterMetricFamily(
-            "raftkv_http_connections_refused", "Connections beyond connections_max", totals[_REFUSED]
-        )
-        responses = CounterMetricFamily(
-            "raftkv_http_responses", "Responses by route and status class", labels=["route", "status"]
-        )
-        seconds = HistogramMetricFamily(
-            "raftkv_http_request_seconds", "From the request's last byte to the response", labels=["route"]
-        )
-        for number, route in enumerate(self._counters.routes):
-            start = _FIXED + number * _PER_ROUTE
-            for status_class, count in enumerate(totals[start : start + _CLASSES]):
-                if count:
-                    responses.add_metric([route, f"{status_class}xx"], count)
-            counts = totals[start + _CLASSES : start + _PER_ROUTE]
-            if any(counts):
-                seconds.add_metric([route], _cumulative(counts[:-1]), counts[-1] / 1e6)
-        yield responses
-        yield seconds
+    totals = counters.totals()
+    yield GaugeMetricFamily("raftkv_http_connections", "Open connections", totals[_CONNECTIONS])
+    yield CounterMetricFamily(
+        "raftkv_http_connections_refused", "Connections beyond connections_max", totals[_REFUSED]
+    )
+    responses = CounterMetricFamily(
+        "raftkv_http_responses", "Responses by route and status class", labels=["route", "status"]
+    )
+    seconds = HistogramMetricFamily(
+        "raftkv_http_request_seconds", "From the request's last byte to the response", labels=["route"]
+    )
+    for number, route in enumerate(counters.routes):
+        start = _FIXED + number * _PER_ROUTE
+        for status_class, count in enumerate(totals[start : start + _CLASSES]):
+            if count:
+                responses.add_metric([route, f"{status_class}xx"], count)
+        counts = totals[start + _CLASSES : start + _PER_ROUTE]
+        if any(counts):
+            seconds.add_metric([route], _cumulative(counts[:-1]), counts[-1] / 1e6)
+    yield responses
+    yield seconds
 
 
 def _cumulative(counts: Sequence[int]) -> list[tuple[str, float]]:
@@ -133,73 +123,7 @@ def _cumulative(counts: Sequence[int]) -> list[tuple[str, float]]:
     return result
 
 
-def _node(status: Mapping[str, Any] | None) -> Iterator[Any]:
-    """Yield every number in the node's status as a metric, and texts as labels of `raftkv_node_info`."""
-    from prometheus_client.metrics_core import (  # noqa: PLC0415
-        CounterMetricFamily,
-        GaugeMetricFamily,
-        InfoMetricFamily,
-    )
-
-    yield GaugeMetricFamily("raftkv_node_up", "Whether the node process answers", float(status is not None))
-    if status is None:
-        return
-    texts = {
-        name: value
-        for name, value in status.items()
-        if isinstance(value, str) and name in ("node_id", "cluster_id", "storage", "consensus", "version")
-    }
-    yield InfoMetricFamily("raftkv_node", "Text fields of the node's status", value=texts)
-    roles = GaugeMetricFamily("raftkv_node_role", "1 for the role that the node has", labels=["role"])
-    roles.add_metric([str(status.get("role"))], 1)
-    yield roles
-    yield from _members(status.get("members", ()))
-    for path, number in _numbers(status):
-        kind = (
-            CounterMetricFamily if path.endswith("_total") else GaugeMetricFamily
-        )  # Prometheus expects this suffix on counters
-        yield kind(f"raftkv_node_{path}", f"{path} of /v1/status", number)
-
-
-def _members(members: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
-    """Yield metrics on the members as this node sees them, without unknown values."""
-    from prometheus_client.metrics_core import GaugeMetricFamily  # noqa: PLC0415
-
-    for name, field, help_text in (
-        ("raftkv_node_member_lag", "lag", "Log entries that a member lacks; known only on the leader"),
-        ("raftkv_node_member_reachable", "reachable", "Whether this node can reach the member"),
-    ):
-        family = GaugeMetricFamily(name, help_text, labels=["member"])
-        for member in members:
-            if member.get(field) is not None:
-                family.add_metric([str(member["node_id"])], float(member[field]))
-        if family.samples:
-            yield family
-
-
-def _numbers(value: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, float]]:
-    for name, entry in value.items():
-        path = f"{prefix}{_word(str(name))}"
-        if isinstance(entry, bool | int | float):
-            yield path, float(entry)
-        elif isinstance(entry, Mapping):
-            yield from _numbers(entry, f"{path}_")
-
-
-def _word(name: str) -> str:
-    return "".join(letter if letter.isascii() and letter.isalnum() else "_" for letter in name)
-
-
 def exposition(counters: Counters, status: Mapping[str, Any] | None, accept: str) -> tuple[str, bytes]:
     """Return the content type and the body, in the format that `accept` prefers. `status`: None if the node is
     down."""
-    from prometheus_client import CollectorRegistry  # noqa: PLC0415
-    from prometheus_client.exposition import choose_encoder  # noqa: PLC0415
-
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Collector(counters, status))
-    try:
-        encode, content_type = choose_encoder(accept)
-    except (TypeError, ValueError):  # the header has a version that is not a number
-        encode, content_type = choose_encoder("")
-    return content_type, encode(registry)
+    return encode_metrics([*_requests(counters), *node_metrics(status)], accept)

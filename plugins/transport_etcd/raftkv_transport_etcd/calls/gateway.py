@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -19,12 +20,15 @@ from raftkv_transport_etcd.calls.json_mapping import PART_BYTES, document_of, me
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.heads import Fields
 from raftkv_transport_etcd.failures import Failure, GrpcStatus
-from raftkv_transport_etcd.services.rpc_types import RequestT
+from raftkv_transport_etcd.generated.etcd_pb2 import RangeResponse
+from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT
 
 __all__ = ["Gateway", "answer_document"]
 
 STREAMED_BYTES_MAX: Final = 8 << 10
 """Limit on one request of a stream, which is parsed again whenever more of it arrives."""
+CHUNK_BYTES: Final = 256 << 10
+"""A long answer is sent in chunks of about this size."""
 VALUES_MAX: Final = 16 * WIDE_PARTS_MAX
 """Limit on the JSON values of a request: enough for the largest transaction, and few enough to convert at once."""
 
@@ -84,6 +88,23 @@ class Gateway:
         else:
             exchange.defer(_gather(parts_of(response), partial(exchange.answer, _OK)))
 
+    async def answer_long(self, exchange: Exchange, response: LongRange) -> None:
+        exchange.begin(_OK)
+        gathered, separator = bytearray(_encode(document_of(response.summary))[:-1]), b',"kvs":['
+        async for part in response.parts:
+            until = monotonic() + TIME_SLICE_S
+            for row in RangeResponse.FromString(part).kvs:
+                gathered += separator + _encode(document_of(row))
+                separator = b","
+                if len(gathered) >= CHUNK_BYTES or monotonic() > until:
+                    exchange.send(bytes(gathered))
+                    gathered.clear()
+                    await asyncio.sleep(0)
+                    await exchange.drained()
+                    until = monotonic() + TIME_SLICE_S
+        exchange.send(bytes(gathered) + b"]}")
+        exchange.end()
+
     def send(self, exchange: Exchange, response: bytes, kind: type[Message]) -> None:
         if not exchange.has_begun:
             exchange.begin(_OK)
@@ -102,7 +123,8 @@ class Gateway:
     def refuse(self, exchange: Exchange, failure: Failure) -> None:
         status, code, text = _HTTP_STATUS[failure.status], int(failure.status), failure.text
         if exchange.has_begun:
-            exchange.send(_encode({"error": {"grpc_code": code, "http_code": status, "message": text}}) + b"\n")
+            error = {"code": code, "grpc_code": code, "http_code": status, "message": text}
+            exchange.send(_encode({"error": error}) + b"\n")
             exchange.end()
         else:
             answer_document(exchange, status, {"error": text, "message": text, "code": code}, *failure.headers)

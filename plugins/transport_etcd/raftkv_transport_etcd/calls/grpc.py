@@ -12,7 +12,7 @@ from raftkv_core.limits import COMMAND_BYTES_MAX
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.heads import Fields
 from raftkv_transport_etcd.failures import Failure, printable
-from raftkv_transport_etcd.services.rpc_types import RequestT
+from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT
 
 __all__ = ["Grpc"]
 
@@ -52,6 +52,16 @@ class Grpc:
     def answer(self, exchange: Exchange, response: Message) -> None:
         serialized = response.SerializeToString()
         exchange.answer(_BEGIN, _PREFIX.pack(0, len(serialized)) + serialized, _OK)
+
+    async def answer_long(self, exchange: Exchange, response: LongRange) -> None:
+        summary = response.summary.SerializeToString()
+        exchange.begin(_BEGIN)
+        exchange.send(_PREFIX.pack(0, response.size_bytes + len(summary)))
+        async for part in response.parts:
+            exchange.send(part)
+            await exchange.drained()
+        exchange.send(summary)
+        exchange.end(_OK)
 
     def send(self, exchange: Exchange, response: bytes, _kind: type[Message]) -> None:
         if not exchange.has_begun:

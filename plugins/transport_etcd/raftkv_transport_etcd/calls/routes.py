@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import aclosing, closing, nullcontext
 from typing import Any, Final, Generic, Protocol
 
 from google.protobuf.message import Message
@@ -15,9 +15,9 @@ from raftkv_server.auth import Authenticator, LimitedStore, Unauthorized
 from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.heads import Head
 from raftkv_transport_etcd.failures import Failure, failure_of
-from raftkv_transport_etcd.services.rpc_types import RequestT, Streaming, Unary
+from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT, ServerStreaming, Streaming, Unary
 
-__all__ = ["BaseRoute", "Codec", "StreamRoute", "UnaryRoute"]
+__all__ = ["BaseRoute", "Codec", "ServerStreamRoute", "StreamRoute", "UnaryRoute"]
 
 RECEIVED_MAX: Final = 256
 """Requests of a stream that are handled before other clients get their turn."""
@@ -36,6 +36,9 @@ class Codec(Protocol):
         """Take the requests of a stream that have arrived completely, at most `count_max`."""
 
     def answer(self, exchange: Exchange, response: Message) -> None: ...
+
+    async def answer_long(self, exchange: Exchange, response: LongRange) -> None:
+        """Send it as one response. If its parts raise an error, what was sent is no complete response."""
 
     def send(self, exchange: Exchange, response: bytes, kind: type[Message]) -> None:
         """Send one serialized response of a stream."""
@@ -102,7 +105,11 @@ class UnaryRoute(BaseRoute):
                 self._check_origin(exchange.head)
                 request = codec.request(exchange, method.request)
                 response = await method.answer_anonymous(request, exchange.connection.address)
-            codec.answer(exchange, response)
+            if isinstance(response, LongRange):
+                with closing(response):
+                    await codec.answer_long(exchange, response)
+            else:
+                codec.answer(exchange, response)
         except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
             self.refuse(exchange, error)
 
@@ -115,6 +122,35 @@ class UnaryRoute(BaseRoute):
         except Unauthorized:
             return False
         return True
+
+
+class ServerStreamRoute(BaseRoute):
+    waits = True
+
+    def __init__(
+        self, codec: Codec, authenticator: Authenticator, method: ServerStreaming[Any], leader: LeaderMonitor
+    ) -> None:
+        super().__init__(codec, authenticator)
+        self._method = method
+        self._leader = leader
+
+    async def run(self, exchange: Exchange) -> None:
+        method, codec = self._method, self.codec
+        try:
+            if exchange.head.needs_leader:
+                self._leader.require_leader()
+            if method.serve is not None:
+                responses = method.serve(self.admit(exchange), codec.request(exchange, method.request))
+            else:
+                assert method.serve_anonymous is not None
+                responses = method.serve_anonymous(codec.request(exchange, method.request))
+            async with aclosing(responses):
+                async for response in responses:
+                    codec.send(exchange, response, method.response)
+                    await exchange.drained()
+            codec.end(exchange)
+        except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
+            self.refuse(exchange, error)
 
 
 class StreamRoute(BaseRoute):

@@ -24,6 +24,7 @@ class Head(NamedTuple):
     needs_leader: bool
     """The client wants a stream to end when this node has no leader."""
     is_from_browser: bool
+    query: bytes
 
 
 def head_of(method: bytes, target: bytes, headers: Iterable[tuple[bytes, bytes]]) -> Head:
@@ -32,13 +33,15 @@ def head_of(method: bytes, target: bytes, headers: Iterable[tuple[bytes, bytes]]
     token = found.get(b"token") or found.get(b"authorization") or found.get(b"grpc-metadata-token", b"")
     if token[:7].lower() == b"bearer ":
         token = token[7:]
+    path, _mark, query = target.partition(b"?")
     return Head(
         method,
-        target.partition(b"?")[0],
+        path,
         found.get(b"content-type", b"").startswith(b"application/grpc"),
         token.strip(),
         b"true" in (found.get(b"hasleader"), found.get(b"grpc-metadata-hasleader")),
         b"origin" in found,
+        query,
     )
 
 

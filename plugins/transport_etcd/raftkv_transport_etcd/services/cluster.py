@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Mapping
 from struct import Struct
-from typing import Final
+from typing import Any, Final
 
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.transport import Store
@@ -13,12 +14,18 @@ from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node, id_of
 from raftkv_transport_etcd.services.paging import Pages
 
-__all__ = ["VERSION", "Cluster"]
+__all__ = ["CLUSTER_VERSION", "VERSION", "Cluster", "quota_of"]
 
-VERSION: Final = "3.4.23"
+VERSION: Final = "3.6.11"
 """The release of etcd whose answers are copied. Clients choose paths and features by it."""
+CLUSTER_VERSION: Final = "3.6.0"
 
 _ROW_HEAD: Final = Struct(">HLQQQQ")
+
+
+def quota_of(status: Mapping[str, Any]) -> int:
+    """Return the size that the store could reach."""
+    return int(status["space"]["used_bytes"] + status["space"]["free_bytes"])
 
 
 class Cluster:
@@ -61,6 +68,9 @@ class Cluster:
             raftAppliedIndex=status["applied_index"],
             errors=status["reasons"] + status["alarms"],
             isLearner=status["role"] == "learner",
+            storageVersion=CLUSTER_VERSION,
+            dbSizeQuota=quota_of(status),
+            downgradeInfo=pb.DowngradeInfo(),
         )
 
     async def alarm(self, store: LimitedStore, request: pb.AlarmRequest) -> pb.AlarmResponse:
@@ -95,7 +105,12 @@ class Cluster:
                 head = _ROW_HEAD.pack(len(key), len(value), created, modified, version, lease)
                 checksum = zlib.crc32(value, zlib.crc32(head + key, checksum))
         compacted = store.standing().compacted or -1  # etcd's word for "never"
-        return pb.HashKVResponse(header=self._node.header(pages.revision), hash=checksum, compact_revision=compacted)
+        return pb.HashKVResponse(
+            header=self._node.header(pages.revision),
+            hash=checksum,
+            compact_revision=compacted,
+            hash_revision=at or pages.revision,
+        )
 
     async def defragment(self, store: LimitedStore, _request: pb.DefragmentRequest) -> pb.DefragmentResponse:
         """Do nothing: storage reuses free space by itself, and maintenance scripts expect success."""

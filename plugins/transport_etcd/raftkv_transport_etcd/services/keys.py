@@ -1,4 +1,4 @@
-"""The KV service."""
+"""The KV service, except for its ranges (`ranges.py`)."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from functools import partial
 
 from raftkv_core import commands
 from raftkv_core.commands import decode_record
-from raftkv_core.errors import Compacted, RequestError, Unavailable
-from raftkv_core.interfaces.consensus import Level
+from raftkv_core.errors import Compacted, RequestError
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import raise_for_status
 from raftkv_server.auth import LimitedStore
@@ -16,17 +15,7 @@ from raftkv_server.frontend.requests import build_from, only_reads
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services import transactions
 from raftkv_transport_etcd.services.node import Node
-from raftkv_transport_etcd.services.paging import Pages
-from raftkv_transport_etcd.services.rows import (
-    Row,
-    add_rows,
-    check_range,
-    decoded,
-    fill,
-    is_in_key_order,
-    key_value,
-    span_of,
-)
+from raftkv_transport_etcd.services.rows import add_rows, decoded, fill, key_value
 
 __all__ = ["Keys"]
 
@@ -34,68 +23,8 @@ __all__ = ["Keys"]
 class Keys:
     """Each write is one command."""
 
-    def __init__(self, node: Node, range_bytes_max: int) -> None:
+    def __init__(self, node: Node) -> None:
         self._node = node
-        self._range_bytes_max = range_bytes_max
-
-    async def range(self, store: Store, request: pb.RangeRequest) -> pb.RangeResponse:
-        check_range(request)
-        key, node = request.key, self._node
-        level: Level = "stale" if request.serializable else "linearizable"
-        min_revision = node.newest_sent if level == "stale" else None
-        at = request.revision if request.revision > 0 else None
-        response = pb.RangeResponse()
-        if request.range_end:
-            revision = await self._fill_from_pages(response, store, request, level, at, min_revision)
-        else:
-            record, info = await store.get(key, level=level, revision=at, min_revision=min_revision)
-            rows, revision = [] if record is None else [(key, record)], info.revision
-            fill(response, request, rows, len(rows))
-        if not revision:
-            node.header(await node.revision())
-            return await self.range(store, request)
-        response.header.CopyFrom(node.header(revision))
-        return response
-
-    async def _fill_from_pages(  # noqa: PLR0917 - what `range` has worked out
-        self,
-        response: pb.RangeResponse,
-        store: Store,
-        request: pb.RangeRequest,
-        level: Level,
-        at: int | None,
-        min_revision: int | None,
-    ) -> int:
-        """Read a range into the response, and return the store's revision. Rows in key order are added page by page;
-        others are gathered first, to be filtered and sorted."""
-        in_order = is_in_key_order(request)
-        pages = Pages(
-            store,
-            span_of(request.key, request.range_end),
-            revision=at,
-            level=level,
-            min_revision=min_revision,
-            limit=0 if request.count_only else request.limit if in_order and request.limit > 0 else None,
-            keys_only=request.keys_only and request.sort_target != pb.RangeRequest.VALUE,
-            reverse=in_order and request.sort_order == pb.RangeRequest.DESCEND,
-            bytes_max=self._range_bytes_max,
-        )
-        gathered: list[Row] = []
-        try:
-            async for rows in pages:
-                if in_order:
-                    add_rows(response.kvs, rows)
-                else:
-                    gathered += rows
-        except Compacted:
-            if at is not None or not pages.revision:
-                raise
-            raise Unavailable("history was compacted while the range was read; retry", code="overtaken") from None
-        if in_order:
-            response.count, response.more = pages.count, 0 < len(response.kvs) < pages.count
-        else:
-            await build_from(gathered, partial(fill, response, request, gathered, pages.count))
-        return pages.revision
 
     async def put(self, store: Store, request: pb.PutRequest) -> pb.PutResponse:
         if request.ignore_value or request.ignore_lease or request.lease < 0:

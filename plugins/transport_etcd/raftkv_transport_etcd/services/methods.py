@@ -10,11 +10,13 @@ from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.auth import Auth
 from raftkv_transport_etcd.services.cluster import Cluster
+from raftkv_transport_etcd.services.health import Health
 from raftkv_transport_etcd.services.keys import Keys
 from raftkv_transport_etcd.services.leases import Leases
 from raftkv_transport_etcd.services.locks import Locks
 from raftkv_transport_etcd.services.node import Node
-from raftkv_transport_etcd.services.rpc_types import Method, Streaming, Unary
+from raftkv_transport_etcd.services.ranges import Ranges
+from raftkv_transport_etcd.services.rpc_types import Method, ServerStreaming, Streaming, Unary
 from raftkv_transport_etcd.services.watches import Watches
 
 __all__ = ["methods_of", "remedy_for"]
@@ -22,22 +24,29 @@ __all__ = ["methods_of", "remedy_for"]
 KV, WATCH, LEASE = "etcdserverpb.KV", "etcdserverpb.Watch", "etcdserverpb.Lease"
 CLUSTER, MAINTENANCE, AUTH = "etcdserverpb.Cluster", "etcdserverpb.Maintenance", "etcdserverpb.Auth"
 LOCK, ELECTION = "v3lockpb.Lock", "v3electionpb.Election"
+HEALTH: Final = "grpc.health.v1.Health"
 
 _REMEDIES: Final = {
     (f"/{AUTH}/", "/v3/auth/"): "users and roles cannot be managed here; use `raftkv token`",
     (f"/{CLUSTER}/", "/v3/cluster/"): "members cannot be changed here; use `raftkv members`",
     (f"/{MAINTENANCE}/Snapshot", "/v3/maintenance/snapshot"): "there are no snapshots for etcd; use `raftkv backup`",
+    (f"/{MAINTENANCE}/Downgrade", "/v3/maintenance/downgrade"): (
+        "this is RaftKV, which has no etcd version to downgrade; to return to an older release, restore a backup "
+        "that it made with `raftkv restore`"
+    ),
 }
 
 
 def methods_of(
     node: Node, authenticator: Authenticator, settings: EtcdSettings, metrics: SharedMetrics
 ) -> list[Method]:
-    keys, leases = Keys(node, settings.answers_bytes_max // 2), Leases(node)
+    ranges, keys = Ranges(node, settings.answers_bytes_max), Keys(node)
+    leases, health = Leases(node), Health(node)
     watches, locks = Watches(node, settings, metrics), Locks(node, leases)
     cluster, auth = Cluster(node, settings.client_url), Auth(node, authenticator)
     return [
-        Unary(f"{KV}/Range", "kv/range", pb.RangeRequest, keys.range),
+        Unary(f"{KV}/Range", "kv/range", pb.RangeRequest, ranges.range),
+        ServerStreaming(f"{KV}/RangeStream", "", pb.RangeRequest, pb.RangeStreamResponse, ranges.stream),
         Unary(f"{KV}/Put", "kv/put", pb.PutRequest, keys.put, "write"),
         Unary(f"{KV}/DeleteRange", "kv/deleterange", pb.DeleteRangeRequest, keys.delete_range, "write"),
         Unary(f"{KV}/Txn", "kv/txn", pb.TxnRequest, keys.txn, "write"),
@@ -93,6 +102,8 @@ def methods_of(
         Unary(f"{ELECTION}/Leader", "election/leader", pb.LeaderRequest, locks.leader),
         Streaming(f"{ELECTION}/Observe", "election/observe", pb.LeaderRequest, pb.LeaderResponse, locks.observe),
         Unary(f"{ELECTION}/Resign", "election/resign", pb.ResignRequest, locks.resign, "write"),
+        Unary(f"{HEALTH}/Check", "", pb.HealthCheckRequest, None, answer_anonymous=health.check),
+        ServerStreaming(f"{HEALTH}/Watch", "", pb.HealthCheckRequest, pb.HealthCheckResponse, None, health.watch),
     ]
 
 

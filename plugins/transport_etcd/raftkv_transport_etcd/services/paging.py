@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from math import inf
 from typing import Final
 
-from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import Range, Store
 from raftkv_server.frontend.requests import Range as Span
@@ -17,14 +15,12 @@ __all__ = ["Pages"]
 FIRST_ROWS: Final = 128
 """Most ranges fit into this page, which the store reads without a thread."""
 ROWS_MAX: Final = 2_000
-PAGE_BYTES: Final = 4 << 20
-"""Size of the keys and values after which a page ends."""
-ROW_BYTES: Final = 200
-"""Memory that a row takes besides its key and value."""
+PAGE_BYTES: Final = 1 << 20
+"""Size of the keys and values after which a page ends. With its last row, a page is within gRPC's usual 4 MiB."""
 
 
 class Pages:
-    """`revision` None means the newest. Iterate once; that raises InvalidRequest when the rows exceed `bytes_max`."""
+    """`revision` None means the newest. Iterate once."""
 
     def __init__(
         self,
@@ -37,7 +33,6 @@ class Pages:
         limit: int | None = None,
         keys_only: bool = False,
         reverse: bool = False,
-        bytes_max: float = inf,
     ) -> None:
         self._store = store
         self._start, self._end = span
@@ -51,22 +46,14 @@ class Pages:
         """The store's revision when the first page was read."""
         self.count = 0
         """The rows of the whole range, also those beyond the limit. Known after the last page."""
-        self._bytes_max = bytes_max
 
     async def __aiter__(self) -> AsyncIterator[list[Row]]:
         if self._limit == 0:
             self.count = await self._count_rest()
             return
-        size, total_bytes = FIRST_ROWS, 0
+        size = FIRST_ROWS
         while True:
             page = await self._read(size if self._limit is None else min(size, self._limit - self.count))
-            total_bytes += sum([ROW_BYTES + len(key) + len(record.value) for key, record in page.rows])
-            if total_bytes > self._bytes_max:
-                raise InvalidRequest(
-                    f"the range has more than {self._bytes_max} bytes; read it in parts, with a limit and in key "
-                    "order",
-                    code="too_large",
-                )
             self.count += len(page.rows)
             yield page.rows
             if not page.more:

@@ -15,12 +15,14 @@ from raftkv_server.frontend.requests import Range, above_prefix
 from raftkv_transport_etcd.generated.etcd_pb2 import KeyValue, RangeRequest, RangeResponse
 
 __all__ = [
+    "ORDERS",
     "Row",
     "add_rows",
     "check_range",
     "decoded",
     "encode_rows",
     "fill",
+    "filtered",
     "is_in_key_order",
     "key_value",
     "span_of",
@@ -31,7 +33,7 @@ Row = tuple[bytes, Record]
 _ENCODED_AT_ONCE: Final = 32
 """To serialize a message, protobuf touches six times its size in fresh memory. Small ones reuse the same pages."""
 
-_ORDERS: Final[dict[int, Callable[[Row], Any]]] = {
+ORDERS: Final[dict[int, Callable[[Row], Any]]] = {
     RangeRequest.KEY: lambda row: row[0],
     RangeRequest.VERSION: lambda row: row[1].version,
     RangeRequest.CREATE: lambda row: row[1].create_revision,
@@ -58,7 +60,7 @@ def _storable(bound: bytes) -> bytes | None:
 def check_range(request: RangeRequest) -> None:
     if not request.key:
         raise InvalidRequest("the key must not be empty", code="empty_key")
-    if request.sort_target not in _ORDERS or not RangeRequest.NONE <= request.sort_order <= RangeRequest.DESCEND:
+    if request.sort_target not in ORDERS or not RangeRequest.NONE <= request.sort_order <= RangeRequest.DESCEND:
         raise InvalidRequest("unknown sort order or sort target", code="bad_sort")
 
 
@@ -76,20 +78,24 @@ def _has_filters(request: RangeRequest) -> bool:
     )
 
 
-def fill(response: RangeResponse, request: RangeRequest, rows: Sequence[Row], count: int) -> None:
+def fill(response: RangeResponse, request: RangeRequest, rows: list[Row], count: int) -> None:
     """Put the rows that the request chooses into the response. `count` is that of the whole range. `rows` are all
     rows in ascending order, or, if `is_in_key_order`, at least the chosen ones."""
     response.count = count
     if request.count_only:
         return
     if _has_filters(request):
-        rows = [row for row in rows if _passes(request, row[1])]
+        rows = filtered(request, rows)
         count = len(rows)
     if request.sort_target or request.sort_order == RangeRequest.DESCEND:
-        rows = sorted(rows, key=_ORDERS[request.sort_target], reverse=request.sort_order == RangeRequest.DESCEND)
+        rows = sorted(rows, key=ORDERS[request.sort_target], reverse=request.sort_order == RangeRequest.DESCEND)
     if 0 < request.limit < count:
         rows, response.more = rows[: request.limit], True
     add_rows(response.kvs, rows, keys_only=request.keys_only)
+
+
+def filtered(request: RangeRequest, rows: list[Row]) -> list[Row]:
+    return [row for row in rows if _passes(request, row[1])] if _has_filters(request) else rows
 
 
 def _passes(request: RangeRequest, record: Record) -> bool:

@@ -1,16 +1,17 @@
-"""The two kinds of method: one request with one answer, or a stream of both."""
+"""The kinds of method: one request with one answer or with many, or a stream of both."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
 from raftkv_server.auth import LimitedStore
+from raftkv_transport_etcd.generated.etcd_pb2 import RangeResponse
 
-__all__ = ["Call", "Method", "RequestT", "Streaming", "Unary"]
+__all__ = ["Call", "LongRange", "Method", "RequestT", "ServerStreaming", "Streaming", "Unary"]
 
 RequestT = TypeVar("RequestT", bound=Message)
 
@@ -36,17 +37,42 @@ class Call(Protocol[RequestT]):
 
 
 @dataclass(frozen=True)
+class LongRange:
+    """A RangeResponse that is sent as fast as its client reads."""
+
+    summary: RangeResponse
+    """All fields but the rows."""
+    size_bytes: int
+    """Of all parts."""
+    parts: AsyncIterator[bytes]
+    """Serialized responses that have only rows."""
+    close: Callable[[], None]
+    """Frees the parts that were not sent. Always call it."""
+
+
+@dataclass(frozen=True)
 class Unary(Generic[RequestT]):
     path: str
     routes: str
     """Paths of the JSON gateway, after `/v3/`, separated by spaces."""
     request: type[RequestT]
-    answer: Callable[[LimitedStore, RequestT], Awaitable[Message]] | None
+    answer: Callable[[LimitedStore, RequestT], Awaitable[Message | LongRange]] | None
     """None: credentials do not matter, and every client is anonymous."""
     kind: Literal["read", "write", "wait"] = "read"
     """A write runs on when its client leaves. A wait may take any time."""
     answer_anonymous: Callable[[RequestT, str], Awaitable[Message]] | None = None
     """Answers a client without valid credentials, given its address. None: such a client is refused."""
+
+
+@dataclass(frozen=True)
+class ServerStreaming(Generic[RequestT]):
+    path: str
+    routes: str
+    request: type[RequestT]
+    response: type[Message]
+    serve: Callable[[LimitedStore, RequestT], AsyncGenerator[bytes, None]] | None
+    """Yields serialized responses, and is resumed when the client has room. None: every client is anonymous."""
+    serve_anonymous: Callable[[RequestT], AsyncGenerator[bytes, None]] | None = None
 
 
 @dataclass(frozen=True)
@@ -58,4 +84,4 @@ class Streaming(Generic[RequestT]):
     serve: Callable[[LimitedStore, Call[RequestT]], Awaitable[None]]
 
 
-Method = Unary[Any] | Streaming[Any]
+Method = Unary[Any] | ServerStreaming[Any] | Streaming[Any]

@@ -95,7 +95,7 @@ class _Stream:
 
     def _begin(self, request: pb.WatchCreateRequest, revision: int) -> None:
         span = span_of(request.key or b"\0", request.range_end)
-        if reason := self._refusal(request.watch_id, *span):
+        if reason := self._refusal(request, *span):
             self._send(
                 revision, pb.WatchResponse(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=reason)
             )
@@ -107,7 +107,10 @@ class _Stream:
         self._tasks[watch_id] = asyncio.ensure_future(self._run(watch_id, watch, revision))
         self._shared.metrics["watches"] += 1
 
-    def _refusal(self, watch_id: int, start: bytes, end: bytes | None) -> str:
+    def _refusal(self, request: pb.WatchCreateRequest, start: bytes, end: bytes | None) -> str:
+        watch_id = request.watch_id
+        if request.start_revision < 0:
+            return "etcdserver: mvcc: required revision has been compacted"
         if start == end:
             return "mvcc: watcher range is empty"
         if watch_id and (watch_id in self._watches or watch_id == NO_WATCH):

@@ -75,6 +75,7 @@ def test_a_serializable_read_sees_what_another_worker_answered(run, connected):
     from raftkv_transport_etcd.generated import etcd_pb2 as pb
     from raftkv_transport_etcd.services.keys import Keys
     from raftkv_transport_etcd.services.node import Node
+    from raftkv_transport_etcd.services.ranges import Ranges
 
     async def work():
         async with connected() as (node, store):
@@ -82,7 +83,7 @@ def test_a_serializable_read_sees_what_another_worker_answered(run, connected):
             figures = SharedMetrics(["_revision"], 2)
             other = copy(figures)
             other.enter(1)
-            writer, reader = (Keys(Node(store, "node1", each), 1 << 20) for each in (figures, other))
+            writer, reader = Keys(Node(store, "node1", figures)), Ranges(Node(store, "node1", other), 1 << 20)
             for value in b"1", b"2":
                 await writer.put(store, pb.PutRequest(key=b"a", value=value))
                 assert (await reader.range(store, pb.RangeRequest(key=b"a", serializable=True))).kvs[0].value == value

@@ -1,0 +1,120 @@
+"""The pages that probes and Prometheus get: `/version`, `/health`, `/livez`, `/readyz` and `/metrics`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+from urllib.parse import parse_qs
+
+from raftkv_core.errors import RequestError
+from raftkv_server.auth import Authenticator
+from raftkv_server.frontend.prometheus import encode_metrics, node_metrics
+from raftkv_transport_etcd.calls.gateway import Gateway, answer_document
+from raftkv_transport_etcd.calls.routes import BaseRoute
+from raftkv_transport_etcd.connections.exchange import Exchange, Route
+from raftkv_transport_etcd.connections.heads import Fields
+from raftkv_transport_etcd.services.cluster import CLUSTER_VERSION, VERSION, quota_of
+from raftkv_transport_etcd.services.health import LIVE_CHECKS, READY_CHECKS, Health
+from raftkv_transport_etcd.services.node import Node
+
+__all__ = ["monitoring_routes"]
+
+_TEXT: Final = "text/plain; charset=utf-8"
+
+
+def monitoring_routes(node: Node, authenticator: Authenticator) -> dict[str, Route]:
+    """Return the routes by path. As in etcd, the probes need no token."""
+    health, page = Health(node), partial(_Page, authenticator)
+    routes: dict[str, Route] = {
+        "/version": page(_version),
+        "/health": page(partial(_health, health)),
+        "/metrics": _Metrics(Gateway(), authenticator),
+    }
+    for path, checks in ("/livez", LIVE_CHECKS), ("/readyz", READY_CHECKS):
+        routes[path] = page(partial(_probe, health, checks))
+        routes |= {f"{path}/{check}": page(partial(_probe, health, [check])) for check in checks}
+    return routes
+
+
+class _Page(BaseRoute):
+    def __init__(self, authenticator: Authenticator, answer: Callable[[Exchange], Awaitable[None]]) -> None:
+        super().__init__(Gateway(), authenticator)
+        self._answer = answer
+
+    async def run(self, exchange: Exchange) -> None:
+        try:
+            await self._answer(exchange)
+        except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
+            self.refuse(exchange, error)
+
+
+async def _version(exchange: Exchange) -> None:
+    answer_document(
+        exchange, 200, {"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION, "storage": CLUSTER_VERSION}
+    )
+
+
+async def _health(health: Health, exchange: Exchange) -> None:
+    is_local = _query_of(exchange).get("serializable") == ["true"]
+    if reason := await health.failure_of("serializable_read" if is_local else "linearizable_read"):
+        answer_document(exchange, 503, {"health": "false", "reason": reason})
+    else:
+        answer_document(exchange, 200, {"health": "true"})
+
+
+async def _probe(health: Health, checks: Sequence[str], exchange: Exchange) -> None:
+    query = _query_of(exchange)
+    failures = {check: await health.failure_of(check) for check in checks if check not in query.get("exclude", ())}
+    lines = "".join(f"[-]{check} failed: {why}\n" if why else f"[+]{check} ok\n" for check, why in failures.items())
+    if any(failures.values()):
+        _answer(exchange, 503, _TEXT, lines.encode())
+    else:
+        _answer(exchange, 200, _TEXT, f"{lines if 'verbose' in query else ''}ok\n".encode())
+
+
+class _Metrics(BaseRoute):
+    async def run(self, exchange: Exchange) -> None:
+        try:
+            store = self.admit(exchange)
+            store.require("metrics")
+            try:
+                status = await store.status()
+            except RequestError:  # `raftkv_node_up` says so
+                status = None
+            families = [*node_metrics(status), *(_etcd_metrics(status) if status else ())]
+            _answer(exchange, 200, *encode_metrics(families))
+        except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
+            self.refuse(exchange, error)
+
+
+def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
+    """Yield those of etcd's metrics that mean the same here."""
+    from prometheus_client.metrics_core import GaugeMetricFamily  # noqa: PLC0415 - most workers never show metrics
+
+    used_bytes = status["space"]["used_bytes"]
+    for name, help_text, value in (
+        ("server_has_leader", "Whether this node knows a leader", bool(status["leader"])),
+        ("server_is_leader", "Whether this node leads", status["role"] == "leader"),
+        ("server_is_learner", "Whether this node is a learner", status["role"] == "learner"),
+        ("server_proposals_committed_total", "Index of the last committed entry", status["commit_index"]),
+        ("server_proposals_applied_total", "Index of the last applied entry", status["applied_index"]),
+        ("server_quota_backend_bytes", "Used and free space of the store", quota_of(status)),
+        ("mvcc_db_total_size_in_bytes", "Used space of the store", used_bytes),
+        ("mvcc_db_total_size_in_use_in_bytes", "Used space of the store", used_bytes),
+        ("debugging_mvcc_current_revision", "The newest revision", status["revision"]),
+        ("debugging_mvcc_compact_revision", "The compacted revision", status["compacted_revision"]),
+    ):
+        yield GaugeMetricFamily(f"etcd_{name}", help_text, value)
+    version = GaugeMetricFamily("etcd_server_version", "The version that clients are told", labels=["server_version"])
+    version.add_metric([VERSION], 1)
+    yield version
+
+
+def _query_of(exchange: Exchange) -> dict[str, list[str]]:
+    return parse_qs(exchange.head.query.decode("latin-1"), keep_blank_values=True)
+
+
+def _answer(exchange: Exchange, status: int, content_type: str, body: bytes) -> None:
+    fields = Fields(status, (b"content-type", content_type.encode()), (b"x-content-type-options", b"nosniff"))
+    exchange.answer(fields, b"" if exchange.head.method == b"HEAD" else body)

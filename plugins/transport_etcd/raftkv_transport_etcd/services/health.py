@@ -1,0 +1,57 @@
+"""etcd's checks of a member, for `/livez`, `/readyz` and `/health`, and gRPC's health service. None needs a token."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from typing import Final
+
+from raftkv_core.errors import InvalidRequest, RaftkvError
+from raftkv_transport_etcd.generated.etcd_pb2 import HealthCheckRequest, HealthCheckResponse
+from raftkv_transport_etcd.services.node import Node
+
+__all__ = ["LIVE_CHECKS", "READY_CHECKS", "Health"]
+
+LIVE_CHECKS: Final = ("serializable_read",)
+READY_CHECKS: Final = ("data_corruption", "serializable_read", "linearizable_read", "non_learner")
+WATCH_INTERVAL_S: Final = 1.0
+
+
+class Health:
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    async def failure_of(self, check: str) -> str:
+        """Run one of `READY_CHECKS`. Returns why it failed; "" if it passed."""
+        store = self._node.store
+        try:
+            match check:
+                case "data_corruption":
+                    if (await store.status())["figures"].get("digests", {}).get("faulty"):
+                        return "this node's data differs from that of a majority; replace the node"
+                case "non_learner":
+                    if (await store.status())["role"] == "learner":
+                        return "this node is a learner"
+                case _:
+                    await store.get(b"health", level="linearizable" if check == "linearizable_read" else "stale")
+        except RaftkvError as error:
+            return str(error)
+        return ""
+
+    async def check(self, request: HealthCheckRequest, _address: str) -> HealthCheckResponse:
+        """As in etcd, only the server as a whole has a status, and it does not depend on a quorum."""
+        if request.service:
+            raise InvalidRequest('unknown service; ask for "", the whole server', code="no_such_route")
+        is_down = await self.failure_of("serializable_read")
+        return HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING if is_down else HealthCheckResponse.SERVING)
+
+    async def watch(self, request: HealthCheckRequest) -> AsyncGenerator[bytes, None]:
+        """Yield the status, and then each change of it."""
+        sent, response = None, HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
+        while True:
+            if not request.service:
+                response = await self.check(request, "")
+            if response != sent:
+                sent = response
+                yield response.SerializeToString()
+            await asyncio.sleep(WATCH_INTERVAL_S)

@@ -1,0 +1,133 @@
+"""Range and RangeStream.
+
+gRPC states a message's length before its first byte. So Range reads all rows first, and keeps them if the worker has
+room. Otherwise it only measures them, and reads them again at the same revision as fast as the client takes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator
+from functools import partial
+from typing import Final
+
+from raftkv_core.errors import InvalidRequest
+from raftkv_core.interfaces.transport import Store
+from raftkv_transport_etcd.connections.heads import varint
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.rows import check_range, encode_rows, fill
+from raftkv_transport_etcd.services.rpc_types import LongRange
+from raftkv_transport_etcd.services.selection import Selection
+
+__all__ = ["Ranges"]
+
+SHORT_BYTES: Final = 256 << 10
+"""Rows up to this size are always kept, and sent in one step."""
+RANGE_BYTES_MAX: Final = (2 << 30) - (1 << 10)
+"""protobuf's limit on a message, less room for the other fields."""
+
+
+class Ranges:
+    def __init__(self, node: Node, answers_bytes_max: int) -> None:
+        self._node = node
+        self._sort_bytes = answers_bytes_max // 8
+        self._room_bytes = answers_bytes_max // 2
+        """What the answers of this worker may still keep."""
+
+    async def range(self, store: Store, request: pb.RangeRequest) -> pb.RangeResponse | LongRange:
+        check_range(request)
+        if not self._node.newest_sent:
+            await self._make_first_revision()
+        if request.range_end:
+            return await self._read_all(self._select(store, request), request)
+        record, info = await store.get(
+            request.key,
+            level="stale" if request.serializable else "linearizable",
+            revision=request.revision if request.revision > 0 else None,
+            min_revision=self._node.newest_sent if request.serializable else None,
+        )
+        rows = [] if record is None else [(request.key, record)]
+        response = pb.RangeResponse(header=self._node.header(info.revision))
+        fill(response, request, rows, len(rows))
+        return response
+
+    async def stream(self, store: Store, request: pb.RangeRequest) -> AsyncGenerator[bytes, None]:
+        """Yield a response for each page. As in etcd, only the last one has the header, `count` and `more`."""
+        check_range(request)
+        if not self._node.newest_sent:
+            await self._make_first_revision()
+        selection, part = self._select(store, request), b""
+        async for rows in selection:
+            if part:
+                yield _wrapped(part)
+            part = encode_rows(rows, keys_only=request.keys_only)
+        yield _wrapped(part + self._summary(selection).SerializeToString())
+
+    async def _make_first_revision(self) -> None:
+        self._node.header(await self._node.local_revision())
+
+    def _select(self, store: Store, request: pb.RangeRequest) -> Selection:
+        return Selection(store, request, self._node.newest_sent, self._sort_bytes)
+
+    def _summary(self, selection: Selection) -> pb.RangeResponse:
+        header = self._node.header(selection.revision)
+        return pb.RangeResponse(header=header, more=selection.more, count=selection.count)
+
+    async def _read_all(self, selection: Selection, request: pb.RangeRequest) -> pb.RangeResponse | LongRange:
+        kept: deque[bytes] = deque()
+        size, is_kept = 0, True
+        try:
+            async for rows in selection:
+                part = encode_rows(rows, keys_only=request.keys_only)
+                size += len(part)
+                if size > RANGE_BYTES_MAX:
+                    raise InvalidRequest(
+                        "the range has more than 2 GiB; read it in parts with a limit, or with RangeStream",
+                        code="too_large",
+                    )
+                if is_kept := is_kept and (size <= SHORT_BYTES or len(part) <= self._room_bytes):
+                    self._room_bytes -= len(part)
+                    kept.append(part)
+                else:
+                    self._release(kept)
+        except BaseException:
+            self._release(kept)
+            raise
+        summary = self._summary(selection)
+        if size <= SHORT_BYTES:
+            while kept:
+                summary.MergeFromString(self._take(kept))
+            return summary
+        parts = self._replay(kept) if is_kept else _read_again(selection, request, size)
+        return LongRange(summary, size, parts, partial(self._release, kept))
+
+    async def _replay(self, kept: deque[bytes]) -> AsyncIterator[bytes]:
+        while kept:
+            yield self._take(kept)
+            await asyncio.sleep(0)
+
+    def _take(self, kept: deque[bytes]) -> bytes:
+        self._room_bytes += len(kept[0])
+        return kept.popleft()
+
+    def _release(self, kept: deque[bytes]) -> None:
+        while kept:
+            self._take(kept)
+
+
+async def _read_again(selection: Selection, request: pb.RangeRequest, size: int) -> AsyncIterator[bytes]:
+    async for rows in selection:
+        part = encode_rows(rows, keys_only=request.keys_only)
+        size -= len(part)
+        if size < 0:
+            break
+        yield part
+    if size:
+        raise RuntimeError(f"a range changed within revision {selection.revision}")
+
+
+def _wrapped(response: bytes) -> bytes:
+    """Make a RangeStreamResponse of a serialized RangeResponse."""
+    return b"\n%b%b" % (varint(len(response)), response)

@@ -1,0 +1,138 @@
+"""The rows that a range request chooses, in its order, from one revision and in bounded memory."""
+
+from __future__ import annotations
+
+import sys
+from bisect import bisect_left
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
+from itertools import accumulate
+from typing import Final
+
+from raftkv_core.errors import Compacted, Unavailable
+from raftkv_core.interfaces.transport import Store
+from raftkv_server.frontend.requests import build_from
+from raftkv_transport_etcd.generated.etcd_pb2 import RangeRequest
+from raftkv_transport_etcd.services import paging
+from raftkv_transport_etcd.services.rows import ORDERS, Row, filtered, is_in_key_order, span_of
+
+__all__ = ["Selection"]
+
+ROW_BYTES: Final = 200
+"""Memory that a row takes besides its key and value."""
+
+
+class Selection:
+    """Iterate for pages of rows, none of them empty. A second iteration yields the same rows.
+
+    Iterating raises Unavailable if a compaction removes a revision that the request did not name.
+    """
+
+    def __init__(self, store: Store, request: RangeRequest, newest_sent: int, sort_bytes: int) -> None:
+        """A serializable read waits for the revision `newest_sent`. Sorting holds up to twice `sort_bytes`."""
+        self._store = store
+        self._request = request
+        self._newest_sent = newest_sent
+        self._sort_bytes = sort_bytes
+        self._is_descending = request.sort_order == RangeRequest.DESCEND
+        self.revision = 0
+        """The store's revision when the first page was read."""
+        self.count = 0
+        """The rows of the whole range, whatever the limit and the filters. Known after the last page."""
+        self.more = False
+        """Whether the limit left rows out. Known after the last page."""
+
+    async def __aiter__(self) -> AsyncIterator[list[Row]]:
+        request = self._request
+        left = request.limit if request.limit > 0 else sys.maxsize
+        is_sorted = request.sort_target != RangeRequest.KEY and not request.count_only
+        try:
+            async for rows in self._sorted(left) if is_sorted else self._scan():
+                self.more |= len(rows) > left
+                if chosen := rows[:left]:
+                    left -= len(chosen)
+                    yield chosen
+        except Compacted:
+            if request.revision > 0 or not self.revision:
+                raise
+            raise Unavailable("history was compacted while the range was read; retry", code="overtaken") from None
+        if is_in_key_order(request) and not request.count_only:
+            self.more = 0 < request.limit < self.count
+
+    async def _scan(self) -> AsyncIterator[list[Row]]:
+        """Yield the rows that pass the filters, in the order of their keys."""
+        request = self._request
+        limit = request.limit if request.limit > 0 and is_in_key_order(request) else None
+        pages = paging.Pages(
+            self._store,
+            span_of(request.key, request.range_end),
+            revision=max(0, request.revision) or self.revision or None,
+            level="stale" if request.serializable or self.revision else "linearizable",
+            min_revision=self._newest_sent if request.serializable else None,
+            limit=0 if request.count_only else limit,
+            keys_only=request.keys_only and request.sort_target != RangeRequest.VALUE,
+            reverse=self._is_descending and request.sort_target == RangeRequest.KEY,
+        )
+        async for rows in pages:
+            self.revision = self.revision or pages.revision
+            yield filtered(request, rows)
+        self.revision, self.count = self.revision or pages.revision, pages.count
+
+    async def _sorted(self, limit: int) -> AsyncIterator[list[Row]]:
+        """Yield the rows in order, until one is beyond the limit. Each scan finds as many next ones as fit."""
+        last, total = None, 0
+        while total <= limit:
+            rows, is_rest = await self._next_run(last)
+            for page in _pages_of(rows[: limit + 1 - total]):
+                yield page
+            if is_rest:
+                return
+            last, total = rows[-1], total + len(rows)
+            del rows
+
+    async def _next_run(self, last: Row | None) -> tuple[list[Row], bool]:
+        """Return the rows that follow `last` directly, and whether no others follow them."""
+        run: list[Row] = []
+        size, edge = 0, None
+        async for rows in self._scan():
+            if last or edge:
+                rows = [row for row in rows if self._is_between(last, row, edge)]  # noqa: PLW2901
+            run += rows
+            size += sum(map(_size_of, rows))
+            if size > 2 * self._sort_bytes:
+                size = await build_from(run, partial(self._shorten, run))
+                edge = run[-1]
+        await build_from(run, partial(self._sort, run))
+        return run, edge is None
+
+    def _sort(self, rows: list[Row]) -> None:
+        """Equal rows stay in the order of their keys, also when descending."""
+        rows.sort(key=ORDERS[self._request.sort_target], reverse=self._is_descending)
+
+    def _shorten(self, rows: list[Row]) -> int:
+        """Keep the first rows, and at least one. Returns their size."""
+        self._sort(rows)
+        sizes = [*accumulate(map(_size_of, rows))]
+        del rows[bisect_left(sizes, self._sort_bytes) + 1 :]
+        return sizes[len(rows) - 1]
+
+    def _is_between(self, before: Row | None, row: Row, after: Row | None) -> bool:
+        return (before is None or self._precedes(before, row)) and (after is None or self._precedes(row, after))
+
+    def _precedes(self, one: Row, other: Row) -> bool:
+        order = ORDERS[self._request.sort_target]
+        first, second = order(one), order(other)
+        return one[0] < other[0] if first == second else (first < second) != self._is_descending
+
+
+def _size_of(row: Row) -> int:
+    return ROW_BYTES + len(row[0]) + len(row[1].value)
+
+
+def _pages_of(rows: list[Row]) -> Iterator[list[Row]]:
+    start = size = 0
+    for end, row in enumerate(rows, 1):
+        size += _size_of(row)
+        if size >= paging.PAGE_BYTES or end == len(rows):
+            yield rows[start:end]
+            start, size = end, 0

@@ -1,0 +1,101 @@
+"""What probes, Prometheus and gRPC's health checks get."""
+
+import json
+from http.client import HTTPConnection
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+from raftkv_transport_etcd.services import health
+
+from plugins.transport_etcd.tests.clients import Failed
+from raftkv_core.errors import Unavailable
+from raftkv_server.auth import Administration
+
+SERVING, NOT_SERVING, SERVICE_UNKNOWN = 1, 2, 3
+
+
+@pytest.fixture
+def server(serve):
+    return serve(access="names")
+
+
+def get(server, path, token="", verb="GET"):
+    connection = server.keep(HTTPConnection(*server.address))
+    connection.request(verb, path, headers={"Authorization": token})
+    response = connection.getresponse()
+    return response.status, response.read().decode()
+
+
+def lose_quorum(server):
+    read = server.store.get
+
+    async def only_stale(key, *, level="linearizable", **options):
+        if level != "stale":
+            raise Unavailable("no quorum")
+        return await read(key, level=level, **options)
+
+    server.store.get = only_stale
+
+
+def test_probes_need_no_token(server):
+    """They have the form of etcd's."""
+    assert json.loads(get(server, "/version")[1]) == {
+        "etcdserver": "3.6.11",
+        "etcdcluster": "3.6.0",
+        "storage": "3.6.0",
+    }
+    assert get(server, "/health") == (200, '{"health":"true"}')
+    assert get(server, "/livez") == get(server, "/readyz") == get(server, "/readyz/non_learner") == (200, "ok\n")
+    assert get(server, "/livez?verbose") == (200, "[+]serializable_read ok\nok\n")
+    assert get(server, "/readyz", verb="HEAD") == (200, "")
+    assert get(server, "/readyz/other")[0] == 404
+
+
+def test_a_node_without_a_quorum_is_live_but_not_ready(server):
+    """A restart would not help it."""
+    lose_quorum(server)
+    status, text = get(server, "/readyz")
+    assert (status, text.splitlines()[2]) == (503, "[-]linearizable_read failed: no quorum")
+    assert get(server, "/health") == (503, '{"health":"false","reason":"no quorum"}')
+    for path in "/livez", "/readyz?exclude=other&exclude=linearizable_read", "/health?serializable=true":
+        assert get(server, path)[0] == 200, path
+    assert server.grpc()("Health/Check").status == SERVING
+
+
+@pytest.mark.parametrize(
+    ("facts", "check"),
+    [({"role": "learner"}, "non_learner"), ({"figures": {"digests": {"faulty": 1}}}, "data_corruption")],
+)
+def test_a_learner_and_a_faulty_node_are_not_ready(server, facts, check):
+    """The answer names the check that failed."""
+    server.store.facts |= facts
+    status, text = get(server, "/readyz")
+    assert (status, [line.split()[0] for line in text.splitlines() if "failed" in line]) == (503, [f"[-]{check}"])
+
+
+def test_grpc_health_follows_the_node_process(server, etcd, monkeypatch):
+    """A watch gets each change once. Only the whole server has a status."""
+    monkeypatch.setattr(health, "WATCH_INTERVAL_S", 0.005)
+    watch = etcd.responses("Health/Watch")
+    assert next(watch).status == SERVING
+    server.store.error = Unavailable("the node is down")
+    assert next(watch).status == etcd("Health/Check").status == NOT_SERVING
+    assert get(server, "/livez") == (503, "[-]serializable_read failed: the node is down\n")
+    server.store.error = None
+    assert next(watch).status == SERVING
+    assert next(etcd.responses("Health/Watch", service="other")).status == SERVICE_UNKNOWN
+    with pytest.raises(Failed, match="5: raftkv: unknown service"):
+        etcd("Health/Check", service="other")
+
+
+def test_metrics_need_their_right(server):
+    """They have the node's own, and some under etcd's names."""
+    names, run = Administration(server.store), server.host.loop.run
+    run(names.add("boss", admin=True))
+    reader, scraper = run(names.add("reader", read=["*"]))["token"], run(names.add("scraper", metrics=True))["token"]
+    assert [get(server, "/metrics", token)[0] for token in ("", "guess", reader)] == [400, 401, 403]
+    server.put(b"a")
+    status, text = get(server, "/metrics", f"Bearer {scraper}")
+    found = {each.name: each.value for family in text_string_to_metric_families(text) for each in family.samples}
+    assert (status, found["raftkv_node_figures_log_syncs"], found["etcd_server_has_leader"]) == (200, 7, 1)
+    assert found["etcd_debugging_mvcc_current_revision"] == found["raftkv_node_revision"] == server.store.revision

@@ -1,0 +1,81 @@
+"""A node's status as metrics for Prometheus, for every transport that serves `/metrics`.
+
+content_type, body = encode_metrics([*own_families, *node_metrics(await store.status())])
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from types import SimpleNamespace
+from typing import Any
+
+__all__ = ["encode_metrics", "node_metrics"]
+
+
+def encode_metrics(families: Iterable[Any], accept: str = "") -> tuple[str, bytes]:
+    """Return the content type and the body for metric families of prometheus-client, in the format that the header
+    `accept` prefers."""
+    from prometheus_client.exposition import choose_encoder  # noqa: PLC0415 - most workers never show metrics
+
+    try:
+        encode, content_type = choose_encoder(accept)
+    except (TypeError, ValueError):  # the header has a version that is not a number
+        encode, content_type = choose_encoder("")
+    return content_type, encode(SimpleNamespace(collect=lambda: families))
+
+
+def node_metrics(status: Mapping[str, Any] | None) -> Iterator[Any]:
+    """Yield every number in the node's status as a metric, and texts as labels of `raftkv_node_info`."""
+    from prometheus_client.metrics_core import (  # noqa: PLC0415
+        CounterMetricFamily,
+        GaugeMetricFamily,
+        InfoMetricFamily,
+    )
+
+    yield GaugeMetricFamily("raftkv_node_up", "Whether the node process answers", float(status is not None))
+    if status is None:
+        return
+    texts = {
+        name: value
+        for name, value in status.items()
+        if isinstance(value, str) and name in ("node_id", "cluster_id", "storage", "consensus", "version")
+    }
+    yield InfoMetricFamily("raftkv_node", "Text fields of the node's status", value=texts)
+    roles = GaugeMetricFamily("raftkv_node_role", "1 for the role that the node has", labels=["role"])
+    roles.add_metric([str(status.get("role"))], 1)
+    yield roles
+    yield from _members(status.get("members", ()))
+    for path, number in _numbers(status):
+        kind = (
+            CounterMetricFamily if path.endswith("_total") else GaugeMetricFamily
+        )  # Prometheus expects this suffix on counters
+        yield kind(f"raftkv_node_{path}", f"{path} of /v1/status", number)
+
+
+def _members(members: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
+    """Yield metrics on the members as this node sees them, without unknown values."""
+    from prometheus_client.metrics_core import GaugeMetricFamily  # noqa: PLC0415
+
+    for name, field, help_text in (
+        ("raftkv_node_member_lag", "lag", "Log entries that a member lacks; known only on the leader"),
+        ("raftkv_node_member_reachable", "reachable", "Whether this node can reach the member"),
+    ):
+        family = GaugeMetricFamily(name, help_text, labels=["member"])
+        for member in members:
+            if member.get(field) is not None:
+                family.add_metric([str(member["node_id"])], float(member[field]))
+        if family.samples:
+            yield family
+
+
+def _numbers(value: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, float]]:
+    for name, entry in value.items():
+        path = f"{prefix}{_word(str(name))}"
+        if isinstance(entry, bool | int | float):
+            yield path, float(entry)
+        elif isinstance(entry, Mapping):
+            yield from _numbers(entry, f"{path}_")
+
+
+def _word(name: str) -> str:
+    return "".join(letter if letter.isascii() and letter.isalnum() else "_" for letter in name)
