@@ -16,7 +16,7 @@ from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.history import read_history
-from raftkv_server.fsm.storage.meta import STATE_KEY, encode_settings, read_meta
+from raftkv_server.fsm.storage.meta import STATE_KEY, USERS_KEY, encode_settings, read_meta
 from tests.server.fsm.model import Model
 
 _MASK = (1 << 64) - 1
@@ -94,6 +94,8 @@ def digests_from_rows(txn: ReadTransaction) -> tuple[int, int]:
         + meta.state.compacted.to_bytes(8, "big")
     )
     local = sum(row_hash(key, row) for key, row in side_rows(txn))
+    if users := txn.get("meta", USERS_KEY):
+        local += row_hash(USERS_KEY, users)
     clock = xxhash.xxh3_64_intdigest(meta.state.clock_ms.to_bytes(8, "big"))
     return (kv + xxhash.xxh3_64_intdigest(tail)) & _MASK, (local + clock) & _MASK
 
@@ -128,6 +130,7 @@ def check_numbers(txn: ReadTransaction, model: Model) -> None:
         (key, remembered.expiry) for key, remembered in model.dedupe.items()
     }
     assert {key.decode() for key, _row in txn.scan("members")} == set(model.members)
+    assert txn.get("meta", USERS_KEY) == model.users_row()
     assert state.leases == len(model.leases)
     assert {
         (int.from_bytes(key[8:], "big"), int.from_bytes(key[:8], "big")) for key, _row in txn.scan("lease_expiry")

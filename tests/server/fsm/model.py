@@ -88,6 +88,29 @@ class Lease(NamedTuple):
     own: bool
 
 
+class User(NamedTuple):
+    """`rights` has pairs such as ("read", "a*") and ("admin", True). A token is its digest and its dates."""
+
+    rights_version: int
+    rights: frozenset[tuple[str, Any]] = frozenset()
+    subject: str = ""
+    tokens: tuple[tuple[Any, ...], ...] = ()
+
+    def fields(self) -> list[Any]:
+        rules = [sorted(rule for right, rule in self.rights if right == kind) for kind in ("read", "write")]
+        flags = [(flag, True) in self.rights for flag in ("admin", "metrics")]
+        return [self.rights_version, *rules, *flags, self.subject, self.tokens]
+
+
+def _rights(read: list[str], write: list[str], admin: bool, metrics: bool) -> frozenset[tuple[str, Any]]:
+    flags = [("admin", True)] * admin + [("metrics", True)] * metrics
+    return frozenset([*(("read", rule) for rule in read), *(("write", rule) for rule in write), *flags])
+
+
+def _is_within(found: bytes, key: bytes, end: bytes | None) -> bool:
+    return found == key if end is None else key <= found and (not end or found < end)
+
+
 class _Refused(Exception):
     def __init__(self, status: Status) -> None:
         super().__init__(status)
@@ -128,6 +151,8 @@ class Model:
         self.has_format_5 = False
         self.times: dict[int, tuple[int, int]] = {}
         """By the last revision that has a time: the revision before the first, and the time."""
+        self.users: dict[str, User] = {}
+        self.user_changes = 0
         self._begin()
 
     # ---------------------------------------------------------------- what a client reads
@@ -159,6 +184,10 @@ class Model:
             (revision, state and state.record(), "", self.time_of(revision))
             for revision, state in sorted(states.items(), reverse=True)
         ]
+
+    def users_row(self) -> bytes | None:
+        users = [[name, self.users[name].fields()] for name in sorted(self.users)]
+        return b"\x01\x00" + msgpack.packb([self.user_changes, users]) if self.user_changes else None
 
     def kept_bytes(self) -> int:
         return sum(event.history_bytes() for event in self.after(self.compacted))
@@ -216,6 +245,7 @@ class Model:
         except _Refused as refused:
             self.leases = before
             return Outcome(refused.status, self.revision)
+        self.has_format_5 |= op > Op.NAMES_SEEN
         if self._events:
             self.revision += 1
             self.live = self._live
@@ -231,6 +261,7 @@ class Model:
         self._events: list[Event] = []
         self._touched: list[int] = []
         self._compared = self._examined = 0
+        self._is_strict = False
         self._most = self.keys_max, self.bytes_max
 
     def _carry_out(self, op: int, arguments: list[Any], term: int) -> Any:
@@ -240,9 +271,15 @@ class Model:
             return self._delete(*arguments)
         if op in (Op.TXN, Op.TXN_LEASED):
             return self._txn(*arguments)
-        if op == Op.TXN_WIDE:
+        if op in (Op.TXN_WIDE, Op.TXN_STRICT):
             self._most = self.wide_keys_max, self.wide_bytes_max
+            self._is_strict = op == Op.TXN_STRICT
             return self._follow(*self._decide(*arguments))
+        if op in (Op.NAME_ADD, Op.NAME_ADD_UNTIL, Op.NAME_REMOVE):
+            change = self._remove_from_user if op == Op.NAME_REMOVE else self._add_to_user
+            change(arguments[0], _rights(*arguments[1:5]), *arguments[5:])
+            self.user_changes += 1
+            return self.user_changes
         if op == Op.ADVERTISE:
             return self._advertise(*arguments)
         if op in (Op.PUT_LEASED, Op.ADD):
@@ -266,7 +303,6 @@ class Model:
         if op == Op.TICK:
             return self._tick(*arguments, term)
         if op == Op.FORMAT_5:
-            self.has_format_5 = True
             return None
         if op == Op.TIME:
             return self._time(*arguments)
@@ -385,6 +421,11 @@ class Model:
         return succeeded, [[op, *(self._decide(*rest) if op == Op.TXN_WIDE else rest)] for op, *rest in chosen]
 
     def _all_hold(self, key: bytes, target: int, how: int, operand: Any, end: bytes | None = None) -> bool:
+        if self._is_strict and target == Target.MOD:
+            last = {event.key: event for event in self.after(self.compacted) if _is_within(event.key, key, end)}
+            deletions = [self.compacted, *(event.revision for event in last.values() if event.new is None)]
+            if not all(_COMPARE[Operator(how)](revision, operand) for revision in deletions):
+                return False
         if self._keys(key, end):
             return all(self._compare(each, target, how, operand) for _key, each in self._examine(key, end, 0))
         return not (end is not None and target == Target.VALUE) and self._compare(None, target, how, operand)
@@ -409,7 +450,7 @@ class Model:
         kept = [event for event in self.events + self._events if revision and event.revision > self.compacted]
         then = self.at(revision) if revision else self._live
         for found in sorted({*self._live, *(event.key for event in kept)}):
-            if found == key if end is None else key <= found and (not end or found < end):
+            if _is_within(found, key, end):
                 self._examined += 1 + sum(event.key == found and event.revision > revision for event in kept)
                 if self._examined > self.examined_max:
                     raise _Refused(Status.TOO_LARGE)
@@ -507,6 +548,30 @@ class Model:
             self.leases.pop(lease, None)
         return gone
 
+    # ---------------------------------------------------------------- users
+
+    def _add_to_user(self, name: str, rights: frozenset[Any], subject: str, digest: bytes, *dates: int) -> None:
+        """A token is stored whatever its dates say."""
+        if subject and any(known.subject == subject for other, known in self.users.items() if other != name):
+            raise _Refused(Status.INVALID)
+        user = self.users.get(name, User(self.user_changes + 1))
+        if subject and user.subject and subject != user.subject:
+            user = user._replace(rights_version=self.user_changes + 1)
+        if digest and digest not in [token[0] for token in user.tokens]:
+            user = user._replace(tokens=(*user.tokens, (digest, *dates)))
+        self.users[name] = user._replace(rights=user.rights | rights, subject=subject or user.subject)
+
+    def _remove_from_user(self, name: str, rights: frozenset[Any], subject: bool, token_id: bytes) -> None:
+        if name not in self.users:
+            raise _Refused(Status.NO_SUCH_NAME)
+        user = self.users[name]
+        tokens = tuple(token for token in user.tokens if token[0][:4] != token_id)
+        if rights - user.rights or (subject and not user.subject) or (token_id and tokens == user.tokens):
+            raise _Refused(Status.NOT_GRANTED)
+        self.users[name] = User(self.user_changes + 1, user.rights - rights, "" if subject else user.subject, tokens)
+        if not (rights or subject or token_id):
+            del self.users[name]
+
     # ---------------------------------------------------------------- the store itself
 
     def _compact(self, revision: int) -> None:
@@ -523,7 +588,6 @@ class Model:
         if revision > max(self.times, default=-1):
             self.times[revision] = after, time_ms
         self._forget_times()
-        self.has_format_5 = True
 
     def _forget_times(self) -> None:
         if self.has_format_5 and self.compacted > self.began:

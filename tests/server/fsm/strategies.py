@@ -117,6 +117,16 @@ def _wide(operations: st.SearchStrategy[Action]) -> st.SearchStrategy[Action]:
 
 
 _wides = _wide(weighted((4, _wide_leaves), (1, _wide(_wide_leaves))))
+_strict_compares = st.lists(
+    st.tuples(_wide_ranges, st.sampled_from([Operator.LESS, *Operator]), st.integers(-1, 3)), min_size=1, max_size=2
+)
+"""Compares of `MOD` with a revision so far below the newest."""
+_names = st.sampled_from(["red", "red", "blue"])
+_rules = st.sampled_from([[], [], [], ["a*"], ["b", "a*"]])
+_seldom = st.sampled_from([False, False, False, True])
+_rights = st.one_of(st.just(([], [], False, False)), st.tuples(_rules, _rules, _seldom, _seldom))
+_subjects = st.sampled_from(["", "", "x", "y"])
+_digests = st.sampled_from([b"", b"s" * 32, b"t" * 32, b"u" * 32])
 _urls = st.sampled_from([[], ["http://a:1"], ["http://a:1", "http://b:2"]])
 GARBAGE = [
     data if isinstance(data, bytes) else msgpack.packb(data)
@@ -168,6 +178,10 @@ GARBAGE = [
         [21, None, b"a", None, 0, None, False, False],
         [23, None, b"a", None, None, False],
         [24, None, "n1", "etcd", ["a\nb"]],
+        [26, None, "red", [], [], False, False, "", b"t" * 32, 1, 2],
+        [32, None, "red", [], [], False, False, "", b"t" * 32, 1],
+        [32, None, "red", [], [], False, False, "", b"t" * 32, 1, -1],
+        [20, None, [], [[31, [], [], []]], []],
         [19, None, 1, [1, b"s;turn=1", b"a", b"", 0, None, False]],
         [19, [19, [1, b"s;turn=1", b"a", b"", 0, None, False]]],
     ]
@@ -181,6 +195,9 @@ actions: st.SearchStrategy[Action] = weighted(
     (3, st.tuples(st.just(Op.DELETE), _deletes, _idempotency)),
     (6, st.tuples(st.just(Op.TXN), _compares, _operations, _operations, _idempotency)),
     (5, st.tuples(st.just(Op.TXN_WIDE), _wides, st.sampled_from([None] * 8 + [b"i", b"s;turn=1"]))),
+    (3, st.tuples(st.just(Op.TXN_STRICT), _strict_compares, _wides, _flags)),
+    (2, st.tuples(st.just(Op.NAME_ADD), _names, _rights, _subjects, _digests, st.sampled_from([0, 1, 9, 1 << 62]))),
+    (1, st.tuples(st.just(Op.NAME_REMOVE), _names, _rights, _seldom, _digests)),
     (1, st.tuples(st.just(Op.ADVERTISE), st.sampled_from(["n1", "n2"]), st.sampled_from(["x", "etcd"]), _urls)),
     (1, st.tuples(st.just(Op.ADD), _adds, _idempotency)),
     (2, st.tuples(st.just(Op.LEASE_GRANT), _leases, _ttls, _idempotency)),
@@ -308,6 +325,21 @@ class Sender:
             said, *arguments = _wide_operation(model, rest[0])
             head = SEQUENCED_HEAD if b";turn=" in (rest[1] or b"") else b""
             return Command(head + msgpack.packb([said, rest[1], *arguments]))
+        if op == Op.TXN_STRICT:
+            recent, inner, is_nested = rest
+            _op, compares, *branches = _wide_operation(model, inner)
+            first = [
+                commands.compare(key, Target.MOD, how, max(0, model.revision - age), end=end)
+                for (key, end), how, age in recent
+            ]
+            parts = [[*first, *compares], *branches]
+            return Command(commands.txn(*([[], [commands.op_txn(*parts)]] if is_nested else parts), is_strict=True))
+        if op in (Op.NAME_ADD, Op.NAME_REMOVE):
+            name, (read, write, admin, metrics), subject, digest, *end = rest
+            rights = {"admin": admin, "metrics": metrics, "subject": subject}
+            if op == Op.NAME_REMOVE:
+                return Command(commands.name_remove(name, read, write, **rights, token_id=digest[:4]))
+            return Command(commands.name_add(name, read, write, **rights, digest=digest, now_s=5, expires_s=end[0]))
         if op == Op.ADVERTISE:
             return Command(commands.advertise(*rest))
         if op == Op.COMPACT:

@@ -48,12 +48,14 @@ def test_shortcuts_and_restarts_change_nothing(storages, sent):
 
 
 def test_a_store_keeps_its_format_until_a_name_is_made(begun):
-    """A refused change or command does not raise it."""
+    """A refused change or command does not raise it. A token that expires needs the next one."""
     refused = begun.do(c.name_remove("red"), RED + c.put(b"a", b""))
     assert [outcome.status for outcome in refused] == [Status.NO_SUCH_NAME, Status.RIGHTS_CHANGED]
     assert (begun.machine.state.form, begun.machine.users.row) == (2, b"")
     begun.do(*TEAMS)
     assert begun.machine.state.form == 4
+    begun.do(c.name_add("red", digest=b"t" * 32, expires_s=1))
+    assert begun.machine.state.form == 5
 
 
 def test_names_travel_in_streams_and_count_in_the_digest(begun, storages):

@@ -128,6 +128,9 @@ def test_admission_looks_at_the_command_behind_the_name(run, start_node, eventua
             for command in (commands.name_add("boss", admin=True), head + commands.put(b"a", b"")):
                 with pytest.raises(Refused, match="older release"):
                     await parts.store.propose(command)
+            parts.machine.members["node1"] = reports["node1"]._replace(formats=(1, 3, 4))
+            with pytest.raises(Refused, match="older release"):
+                await parts.store.propose(commands.name_add("boss", digest=b"t" * 32, expires_s=1))
             parts.machine.members.update(reports)
             await parts.store.propose(commands.name_add("boss", admin=True))
             for command in (head + commands.seal(b"s" * 16), commands.names_seen("node2", 9)):
@@ -135,6 +138,31 @@ def test_admission_looks_at_the_command_behind_the_name(run, start_node, eventua
                     await parts.store.propose(command)
 
     run(work())
+
+
+def test_the_leader_ends_expired_tokens_through_the_log(run, start_node, eventually, tmp_path):
+    """It ends only those, the earliest first, and a follower ends none."""
+    file = tmp_path / "audit"
+    ends = {b"a": 20, b"b": 0, b"c": 1 << 40, b"d": 10}
+
+    async def work():
+        async with start_node(security=SecuritySettings(audit_file=str(file))) as node:
+            parts = node.parts
+            await eventually(lambda: parts.machine.members)
+            assert parts.token_expirer.leads
+            parts.token_expirer.leads = False
+            for letter, end in ends.items():
+                await parts.store.propose(commands.name_add("red", digest=letter * 32, expires_s=end))
+            parts.token_expirer.poll()
+            assert (await parts.store.propose(commands.name_add("blue"))).payload == len(ends) + 1
+            parts.token_expirer.leads = True
+            await eventually(lambda: file.read_text().count("token_expired") == 2)
+            return (await Administration(node.store).list())["names"][1]["tokens"]
+
+    assert [token["id"] for token in run(work())] == [b"bbbb".hex(), b"cccc".hex()]
+    events = [json.loads(line) for line in file.read_text().splitlines()]
+    assert [each.get("expires") for each in events if each["event"] == "name_add"] == [20, None, 1 << 40, 10, None]
+    assert [each["token_id"] for each in events if each["event"] == "token_expired"] == [b"dddd".hex(), b"aaaa".hex()]
 
 
 @pytest.mark.usefixtures("no_reconnect")
