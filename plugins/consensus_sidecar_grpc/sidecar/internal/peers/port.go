@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/netip"
 	"slices"
 	"sync"
 	"syscall"
@@ -73,12 +74,32 @@ func Listen(c *config.Config, greeter *Greeter, logger *slog.Logger) (*Port, err
 func listen(address string) (net.Listener, error) {
 	until := time.Now().Add(bindPatience)
 	for {
-		listener, err := (&net.ListenConfig{KeepAliveConfig: keepAlive}).Listen(context.Background(), "tcp", address)
+		listener, err := bind(address)
 		if !errors.Is(err, syscall.EADDRINUSE) || time.Now().After(until) {
 			return listener, err
 		}
 		time.Sleep(bindPatience / 40)
 	}
+}
+
+// bind opens a listener. For [::] it asks for IPv6 by name, and lets IPv4 in too: left to choose, Go listens on 0.0.0.0
+// alone if the host has no 127.0.0.1.
+func bind(address string) (net.Listener, error) {
+	if parsed, err := netip.ParseAddrPort(address); err == nil && parsed.Addr() == netip.IPv6Unspecified() {
+		both := net.ListenConfig{KeepAliveConfig: keepAlive, Control: admitIPv4}
+		if listener, err := both.Listen(context.Background(), "tcp6", address); !errors.Is(err, syscall.EAFNOSUPPORT) {
+			return listener, err
+		}
+	}
+	return (&net.ListenConfig{KeepAliveConfig: keepAlive}).Listen(context.Background(), "tcp", address)
+}
+
+func admitIPv4(_, _ string, socket syscall.RawConn) error {
+	var refused error
+	err := socket.Control(func(descriptor uintptr) {
+		refused = unix.SetsockoptInt(int(descriptor), unix.IPPROTO_IPV6, unix.IPV6_V6ONLY, 0)
+	})
+	return errors.Join(err, refused)
 }
 
 const bindPatience = 2 * time.Second
