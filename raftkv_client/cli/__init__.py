@@ -30,6 +30,7 @@ COMMANDS: Final = tuple(
         ("doctor", "doctor:doctor", "Check every member, and say what to do."),
         ("members", "member_commands:app", "Show the members of a cluster, and change them."),
         ("settings", "settings:settings", "Show the replicated settings, or change them."),
+        ("compact", "compact:compact", "Drop old and deleted values from the history."),
         ("finish-upgrade", "upgrade:finish_upgrade", "Turn on what needs the newest disk format."),
         ("token", "tokens:app", "Give callers names, rights and tokens."),
     )

@@ -47,6 +47,24 @@ _UNCHECKED: Final = ("get", "get_many", "range", "query", "lease", "leases", "ch
 """The methods that an open listener takes from the plain store."""
 
 
+class _CheckedSnapshot:
+    """A snapshot that ends when its reader loses the right."""
+
+    def __init__(self, snapshot: Snapshot, check: Callable[[], None]) -> None:
+        self._snapshot = snapshot
+        self._check = check
+        self.label = snapshot.label
+        self.length_bytes = snapshot.length_bytes
+
+    async def chunks(self) -> AsyncIterator[bytes]:
+        async for chunk in self._snapshot.chunks():
+            self._check()
+            yield chunk
+
+    async def close(self) -> None:
+        await self._snapshot.close()
+
+
 class LimitedStore:
     """A `Store` that raises Forbidden for anything beyond the caller's rights.
 
@@ -297,7 +315,8 @@ class LimitedStore:
         await self._store.advertise(transport, urls)
 
     async def backup(self) -> Snapshot:
-        return await self._manage(self._store.backup, event="backup_request")
+        snapshot = await self._manage(self._store.backup, event="backup_request")
+        return _CheckedSnapshot(snapshot, partial(self.require, "admin"))
 
     async def members(self) -> Sequence[MemberStatus]:
         self._current()

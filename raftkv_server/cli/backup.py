@@ -19,7 +19,7 @@ from rich.progress import Progress as Bar
 from raftkv_core.config import Config, load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
-from raftkv_server.node.storage.backup import Backup, Progress, read_backup
+from raftkv_server.node.storage.backup import Backup, Progress, read_backup, read_members
 from raftkv_server.node.storage.backup import backup as make_backup
 from raftkv_server.node.storage.backup import restore as make_restore
 from raftkv_server.node.storage.revisions import moment
@@ -56,13 +56,43 @@ def backup(
     file: Annotated[
         Path, typer.Argument(help="Where to write the backup; - is standard output.", show_default=False)
     ],
-    config: ConfigPath,
+    *,
+    config: Annotated[
+        Path | None,
+        typer.Option("--config", "-c", help="The configuration file of a node on this machine.", show_default=False),
+    ] = None,
+    url: Annotated[
+        str,
+        typer.Option(
+            "--url",
+            envvar="RAFTKV_MANAGEMENT_URL",
+            help="Without --config: the management address of a node, or of several.",
+            show_default=False,
+        ),
+    ] = "",
+    token_file: Annotated[
+        Path | None,
+        typer.Option(
+            "--token-file",
+            envvar=["RAFTKV_MANAGEMENT_TOKEN_FILE", "RAFTKV_TOKEN_FILE"],
+            help="File that contains an admin's token, for --url.",
+            show_default=False,
+        ),
+    ] = None,
+    ca_file: Annotated[
+        Path | None,
+        typer.Option(
+            "--ca-file", envvar="RAFTKV_CA_FILE", help="CA certificates (PEM) to trust for https.", show_default=False
+        ),
+    ] = None,
     force: Annotated[bool, typer.Option("--force", help="Replace FILE if it exists.")] = False,
     stale: Annotated[
         bool, typer.Option("--stale", help="Back up this node's data even if it may lack acknowledged writes.")
     ] = False,
 ) -> None:
     """Save a running node's data to a file. The node keeps serving.
+
+    On the node's machine, pass --config. From any other, an admin passes --url.
 
     The backup contains every write that was acknowledged before the command began. A node that cannot reach a
     majority of the members cannot guarantee that; it refuses, unless --stale is given.
@@ -74,11 +104,17 @@ def backup(
     to_output = str(file) == "-"
     if file.exists() and not force and not to_output:
         raise ConfigError(f"{file} exists; choose another file, or pass --force")
-    resolved, _registry = _resolve(config)
+    if not (config or url):
+        raise ConfigError("Missing option '--config', or '--url' for a node on another machine")
     with TemporaryDirectory() if to_output else nullcontext() as folder:
         path = file if folder is None else Path(folder, "backup")
         with show_progress("backup") as progress:
-            made = asyncio.run(make_backup(resolved, path, progress, stale=stale))
+            if config:
+                made = asyncio.run(make_backup(_resolve(config)[0], path, progress, stale=stale))
+            else:
+                from raftkv_server.cli.download import download  # noqa: PLC0415 - only this needs the client
+
+                made = download(url, token_file, ca_file, path, progress, stale=stale)
         if to_output:  # only once it is complete
             with path.open("rb") as whole:
                 shutil.copyfileobj(whole, sys.stdout.buffer)
@@ -109,9 +145,25 @@ def restore(
     if others := [node_id for node_id in resolved.cluster.members if node_id != resolved.node.id]:
         how = ", with the same options," if short_revisions or min_revision is not None else ""
         typer.echo(f"Restore the same file on {', '.join(others)} too{how} before you start the nodes.")
+    if advice := _members_advice(resolved, read_members(file)):
+        typer.echo(advice, err=True)
     if not resolved.node.bootstrap:
         unless = " If another member has it, change nothing here." if others else ""
         typer.echo(f"For the first start, one node needs node.bootstrap = true, or BOOTSTRAP=true.{unless}")
+
+
+def _members_advice(config: Config, former: list[str]) -> str:
+    """Say what to correct if the configuration looks like an outdated one of the backup's cluster, as after a member
+    was replaced. A backup may well be restored on other nodes, so this is no error."""
+    listed = {config.node.id, *config.cluster.members}
+    gone = sorted(listed.difference(former))
+    if not gone or listed.isdisjoint(former):
+        return ""
+    return (
+        f"warning: the backup's cluster had the members {', '.join(former)}, but cluster.members here names "
+        f"{', '.join(gone)}. The restored cluster does not begin before every node in cluster.members answers. If "
+        "that list is outdated, correct it in every node's file before you start them; you need not restore again."
+    )
 
 
 def _print_age(backup: Backup, *, err: bool = False) -> None:

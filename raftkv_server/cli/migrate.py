@@ -23,37 +23,47 @@ __all__ = ["migrate"]
 def migrate(
     config: Annotated[Path, typer.Option("--config", "-c", help="The node's configuration.", show_default=False)],
     to: Annotated[
-        str,
+        str | None,
         typer.Option(
             metavar="ENGINE",
-            help="The consensus engine to switch to; may be the current one.",
+            help="The consensus engine to switch to; may be the current one, as it is by default with --erase.",
             show_default=False,
             autocompletion=names_of("consensus"),
         ),
-    ],
+    ] = None,
     *,
+    erase: Annotated[
+        bool,
+        typer.Option(
+            "--erase",
+            help="Also rewrite the store, so that no file holds what `raftkv compact` dropped. Needs disk room.",
+        ),
+    ] = False,
     digest: Annotated[
         str, typer.Option(help="Refuse data with any other digest; `raftkv seal` and the other nodes show it.")
     ] = "",
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
 ) -> None:
-    """Switch a stopped node to another consensus engine, after `raftkv seal`.
+    """Switch a stopped node to another consensus engine, or erase old values from its files.
 
-    Stop all nodes and run this on each of them; then set consensus.use in
-    their configurations and start them. Keys, revisions, history and indexes
+    After `raftkv seal`, stop all nodes and run this on each of them; then set
+    consensus.use in their configurations and start them. Keys, revisions, history and indexes
     are kept. If it is interrupted, run it again.
     """
     registry = Registry.discover()
 
-    def config_for(engine: str | None) -> Config:
-        options: Mapping[str, str] = {} if engine is None else {"consensus.use": engine}
+    def config_for(name: str | None) -> Config:
+        options: Mapping[str, str] = {} if name is None else {"consensus.use": name}
         return load_config(config, options=options, registry=registry).config
 
     now = config_for(None)
+    if not (to or erase):
+        raise ConfigError("Missing option '--to': name the consensus engine, which may be the current one")
+    engine = to or now.consensus.name
     configure_logging(now.logging, node=now.node.id)
 
     def confirm(found: SealedNode) -> None:
-        typer.echo(_describe(found, to), err=True)
+        typer.echo(_describe(found, engine), err=True)
         if digest and digest.lower() != found.digest:
             raise ConfigError(
                 f"the digest of this node's data is {found.digest}, not {digest.lower()}; nothing was changed. Find "
@@ -61,11 +71,17 @@ def migrate(
             )
         confirm_by_name(found.cluster_name, yes=yes)
 
-    changed = change_engine(config_for, to, registry, get_logger("raftkv.migrate"), confirm)
-    what = f"now uses {to!r}" if changed else f"already uses {to!r} and is not sealed; nothing to do"
+    changed = change_engine(config_for, engine, registry, get_logger("raftkv.migrate"), confirm, erase=erase)
+    if erase and not changed:
+        raise ConfigError(
+            f"{now.node.data_dir} is not sealed, so this run erased nothing. Unless an earlier one did, start the "
+            "nodes, run `raftkv seal`, stop them, and run this again"
+        )
+    what = f"now uses {engine!r}" if changed else f"already uses {engine!r} and is not sealed; nothing to do"
+    what += "; its log and its compacted history are erased" * erase
     typer.echo(f"{now.node.data_dir}: {what}")
-    if now.consensus.name != to:
-        typer.echo(f'Set [consensus] use = "{to}" in {config} before you start the node.')
+    if now.consensus.name != engine:
+        typer.echo(f'Set [consensus] use = "{engine}" in {config} before you start the node.')
 
 
 def _describe(found: SealedNode, to: str) -> str:

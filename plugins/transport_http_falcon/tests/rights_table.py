@@ -85,6 +85,8 @@ ROWS = {
     "management GET /v1/settings": Row("admin", "/v1/settings"),
     "management PUT /v1/settings": Row("admin", "/v1/settings", {"history_revisions": 50_000}),
     "management POST /v1/upgrade": Row("admin", "/v1/upgrade"),
+    "management GET /v1/backup": Row("admin", "/v1/backup"),
+    "management POST /v1/compact": Row("admin", "/v1/compact"),
     "management GET /v1/names": Row("admin", "/v1/names"),
     "management POST /v1/names/{caller}": Row("admin", "/v1/names/TEAM", {"admin": True}),
     "management DELETE /v1/names/{caller}": Row("admin", "/v1/names/TEAM"),

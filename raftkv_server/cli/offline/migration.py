@@ -27,7 +27,7 @@ from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.interfaces.consensus import Member, Position
 from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_core.registry import Registry
-from raftkv_server.cli.offline.parts import OfflineParts, begin_engine, change_store
+from raftkv_server.cli.offline.parts import OfflineParts, begin_engine, change_store, rewrite_store
 from raftkv_server.cli.terminal import progress
 from raftkv_server.fsm.snapshots.epochs import continue_after_seal
 from raftkv_server.fsm.storage.meta import read_meta
@@ -64,11 +64,14 @@ def migrate(
     registry: Registry,
     logger: Any,
     confirm: Callable[[SealedNode], None],
+    *,
+    erase: bool = False,
 ) -> bool:
     """Switch a stopped node's data to the consensus engine `to`. Return False if it already uses that engine.
 
     `config_for` returns the node's configuration for an engine. `confirm` is called before anything changes, and
-    raises an exception to refuse. It is not called again when this completes an interrupted change.
+    raises an exception to refuse. It is not called again when this completes an interrupted change. The log always
+    begins anew; with `erase` the store's files do too, so that no file holds a compacted value.
 
     Raises ConfigError, DataDirectoryError or StorageError.
     """
@@ -92,7 +95,10 @@ def migrate(
                 raise _not_sealed(old)
             migration = _plan(found, new, to, registry)
             confirm(found)
-            data.begin_migration(migration)
+        if erase:  # before the mark, so that a disk without room for the copy leaves a node that starts
+            with progress("rewriting the store"):
+                rewrite_store(old, registry, data)
+        data.begin_migration(migration)
         with progress("changing the engine"):
             change_store(new, registry, data, partial(_continue_epoch, migration.history_id))
             data.clear_engine()

@@ -12,11 +12,12 @@ from raftkv_core.errors import DataDirectoryError
 from raftkv_core.interfaces.consensus import Member, Position
 from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_core.registry import Registry
+from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
 from raftkv_server.node.assembly import Assembly, NodeEnvironment
 from raftkv_server.node.storage.snapshot_file import make_storage
 from raftkv_server.process.datadir import DataDirectory
 
-__all__ = ["OfflineParts", "begin_engine", "change_store"]
+__all__ = ["OfflineParts", "begin_engine", "change_store", "rewrite_store"]
 
 STOP_S: Final = 5.0
 
@@ -35,6 +36,27 @@ def change_store(
         storage.sync()
         if snapshot_file is not None:
             snapshot_file.write()
+    finally:
+        storage.close()
+
+
+def rewrite_store(config: Config, registry: Registry, data: DataDirectory) -> None:
+    """Copy the store into new files and remove the old ones, whose free pages still hold compacted values. After a
+    crash or an error there is the old store or the new one."""
+    storage, snapshot_file = make_storage(config, registry, data)
+    try:
+        if snapshot_file is not None:
+            snapshot_file.load()
+            snapshot_file.write()
+            return
+        copy = storage.begin_restore()
+        try:
+            with storage.read() as txn:
+                install(SnapshotSource(txn).chunks(), copy)
+        except BaseException:
+            copy.discard()
+            raise
+        copy.activate()
     finally:
         storage.close()
 

@@ -45,7 +45,7 @@ from raftkv_server.fsm.storage.meta import TIMES_START, Meta, read_meta
 from raftkv_server.fsm.storage.recount import Recount
 from raftkv_server.fsm.users import SCOPE_BYTES_MAX
 
-__all__ = ["SnapshotHeader", "SnapshotInstaller", "SnapshotSource", "install", "read_header"]
+__all__ = ["SnapshotHeader", "SnapshotInstaller", "SnapshotSource", "install", "keys_of_table", "read_header"]
 
 SNAPSHOT_FORMAT: Final = 1
 CHUNK_BYTES: Final = 256 << 10
@@ -143,6 +143,17 @@ def read_header(data: bytes) -> SnapshotHeader:
         compacted,
         length,
     )
+
+
+def keys_of_table(chunks: Iterable[bytes], wanted: str) -> Iterator[bytes]:
+    """Yield the keys of one table of a snapshot, and read no further. Raises StreamInvalid."""
+    reader = _Reader()
+    for chunk in chunks:
+        for table, rows in reader.rows(chunk):
+            if _TABLES.index(table) > _TABLES.index(wanted):
+                return
+            if table == wanted:
+                yield from (key for key, _row in rows)
 
 
 def install(

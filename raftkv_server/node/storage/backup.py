@@ -9,35 +9,35 @@ from __future__ import annotations
 
 import errno
 import os
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, BinaryIO, Final, NamedTuple
 
 import msgspec
 
 from raftkv_core._util.files import sync
 from raftkv_core.config import Config
-from raftkv_core.errors import DataDirectoryError, RequestError, StreamInvalid, Unavailable
+from raftkv_core.errors import DataDirectoryError, StreamInvalid
 from raftkv_core.registry import Registry
 from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
-from raftkv_server.fsm.snapshots.labels import LABEL_BYTES_MAX, Label, LabelWriter, read_label
-from raftkv_server.fsm.snapshots.snapshot import SnapshotHeader, install, read_header
+from raftkv_server.fsm.snapshots.labels import LABEL_BYTES_MAX, Label, read_label
+from raftkv_server.fsm.snapshots.snapshot import SnapshotHeader, install, keys_of_table, read_header
 from raftkv_server.fsm.storage.meta import Meta, read_meta
 from raftkv_server.ipc.calls import NoArguments
 from raftkv_server.ipc.client import NodeClient
 from raftkv_server.node.storage.revisions import check_revisions
 from raftkv_server.node.storage.snapshot_file import chunks_of, make_storage
 from raftkv_server.process.datadir import DataDirectory, Layout
+from raftkv_server.reads.backups import open_stream
 
-__all__ = ["Backup", "Progress", "backup", "check_backup", "read_backup", "restore"]
+__all__ = ["Backup", "Progress", "backup", "check_backup", "read_backup", "read_members", "restore", "saving"]
 
 Progress = Callable[[int, int], None]
 """Called with the bytes done and the total."""
 
 CONNECT_WITHIN_S: Final = 5.0
-CONFIRM_WITHIN_S: Final = 10.0
-"""Longer than an election takes."""
 _NO_FOLDER_SYNC: Final = (errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP)
 """Errors ignored when syncing the folder: not every file system supports it, and a user who may write into a folder
 need not be allowed to open it."""
@@ -61,58 +61,39 @@ async def backup(config: Config, to: Path, progress: Progress, *, stale: bool = 
     """
     client = NodeClient(Layout(config.node.data_dir).node_socket, config.node.id, pending_max=1)
     await client.start(CONNECT_WITHIN_S)
-    partial = to.with_name(to.name + ".partial")
     try:
         if not client.connected:
             raise client.unavailable()
-        label_writer = LabelWriter(await _confirm(client, config.node.id, stale=stale))
-        snapshot = await client.backup()
-        try:
-            done = 0
-            descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-            with os.fdopen(descriptor, "wb") as file:
-                async for chunk in snapshot.chunks():
-                    file.write(label_writer.feed(chunk))
-                    done += len(chunk)
-                    progress(done, snapshot.length_bytes)
-                if done != snapshot.length_bytes:
-                    raise Unavailable(
-                        f"the node ended the backup after {done} of {snapshot.length_bytes} bytes; retry"
-                    )
-                file.write(label_writer.finish())
-                file.flush()
-                os.fsync(descriptor)
-        finally:
-            await snapshot.close()
-        partial.replace(to)
-        try:
-            sync(to.parent)
-        except OSError as error:
-            if error.errno not in _NO_FOLDER_SYNC:
-                raise
+        barrier = partial(client.barrier, "linearizable")
+        status = partial(client.call, "status", NoArguments(), _STATUS, CONNECT_WITHIN_S)
+        async with open_stream(barrier, status, client.backup, stale=stale) as stream:
+            with saving(to) as file:
+                async for chunk in stream.chunks():
+                    file.write(chunk)
+                    progress(file.tell(), stream.length_bytes)
     finally:
         await client.close()
-        partial.unlink(missing_ok=True)
     return read_backup(to)
 
 
-async def _confirm(client: NodeClient, node_id: str, *, stale: bool) -> Label:
-    """Wait until the node shows every write acknowledged by now. With `stale`, a node that cannot confirm this
-    returns since when it may lack writes."""
-    now_s = int(time.time())
+@contextmanager
+def saving(to: Path) -> Iterator[BinaryIO]:
+    """Open a file for its owner only. It becomes `to` once it is synced, unless the block raises."""
+    unfinished = to.with_name(to.name + ".partial")
     try:
-        await client.barrier("linearizable", CONFIRM_WITHIN_S)
-    except RequestError as error:
-        if not stale:
-            raise Unavailable(
-                f"{node_id} may lack acknowledged writes, so no backup was made ({error}). Back up a member that "
-                "reaches a majority, or pass --stale to back up what this one has"
-            ) from error
-    else:
-        return Label(now_s, now_s)
-    status = await client.call("status", NoArguments(), _STATUS, CONFIRM_WITHIN_S)
-    now_s, behind_s = int(time.time()), status.get("behind_s")
-    return Label(now_s, None if behind_s is None else int(now_s - behind_s))
+        descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        with os.fdopen(descriptor, "wb") as file:
+            yield file
+            file.flush()
+            os.fsync(descriptor)
+        unfinished.replace(to)
+    finally:
+        unfinished.unlink(missing_ok=True)
+    try:
+        sync(to.parent)
+    except OSError as error:
+        if error.errno not in _NO_FOLDER_SYNC:
+            raise
 
 
 def check_backup(source: Path, min_revision: int | None = None, *, short: bool = False) -> None:
@@ -132,6 +113,11 @@ def read_backup(source: Path) -> Backup:
     if not header.history_id:
         raise StreamInvalid(f"the store in {source} has no history: there is nothing to restore")
     return Backup(header, read_label(begin))
+
+
+def read_members(source: Path) -> list[str]:
+    """Return the ids of the members that had reported to the backup's cluster. Raises OSError or StreamInvalid."""
+    return [key.decode() for key in keys_of_table(chunks_of(source), "members")]
 
 
 def restore(

@@ -1,6 +1,7 @@
 """Which callers are admitted, and what happens when their credentials or rights are withdrawn."""
 
 import asyncio
+import time
 
 import pytest
 
@@ -177,3 +178,51 @@ async def test_refusals_cannot_flood_the_audit_log(teams, monkeypatch):
     assert logged == [*[("", 0)] * 10, ("red", 0), ("", 15), ("red", 0)]
     assert "192.0.2.1" in str(teams.store.audited)
     assert "almost" not in str(teams.store.audited)
+
+
+@pytest.fixture
+def date(monkeypatch):
+    """The listener's time of day, which a test may set."""
+    now = [time.time()]
+    monkeypatch.setattr(user_cache, "CHECK_INTERVAL_S", 0.01)
+    for module in ("callers", "user_cache"):
+        monkeypatch.setattr(f"raftkv_server.auth.{module}.time", lambda: now[0])
+    return now
+
+
+async def test_a_listener_refuses_an_expired_token_by_its_own_date(date, teams):
+    """No command has removed the token. Its kept store and its watch end too; the name's other token goes on."""
+    ending = await teams.add("red", ttl_s=3_600)
+    date[0] = ending.whoami()["expires"] - 0.001
+    await ending.propose(commands.put(b"red/a", b""))
+    watching = asyncio.ensure_future(anext(ending.watch(1, start=b"red/", end=b"red0", heartbeat_s=600)))
+    await teams.until(lambda: "changes" in dict(teams.store.asked))
+    date[0] += 1
+    for request in (watching, ending.get(b"red/a"), ending.propose(commands.put(b"red/b", b""))):
+        with pytest.raises(Unauthorized, match="the token expired at 20"):
+            await request
+    with pytest.raises(Unauthorized, match="the token expired at 20"):
+        teams.door.enter(teams.tokens["red"])
+    assert (await teams.red.get(b"red/b"))[0] is None
+
+
+async def test_a_token_with_an_end_can_be_removed_before_it(date, teams):
+    """That takes effect at once. After its end, the refusal names the date although the store has forgotten it."""
+    ending = await teams.add("green", read=["a"], ttl_s=3_600)
+    await teams.names.remove("green")
+    with pytest.raises(Unauthorized, match="unknown token"):
+        await ending.get(b"a")
+    date[0] += 7_200
+    with pytest.raises(Unauthorized, match="the token expired at 20"):
+        teams.door.enter(teams.tokens["green"])
+
+
+async def test_a_backup_ends_with_the_right(teams):
+    """An admin that is removed during its download gets no further chunk."""
+    teams.store.put(b"a", bytes(1 << 19))
+    snapshot = await (await teams.add("boss", admin=True)).backup()
+    chunks = snapshot.chunks()
+    await anext(chunks)
+    await teams.names.remove("boss", admin=True)
+    with pytest.raises(Forbidden):
+        await anext(chunks)

@@ -41,6 +41,8 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
     "time": (schemas.Time, "a date and time with a zone (RFC 3339)"),
     "to": (Number, "the revision to go back to"),
     "revision.shown": (Number, "the revision of the difference; by default the newest, but POST needs it"),
+    "revision.oldest": (Number, "the oldest revision to keep; by default the newest"),
+    "stale": (bool, "also from a node that may lack acknowledged writes"),
     "start.part": (Octets, "the first key of this part"),
     "limit": (Annotated[int, Meta(ge=0, le=1_000)], "maximum number of results"),
     "limit.some": (Annotated[int, Meta(ge=1, le=1_000)], "maximum number of results"),

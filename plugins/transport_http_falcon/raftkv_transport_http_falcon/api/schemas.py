@@ -158,7 +158,7 @@ class History(Struct, kw_only=True):
 
 
 class Revision(Struct, kw_only=True):
-    """The revision that the store had at a time."""
+    """The revision that the store had at a time, or before which it has dropped its history."""
 
     revision: Number
 

@@ -22,7 +22,6 @@ from raftkv_server.fsm.snapshots.epochs import (
     begin_new_epoch,
 )
 from raftkv_server.fsm.storage.meta import read_meta
-from raftkv_server.node.storage import backup as copies
 from raftkv_server.node.storage import revisions
 from raftkv_server.node.storage.backup import backup, restore
 from tests.integration.recovering import add, do_recover, make_config, running
@@ -80,7 +79,7 @@ def test_a_member_that_is_cut_off_gives_no_backup_unless_asked(
                     assert header.revision == written.revision, "the follower has what was acknowledged before"
                     assert label is not None
                     assert label.complete_s == label.made_s
-            monkeypatch.setattr(copies, "CONFIRM_WITHIN_S", 0.5)
+            monkeypatch.setattr("raftkv_server.reads.backups.CONFIRM_WITHIN_S", 0.5)
             with pytest.raises(Unavailable, match=r"node1 may lack acknowledged writes.*--stale"):
                 await backup(config, file, quiet)
             label = (await backup(config, file, quiet, stale=True)).label

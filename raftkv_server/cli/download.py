@@ -1,0 +1,63 @@
+"""Fetches a backup from the management listener of a node on another machine, for `raftkv backup --url`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import BinaryIO, Final
+
+import xxhash
+
+from raftkv_client import ClientError, Unavailable
+from raftkv_client.cli.asking import MOVED_URL, CliClient
+from raftkv_client.cli.failures import reported
+from raftkv_client.transfers import Transfer
+from raftkv_server.fsm.snapshots.snapshot import END, END_MARK, HEAD, read_header
+from raftkv_server.node.storage.backup import Backup, Progress, read_backup, saving
+
+__all__ = ["download"]
+
+SILENCE_S: Final = 30.0
+"""How long a node may send nothing, and how long the nodes are tried before one begins."""
+
+
+class _Receiver:
+    """Writes a backup as it arrives, and checks its length and checksum."""
+
+    def __init__(self, file: BinaryIO, progress: Progress) -> None:
+        self._file = file
+        self._progress = progress
+        self._checksum = xxhash.xxh3_64()
+        self._rest = b""
+        """The bytes that the checksum does not cover yet."""
+        self._done = self._length_bytes = 0
+
+    def take(self, part: bytes) -> None:
+        try:
+            self._file.write(part)
+        except OSError as error:  # the transfer would take it for a broken connection
+            raise ClientError(f"the backup cannot be written: {error.strerror}") from error
+        self._done += len(part)
+        data = self._rest = self._rest + part
+        if not self._length_bytes and len(data) >= HEAD.size:
+            self._length_bytes = read_header(data).length_bytes
+        if self._length_bytes:
+            self._checksum.update(data[: -END.size])
+            self._rest = data[-END.size :]
+            self._progress(self._done, self._length_bytes)
+
+    def check(self) -> None:
+        """Behind a proxy, a broken connection may look like the end of the answer."""
+        if self._done != self._length_bytes or self._rest != END.pack(END_MARK, self._checksum.intdigest()):
+            raise Unavailable("the backup was cut short or damaged on its way, and was not saved; try again")
+
+
+def download(
+    url: str, token_file: Path | None, ca_file: Path | None, to: Path, progress: Progress, *, stale: bool
+) -> Backup:
+    """Save a backup to `to`, completely and synced, or not at all. Ends the command after an error."""
+    example = f"raftkv backup FILE --url {MOVED_URL}"
+    with reported(), CliClient(url, token_file, ca_file, SILENCE_S, example) as db, saving(to) as file:
+        receiver = _Receiver(file, progress)
+        db.transfer(Transfer(sink=receiver.take), f"/v1/backup{'?stale=true' * stale}", {}, lambda _answer: None)
+        receiver.check()
+    return read_backup(to)

@@ -1,0 +1,96 @@
+"""The bytes of a backup file, from a running node: for `raftkv backup`, and for transports that send one.
+
+async with open_backup(store) as backup:
+    async for chunk in backup.chunks():     # `backup.length_bytes` in all
+        ...
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from functools import partial
+from typing import Any, Final
+
+from raftkv_core.errors import RequestError, Unavailable
+from raftkv_core.interfaces.consensus import Snapshot
+from raftkv_core.interfaces.transport import Store
+from raftkv_server.fsm.snapshots.labels import Label, LabelWriter
+from raftkv_server.fsm.snapshots.snapshot import read_header
+
+__all__ = ["BackupStream", "open_backup", "open_stream"]
+
+CONFIRM_WITHIN_S: Final = 10.0
+"""Longer than an election takes."""
+
+_Barrier = Callable[..., Awaitable[object]]
+"""Takes `timeout_s`, and returns once the node shows every write that was acknowledged before."""
+_Status = Callable[[], Awaitable[dict[str, Any]]]
+
+
+class BackupStream:
+    """A backup that has begun."""
+
+    def __init__(self, first: bytes, rest: AsyncIterator[bytes]) -> None:
+        self._first = first
+        self._rest = rest
+        self.length_bytes = read_header(first).length_bytes
+
+    async def chunks(self) -> AsyncIterator[bytes]:
+        """Yield the file, once. Raises RequestError if the node goes away or the caller loses its right."""
+        yield self._first
+        async for chunk in self._rest:
+            yield chunk
+
+
+def open_backup(store: Store, *, stale: bool = False) -> AbstractAsyncContextManager[BackupStream]:
+    """Begin a backup with every write that was acknowledged before, as `raftkv restore` reads it.
+
+    Raises Unavailable if the node cannot confirm that with a majority. With `stale` it then gives the data that it
+    has, and the backup says since when it may lack writes. A `LimitedStore` needs `admin`, and audits the request.
+    """
+    return open_stream(partial(store.get_many, []), store.status, store.backup, stale=stale)
+
+
+@asynccontextmanager
+async def open_stream(
+    barrier: _Barrier, status: _Status, begin: Callable[[], Awaitable[Snapshot]], *, stale: bool
+) -> AsyncIterator[BackupStream]:
+    """Like `open_backup`, for a caller that has no whole `Store`."""
+    label = await _confirm(barrier, status, stale=stale)
+    snapshot = await begin()
+    try:
+        async with aclosing(_with_label(snapshot, label)) as chunks:
+            yield BackupStream(await anext(chunks), chunks)
+    finally:
+        await snapshot.close()
+
+
+async def _confirm(barrier: _Barrier, status: _Status, *, stale: bool) -> Label:
+    """Wait until the node shows every write acknowledged by now. With `stale`, a node that cannot confirm this
+    returns since when it may lack writes."""
+    now_s = int(time.time())
+    try:
+        await barrier(timeout_s=CONFIRM_WITHIN_S)
+    except RequestError as error:
+        known = await status()
+        if not stale:
+            raise Unavailable(
+                f"{known['node_id']} may lack acknowledged writes, so no backup was made ({error}). Back up a member "
+                "that reaches a majority, or pass --stale to `raftkv backup` to back up what this one has"
+            ) from error
+        now_s, behind_s = int(time.time()), known.get("behind_s")
+        return Label(now_s, None if behind_s is None else int(now_s - behind_s))
+    return Label(now_s, now_s)
+
+
+async def _with_label(snapshot: Snapshot, label: Label) -> AsyncGenerator[bytes, None]:
+    writer, done = LabelWriter(label), 0
+    async for chunk in snapshot.chunks():
+        done += len(chunk)
+        if labelled := writer.feed(chunk):
+            yield labelled
+    if done != snapshot.length_bytes:
+        raise Unavailable(f"the node ended the backup after {done} of {snapshot.length_bytes} bytes; retry")
+    yield writer.finish()

@@ -1,0 +1,117 @@
+"""`raftkv backup --url` and `raftkv compact`, which ask a management listener."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv_core import commands
+from raftkv_core.errors import Unavailable
+from raftkv_server.cli.errors import ExitCode
+from raftkv_server.node.storage.backup import read_backup
+from raftkv_server.reads.backups import BackupStream
+from raftkv_testing.deployment import Deployment, wait_for
+from tests.client.cli.test_tokens import Cluster
+from tests.support.commands import said_here
+
+pytestmark = pytest.mark.http
+
+
+@pytest.fixture
+def cluster(serve: Callable[..., Any], tmp_path: Path) -> Cluster:
+    """Three revisions of one key, which take several chunks of a backup."""
+    (tmp_path / "boss").write_text("boss")
+    served = serve(token_file=str(tmp_path / "boss"))
+    served.call(lambda: [served.store.put(b"a", digit * 300_000) for digit in (b"1", b"2", b"3")])
+    return Cluster(served, tmp_path)
+
+
+def test_an_admin_downloads_a_backup_that_restores(cluster: Cluster, tmp_path: Path) -> None:
+    """The file is private and dated, and the audit log names who took it. Other names get none."""
+    file = tmp_path / "backup"
+    cluster.add("ops", "--admin")
+    cluster.add("reader", "--read", "*")
+    assert cluster.run("backup", str(file), caller="reader")[0] == ExitCode.CONFIGURATION
+    assert not list(tmp_path.glob("backup*"))
+    status, said, _errors = cluster.run("backup", str(file), caller="ops")
+    assert (status, "every write that was acknowledged" in said, file.stat().st_mode & 0o777) == (0, True, 0o600)
+    request = {"event": "backup_request", "name": "ops", "outcome": "done"}
+    wait_for(lambda: request in cluster.served.store.audited, "the line in the audit log")
+    restored = said_here("restore", file, "--config", Deployment(tmp_path / "new", storage="memory").config)
+    assert (restored.returncode, "1 keys as of revision 3" in restored.stdout) == (0, True), restored.stderr
+
+
+@pytest.mark.parametrize("fault", ["node lost", "cut short", "damaged"])
+def test_a_broken_download_leaves_the_old_file(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    """Also if the answer itself looks complete, as it may behind a proxy."""
+    whole = BackupStream.chunks
+
+    async def broken(stream: BackupStream) -> Any:
+        first, *rest = [chunk async for chunk in whole(stream)]
+        yield first
+        if fault == "node lost":
+            raise Unavailable("the node is away")
+        if fault == "damaged":
+            yield b"".join(rest).replace(b"1111", b"1211", 1)
+
+    monkeypatch.setattr(BackupStream, "chunks", broken)
+    file = tmp_path / "backup"
+    file.write_bytes(b"precious")
+    assert cluster.run("backup", str(file), "--force")[0] == ExitCode.NOT_APPLIED
+    assert [each.read_bytes() for each in tmp_path.glob("backup*")] == [b"precious"]
+
+
+def test_a_node_without_a_majority_gives_a_backup_only_on_request(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The file then says that it may lack writes."""
+
+    async def cut_off(*_arguments: object, **_options: object) -> None:
+        raise Unavailable("no leader")
+
+    monkeypatch.setattr(cluster.served.store, "get_many", cut_off)
+    refused = cluster.served.management.get("/v1/backup", Authorization="Bearer boss")
+    assert (refused.status, "--stale" in refused.json()["detail"]) == (503, True)
+    assert cluster.run("backup", str(tmp_path / "backup"), "--stale")[0] == 0
+    assert read_backup(tmp_path / "backup").label.complete_s is None
+
+
+@pytest.mark.pysyncobj
+def test_a_restore_says_that_the_list_of_members_is_outdated(cluster: Cluster, tmp_path: Path) -> None:
+    """Here node4 has replaced node3. The current members, and an altogether new cluster, get no warning."""
+    reports = [commands.report(f"node{number}", [1], low_space=False) for number in (1, 2, 4)]
+    cluster.served.call(lambda: [cluster.served.store.apply(report) for report in reports])
+    assert cluster.run("backup", str(tmp_path / "backup"))[0] == 0
+    said = {}
+    for numbers in ("123", "124", "567"):
+        members = ", ".join(f'node{each} = "127.0.0.1:700{each}"' for each in numbers)
+        (config := tmp_path / f"{numbers}.toml").write_text(
+            f'cluster.members = {{ {members} }}\nstorage.use = "memory"\nconsensus.use = "pysyncobj"\n'
+            f'[node]\nid = "node{numbers[0]}"\nraft_bind = "127.0.0.1:700{numbers[0]}"\n'
+            f'data_dir = "{tmp_path / numbers}"\n'
+        )
+        restored = said_here("restore", tmp_path / "backup", "--config", config)
+        assert restored.returncode == 0, restored.stderr
+        said[numbers] = restored.stderr
+    assert "members node1, node2, node4, but cluster.members here names node3." in said["123"]
+    assert said["124"] == said["567"] == ""
+
+
+def test_compact_drops_the_history_after_a_confirmation(cluster: Cluster) -> None:
+    """The given revision stays readable. Repeating it is no error, and a revision in the future is refused."""
+
+    def readable() -> list[int]:
+        return [each for each in (1, 2, 3) if cluster.run("get", "a", f"--revision={each}")[0] == 0]
+
+    assert cluster.run("compact")[0] == cluster.run("compact", "--yes", "--revision=4")[0] == ExitCode.CONFIGURATION
+    assert readable() == [1, 2, 3]
+    assert cluster.run("compact", "--yes", "--revision=2") == (0, "the history before revision 2 is gone\n", "")
+    assert readable() == [2, 3]
+    assert json.loads(cluster.run("compact", "--yes", "--json")[1]) == {"revision": 3}
+    assert (cluster.run("compact", "--yes", "--revision=2")[0], readable()) == (0, [3])
