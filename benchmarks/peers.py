@@ -225,15 +225,19 @@ def wrk(url: str, script: str, *arguments: str, seconds: float, connections: int
     )
 
 
-def etcd_grpc(url: str, operation: str, *, seconds: float, workers: int, connections: int) -> Measured:
+def etcd_grpc(
+    url: str, operation: str, *, seconds: float, workers: int, connections: int, watches: int = 0
+) -> Measured:
     """Run etcd's own client once: one of its operations, by a number of workers that share the connections.
-    Raises RuntimeError if the program cannot be built or the server does not answer."""
+    Meanwhile `watches` watch other keys. Raises RuntimeError if the program cannot be built or the server does not
+    answer."""
     arguments = {
         "url": url,
         "operation": operation,
         "seconds": f"{seconds:g}",
         "workers": str(workers),
         "connections": str(min(workers, connections)),
+        "watches": str(watches),
     }
     words = [word for name, value in arguments.items() for word in (f"-{name}", value)]
     found = json.loads(run_program(GRPC, words))

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftkv_server.process.launch import NODE_LABEL
 
-__all__ = ["command_line", "cpu_seconds", "members", "own_memory_mib", "processes"]
+__all__ = ["command_line", "cpu_seconds", "members", "own_memory_mib", "processes", "proportional_memory_mib"]
 
 _TICKS_A_SECOND: Final = os.sysconf("SC_CLK_TCK")
 
@@ -52,6 +52,11 @@ def command_line(pid: int) -> str:
 def own_memory_mib(pid: int) -> float:
     """Return RssAnon, which excludes pages of files: the system can reclaim those at any time."""
     return int(_text(pid, "status").partition("RssAnon:")[2].split()[0]) / 1024
+
+
+def proportional_memory_mib(pid: int) -> float:
+    """Return the PSS, in which each page is divided among the processes that share it."""
+    return int(_text(pid, "smaps_rollup").partition("\nPss:")[2].split()[0]) / 1024
 
 
 def cpu_seconds(pid: int) -> float:

@@ -1,209 +1,227 @@
-"""Compare RaftKV with etcd in the work that programs give it: lists, counts, transactions, locks and leases.
+"""Compare RaftKV with etcd in the work that programs give it: puts, gets, watches, lists, transactions and locks.
 
-    python -m benchmarks.workloads [--before TREE] [--chart FILE.svg]
+    python -m benchmarks.workloads [--chart FILE.svg] [--only WORDS] [--before TREE]
 
-It prints one table in Markdown, after about two minutes. Each server has three nodes with default settings and
-50,000 keys of 1 KiB. They take turns, and each figure is the median of the rounds. etcd's Go client sends the
-requests to the leader and checks the answers (`etcd_grpc/workloads.go`). The rows "HTTP" compare RaftKV's own API
-with etcd's JSON gateway; those answers are read but not decoded.
+It prints one table in Markdown, after about four minutes. Each server has default settings, 50,000 keys of 1 KiB for
+the lists, and 10,000 of 256 bytes for puts and gets. They take turns, and each figure is the median of the rounds.
+etcd's Go client sends the requests to the leader and checks the answers (`etcd_grpc/workloads.go`). The rows "HTTP"
+compare RaftKV's own API with etcd's JSON gateway; those answers are read but not decoded. Memory is the proportional
+set size of all processes, before the keys are written.
 
 RaftKV remembers the counts of large ranges. In the rows "new range", each request or list has a new upper bound.
 
-Needs Go, which builds etcd and its client at the first run.
+Needs `wrk`, and Go, which builds etcd, its client and the sidecar at the first run.
 """
 
 from __future__ import annotations
 
 import argparse
-import base64
-import http.client
-import json
+import os
 import statistics
-import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Mapping
-from contextlib import ExitStack, closing
-from dataclasses import dataclass
-from html import escape
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
-from urllib.parse import urlsplit
+from typing import Final
 
-from benchmarks.peers import GRPC, answer, etcd, etcd_grpc, etcd_urls, progress, raftkv
+from benchmarks import coordination
+from benchmarks.peers import GRPC, answer, etcd, etcd_urls, need, progress, raftkv
+from benchmarks.processes import command_line, processes, proportional_memory_mib
+from benchmarks.report import Result, draw_chart, format_table
+from benchmarks.work import GrpcWork, HttpList, HttpWork, Server, Work
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_block
 from tools.go.programs import run_program
 
-CONNECTIONS = 4
+SETTLE_S: Final = 1.0
+"""Time for a server to finish what an earlier step gave it: its start, the keys, the end of many watches."""
+MEMORY_GOAL_MIB: Final = 220
+MEMORY: Final = f"memory when idle; goal {MEMORY_GOAL_MIB} MiB"
+WATCHED: Final = GrpcWork("put while 5,000 watch other keys, 64 callers", "put", 64, goal=1.0, watches=5_000)
+CLIENT_GOALS: Final = {
+    "Python: lock and release": 2.5,
+    "Python: hand-over among 8": 3.0,
+    "Python: from a put to its event": 1.5,
+}
+"""In puts, for the workloads of `benchmarks.coordination`."""
 
 
 @dataclass(frozen=True)
-class Server:
-    """The addresses of a leader."""
-
-    name: str
-    grpc_url: str
-    http_url: str
-
-
-@dataclass(frozen=True)
-class GrpcWork:
-    """`operation` is one of the Go program's."""
-
+class Cluster:
     title: str
-    operation: str
-    callers: int = 1
-
-    def measure_rate(self, server: Server, seconds: float) -> float:
-        found = etcd_grpc(
-            server.grpc_url, self.operation, seconds=seconds, workers=self.callers, connections=CONNECTIONS
-        )
-        if found.errors:
-            sys.exit(f"{server.name}: {found.errors} requests of '{self.title}' failed or got a wrong answer")
-        return found.rate
+    nodes: int
+    engine: str
+    work: tuple[Work, ...]
+    has_costs: bool = False
+    """Also measure memory, the cost of watches, and the Python client."""
 
 
-@dataclass(frozen=True)
-class HttpWork:
-    """The same read as a path of RaftKV, and as a range from the list's first key for etcd's gateway."""
-
-    title: str
-    path: str
-    range_end: bytes
-    options: tuple[tuple[str, int], ...] = ()
-    callers: int = 1
-
-    def measure_rate(self, server: Server, seconds: float) -> float:
-        method, path, body = "GET", self.path, None
-        if server.name == "etcd":
-            key, end = (base64.b64encode(bound).decode() for bound in (b"list/", self.range_end))
-            method, path, body = (
-                "POST",
-                "/v3/kv/range",
-                json.dumps({"key": key, "range_end": end, **dict(self.options)}),
-            )
-        with closing(http.client.HTTPConnection(urlsplit(server.http_url).netloc, timeout=60)) as connection:
-            began, done = time.monotonic(), 0
-            while (elapsed_s := time.monotonic() - began) < seconds:
-                connection.request(method, path, body)
-                reply = connection.getresponse()
-                content = reply.read()
-                if reply.status != 200:
-                    sys.exit(f"{server.name} answered {reply.status} to '{self.title}': {content[:200]!r}")
-                done += 1
-        return done / elapsed_s
-
-
-Work = GrpcWork | HttpWork
-WORK: tuple[Work, ...] = (
-    GrpcWork("a page of 500 from 50,000 keys, with its count", "page"),
-    GrpcWork("such a page of a new range", "first-page"),
-    GrpcWork("all 50,000 keys in such pages, new range", "all-pages"),
-    GrpcWork("count of 50,000 keys", "count"),
-    GrpcWork("such a count of a new range", "first-count"),
-    GrpcWork("10,000 keys without values", "keys"),
-    GrpcWork("10,000 keys of 1 KiB", "list"),
-    GrpcWork("20 keys", "short-list", 16),
-    GrpcWork("a transaction of two gets", "reading-txn", 16),
-    HttpWork(
-        "HTTP: a page of 500, with its count", "/v1/kv?prefix=list/&limit=500&count", b"list0", (("limit", 500),)
+CLUSTERS: Final = (
+    Cluster(
+        "three nodes, pysyncobj",
+        3,
+        "pysyncobj",
+        (
+            GrpcWork("put", "put", goal=1.1),
+            GrpcWork("put", "put", 64),
+            GrpcWork("get", "get"),
+            GrpcWork("get", "get", 64),
+            GrpcWork("watch event", "watch", 64),
+            GrpcWork("a page of 500 from 50,000 keys, with its count", "page", goal=0.6),
+            GrpcWork("such a page of a new range", "first-page", goal=0.6),
+            GrpcWork("all 50,000 keys in such pages, new range", "all-pages", goal=1.2),
+            GrpcWork("count of 50,000 keys", "count", goal=0.6),
+            GrpcWork("such a count of a new range", "first-count", goal=0.6),
+            GrpcWork("10,000 keys without values", "keys", goal=0.7),
+            GrpcWork("10,000 keys of 1 KiB", "list", goal=0.9),
+            GrpcWork("20 keys", "short-list", 16, goal=1.2),
+            GrpcWork("a transaction of two gets", "reading-txn", 16, goal=1.2),
+            GrpcWork("100 puts in a transaction", "batch", 4, goal=1.2),
+            GrpcWork("compare-and-set", "compare-and-set", 64),
+            GrpcWork("lock and release", "lock"),
+            GrpcWork("lock and release", "lock", 8),
+            GrpcWork("keep-alive", "keep-alive", 16),
+            HttpWork("HTTP: put", "put"),
+            HttpWork("HTTP: put", "put", 64),
+            HttpWork("HTTP: get", "get"),
+            HttpWork("HTTP: get", "get", 64),
+            HttpList(
+                "HTTP: a page of 500, with its count",
+                "/v1/kv?prefix=list/&limit=500&count",
+                b"list0",
+                (("limit", 500),),
+            ),
+            HttpList(
+                "HTTP: count of 50,000 keys", "/v1/kv?prefix=list/&limit=0&count", b"list0", (("count_only", True),)
+            ),
+            HttpList("HTTP: export of 10,000 keys", "/v1/export?prefix=list/0", b"list/1"),
+        ),
+        has_costs=True,
     ),
-    HttpWork("HTTP: count of 50,000 keys", "/v1/kv?prefix=list/&limit=0&count", b"list0", (("count_only", True),)),
-    HttpWork("HTTP: export of 10,000 keys", "/v1/export?prefix=list/0", b"list/1"),
-    GrpcWork("100 puts in a transaction", "batch", 4),
-    GrpcWork("compare-and-set", "compare-and-set", 64),
-    GrpcWork("lock and release", "lock"),
-    GrpcWork("lock and release, contended", "lock", 8),
-    GrpcWork("keep-alive", "keep-alive", 16),
+    Cluster(
+        "three nodes, sidecar",
+        3,
+        "sidecar",
+        (
+            GrpcWork("put", "put", goal=0.85),
+            GrpcWork("put", "put", 8, goal=1.0),
+            GrpcWork("put", "put", 64),
+            GrpcWork("get", "get", 8, goal=1.0),
+            GrpcWork("get", "get", 64),
+            GrpcWork("watch event", "watch", 8, goal=1.0),
+        ),
+    ),
+    Cluster(
+        "one node",
+        1,
+        "",
+        (
+            GrpcWork("put", "put", goal=1.0),
+            GrpcWork("put", "put", 64),
+            GrpcWork("get", "get"),
+            GrpcWork("get", "get", 64),
+        ),
+    ),
 )
 
 
-def start_servers(stack: ExitStack, arguments: argparse.Namespace) -> list[Server]:
-    """Start and fill etcd, this tree's RaftKV and, if there is one, the older tree's."""
-    folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-bench-")))
-    url = stack.enter_context(etcd(folder, arguments.nodes))[0]
-    servers = [Server("etcd", url, url)]
-    trees = {"RaftKV": None} | ({"before": arguments.before.resolve()} if arguments.before else {})
-    for name, tree in trees.items():
-        progress(f"starting {name}")
-        (folder / name).mkdir()
-        port = free_block(range(arguments.nodes))
-        urls, _process = stack.enter_context(
-            raftkv(folder / name, "lmdb", arguments.nodes, arguments.engine, tree, etcd_port=port)
-        )
-        servers.append(Server(name, etcd_urls(urls, port)[0], urls[0]))
-    for server in servers:
-        progress(f"filling {server.name}")
-        run_program(GRPC, ["-url", server.grpc_url, "-operation", "fill"])
-    return servers
+def title_of(work: Work) -> str:
+    return work.title if work.callers == 1 else f"{work.title}, {work.callers} callers"
 
 
-def measure(servers: list[Server], rounds: int, seconds: float) -> dict[Work, dict[str, float]]:
-    """Return the median rate of each work, by server."""
-    rates: dict[Work, dict[str, float]] = {}
-    for work in WORK:
-        found = defaultdict(list)
-        for number in range(rounds):
-            progress(f"{work.title}: round {number + 1}")
-            for server in servers:
-                found[server.name].append(work.measure_rate(server, seconds))
-        rates[work] = {name: statistics.median(each) for name, each in found.items()}
-    return rates
+@contextmanager
+def started(cluster: Cluster, before: Path | None) -> Iterator[list[Server]]:
+    """Run etcd, this tree's RaftKV and, if there is one, the older tree's."""
+    with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as path, ExitStack() as stack:
+        progress(f"starting {cluster.title}")
+        url = stack.enter_context(etcd(Path(path), cluster.nodes))[0]
+        roots = tuple(pid for pid in processes(os.getpid()) if command_line(pid).startswith("etcd "))
+        servers = [Server("etcd", url, url, roots)]
+        for name, tree in ({"RaftKV": None} | ({"before": before.resolve()} if before else {})).items():
+            folder, port = Path(path) / name, free_block(range(cluster.nodes))
+            folder.mkdir()
+            urls, process = stack.enter_context(
+                raftkv(folder, "lmdb", cluster.nodes, cluster.engine, tree, etcd_port=port)
+            )
+            servers.append(Server(name, etcd_urls(urls, port)[0], urls[0], (process.pid,)))
+        time.sleep(SETTLE_S)
+        yield servers
 
 
-def format_table(rates: Mapping[Work, Mapping[str, float]]) -> str:
-    """Return Markdown, with columns that line up on a terminal too."""
-    names = [*rates[WORK[0]]]
-    rows = [["work", "callers", *(f"{name}, a second" for name in names), *(f"{name} / etcd" for name in names[1:])]]
-    for work, rate in rates.items():
-        shown = [f"{each:,.0f}" if each >= 100 else f"{each:.3g}" for each in rate.values()]
-        rows.append(
-            [work.title, str(work.callers), *shown, *(f"{rate[name] / rate['etcd']:.2f}" for name in names[1:])]
-        )
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    rows.insert(1, ["-" * width for width in widths])
-    return "\n".join("| " + " | ".join(map(str.ljust, row, widths)) + " |" for row in rows)
+def measure_memory(servers: Sequence[Server]) -> Result:
+    mib = {
+        server.name: sum(proportional_memory_mib(pid) for root in server.roots for pid in processes(root))
+        for server in servers
+    }
+    return Result(MEMORY, mib["RaftKV"], mib["etcd"], MEMORY_GOAL_MIB / mib["etcd"], " MiB", before=mib.get("before"))
 
 
-def draw_chart(rates: Mapping[Work, Mapping[str, float]], peer: str) -> str:
-    """Return an SVG with one bar for each work: RaftKV's rate as a multiple of etcd's. Bars end at three times."""
-    left, unit, step = 340, 120, 22
-    height = step * (len(rates) + 2)
-    parts = [f'<text x="{left + unit}" y="15" text-anchor="middle">{escape(peer)} = 1</text>']
-    for number, (work, rate) in enumerate(rates.items(), 1):
-        ratio, top = rate["RaftKV"] / rate["etcd"], number * step
-        width, colour = round(min(ratio, 3) * unit), "#2a7ab0" if ratio >= 1 else "#d08030"
-        parts += [
-            f'<text x="{left - 8}" y="{top + 13}" text-anchor="end">{escape(work.title)}</text>',
-            f'<rect x="{left}" y="{top}" width="{width}" height="16" fill="{colour}"/>',
-            f'<text x="{left + max(width, unit) + 6}" y="{top + 13}">{ratio:.2f}</text>',
-        ]
-    return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{left + 3 * unit + 60}" height="{height}" '
-        'font-family="sans-serif" font-size="13">\n<rect width="100%" height="100%" fill="white"/>\n'
-        + "\n".join(parts)
-        + f'\n<path d="M{left + unit} {step - 3}V{height - step}" stroke="black"/>\n</svg>\n'
-    )
+def measure_work(work: Work, servers: Sequence[Server], rounds: int, seconds: float) -> Result:
+    found = defaultdict(list)
+    for number in range(rounds):
+        progress(f"{title_of(work)}: round {number + 1}")
+        for server in servers:
+            found[server.name].append(work.measure_rate(server, seconds))
+    rates = {name: statistics.median(each) for name, each in found.items()}
+    return Result(title_of(work), rates["RaftKV"], rates["etcd"], work.goal, before=rates.get("before"))
+
+
+def measure_watched(server: Server, rounds: int, seconds: float) -> Result:
+    progress(WATCHED.title)
+    alone, watched = [], []
+    for _ in range(rounds):
+        alone.append(replace(WATCHED, watches=0).measure_rate(server, seconds))
+        watched.append(WATCHED.measure_rate(server, seconds))
+        time.sleep(SETTLE_S)
+    medians = statistics.median(watched), statistics.median(alone)
+    return Result(WATCHED.title, *medians, WATCHED.goal, other_name="no watches")
+
+
+def measure_client(server: Server, rounds: int, seconds: float) -> Iterator[Result]:
+    progress("the Python client")
+    found = coordination.measure(server.http_url, seconds, rounds)
+    for title, goal in CLIENT_GOALS.items():
+        milliseconds, in_puts, *_counts = found[title.removeprefix("Python: ")]
+        yield Result(title, milliseconds, milliseconds / in_puts, goal, " ms", "a put")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--before", type=Path, metavar="TREE", help="an older copy of the repository, to measure too")
     parser.add_argument("--chart", type=Path, metavar="FILE", help="also draw the ratios, as SVG")
-    parser.add_argument("--nodes", type=int, default=3, choices=(1, 3))
-    parser.add_argument("--engine", default="", help="consensus engine (default: the cluster's own)")
+    parser.add_argument("--only", default="", metavar="WORDS", help="only rows with these words, or under them")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=0.5, help="duration of each measurement")
     arguments = parser.parse_args()
-    with ExitStack() as stack:
-        servers = start_servers(stack, arguments)
-        peer = f"etcd {answer(f'{servers[0].http_url}/version')['etcdserver']}"
-        rates = measure(servers, arguments.rounds, arguments.seconds)
+    need("wrk")
+    timing = arguments.rounds, arguments.seconds
+    sections: dict[str, list[Result]] = {}
+    for cluster in CLUSTERS:
+        titles = [*map(title_of, cluster.work), *([MEMORY, WATCHED.title, *CLIENT_GOALS] * cluster.has_costs)]
+        if not (wanted := {title for title in titles if arguments.only in f"{cluster.title}: {title}"}):
+            continue
+        with started(cluster, arguments.before) as servers:
+            peer = f"etcd {answer(f'{servers[0].http_url}/version')['etcdserver']}"
+            memory = [measure_memory(servers)] if MEMORY in wanted else []
+            for server in servers:
+                progress(f"filling {server.name}")
+                run_program(GRPC, ["-url", server.grpc_url, "-operation", "fill"])
+            time.sleep(SETTLE_S)
+            results = [measure_work(work, servers, *timing) for work in cluster.work if title_of(work) in wanted]
+            if WATCHED.title in wanted:
+                results.append(measure_watched(servers[1], *timing))
+            if wanted & CLIENT_GOALS.keys():
+                results += measure_client(servers[1], *timing)
+        sections[cluster.title] = results + memory
     progress("")
-    print(f"{peer} and RaftKV on {this_python()}; nodes: {arguments.nodes}\n\n{format_table(rates)}")
+    if not sections:
+        parser.error(f"no row has the words {arguments.only!r}; benchmarks/README.md lists the rows")
+    print(f"{peer} and RaftKV on {this_python()}\n\n{format_table(sections)}")
     if arguments.chart:
-        arguments.chart.write_text(draw_chart(rates, peer))
+        arguments.chart.write_text(draw_chart(sections), encoding="utf-8")
 
 
 if __name__ == "__main__":

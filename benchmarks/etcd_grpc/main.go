@@ -4,7 +4,7 @@
 //
 // Each worker has one open request at a time; the workers share the connections evenly. The result is printed as a
 // JSON object. Reads are linearizable, which is the client's default. workloads.go has the operations; those that
-// list keys need an earlier run of -operation fill.
+// read keys need an earlier run of -operation fill.
 //
 // With -operation watch, each worker watches the same key instead. One client puts it again as soon as all workers
 // have the event. Each event counts as an operation, and its latency begins with the put.
@@ -51,6 +51,7 @@ func main() {
 	workers := flag.Int("workers", 64, "number of workers, each with one open request")
 	connections := flag.Int("connections", 4, "connections shared by the workers")
 	keys := flag.Int("keys", 10_000, "number of keys, bench/00000 and so on, chosen at random")
+	watches := flag.Int("watches", 0, "watches of prefixes that nobody writes, opened before the measurement")
 	flag.Parse()
 	prepare, known := workloads[*operation]
 	if (!known && *operation != "watch" && *operation != "fill") || *workers < 1 || *connections < 1 || *keys < 1 {
@@ -62,10 +63,11 @@ func main() {
 		defer clients[i].Close()
 	}
 	duration := time.Duration(*seconds * float64(time.Second))
+	watchOthers(clients, *watches)
 	var found measured
 	switch *operation {
 	case "fill":
-		fill(clients[0])
+		fill(clients[0], *keys)
 		return
 	case "watch":
 		found = watch(clients, *workers, duration)
@@ -109,7 +111,7 @@ func run(prepare workload, clients []*clientv3.Client, workers, keys int, durati
 			client, random := clients[i%len(clients)], rand.New(rand.NewSource(int64(i)))
 			for sent := time.Now(); sent.Before(end); sent = time.Now() {
 				ctx, cancel := context.WithTimeout(context.Background(), patience)
-				err := sends[i](ctx, client, fmt.Sprintf("bench/%05d", random.Intn(keys)))
+				err := sends[i](ctx, client, benchKey(random.Intn(keys)))
 				cancel()
 				if err == nil {
 					latencies[i] = append(latencies[i], time.Since(sent))
@@ -125,6 +127,23 @@ func run(prepare workload, clients []*clientv3.Client, workers, keys int, durati
 		result.Failed += each
 	}
 	return result
+}
+
+// watchOthers spreads idle watches over the clients, and returns when all have begun. They end with the program.
+func watchOthers(clients []*clientv3.Client, watches int) {
+	var group sync.WaitGroup
+	for i := range watches {
+		group.Add(1)
+		go func() {
+			defer group.Done()
+			client, prefix := clients[i%len(clients)], fmt.Sprintf("idle/%d/", i)
+			first := <-client.Watch(context.Background(), prefix, clientv3.WithPrefix(), clientv3.WithCreatedNotify())
+			if !first.Created || first.Err() != nil {
+				fail(fmt.Errorf("a watch did not begin: %v", first.Err()))
+			}
+		}()
+	}
+	group.Wait()
 }
 
 // watch puts one key again and again, and waits each time until every worker's watch has the event.

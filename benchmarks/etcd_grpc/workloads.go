@@ -48,6 +48,10 @@ func listKey(number int) string {
 	return fmt.Sprintf("%s%05d", listStart, number)
 }
 
+func benchKey(number int) string {
+	return fmt.Sprintf("bench/%05d", number)
+}
+
 func fixed(end string) func() string {
 	return func() string { return end }
 }
@@ -57,12 +61,17 @@ func unusedEnd() string {
 	return fmt.Sprint(listEnd, time.Now().UnixNano())
 }
 
-func fill(client *clientv3.Client) {
-	large := strings.Repeat("v", 1024)
-	for first := 0; first < listKeys; first += batchPuts {
-		puts := make([]clientv3.Op, batchPuts)
+// fill writes the keys of the lists, and those of puts and gets.
+func fill(client *clientv3.Client, benchKeys int) {
+	putAll(client, listKeys, listKey, strings.Repeat("v", 1024))
+	putAll(client, benchKeys, benchKey, value)
+}
+
+func putAll(client *clientv3.Client, keys int, key func(int) string, content string) {
+	for first := 0; first < keys; first += batchPuts {
+		puts := make([]clientv3.Op, min(batchPuts, keys-first))
 		for i := range puts {
-			puts[i] = clientv3.OpPut(listKey(first+i), large)
+			puts[i] = clientv3.OpPut(key(first+i), content)
 		}
 		must(client.Txn(context.Background()).Then(puts...).Commit())
 	}

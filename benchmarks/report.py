@@ -1,0 +1,111 @@
+"""Shows the results of `benchmarks.workloads` as a table in Markdown and as a chart."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from html import escape
+from math import log2
+from typing import Final
+
+__all__ = ["RATE", "Result", "Sections", "draw_chart", "format_table"]
+
+RATE: Final = "/s"
+"""The unit of which more is better. All others are costs."""
+
+_LEFT: Final = 370
+_DOUBLING: Final = 64
+"""Width of a factor of two in the chart."""
+_DOUBLINGS_MAX: Final = 3
+_MIDDLE: Final = _LEFT + _DOUBLINGS_MAX * _DOUBLING
+_LINE: Final = 18
+
+
+@dataclass(frozen=True)
+class Result:
+    """RaftKV's figure for one work, and the figure that it is compared with."""
+
+    title: str
+    own: float
+    other: float
+    goal: float | None = None
+    """For the ratio."""
+    unit: str = RATE
+    other_name: str = "etcd"
+    before: float | None = None
+    """The figure of an older RaftKV."""
+
+    @property
+    def ratio(self) -> float:
+        return self.own / self.other
+
+    @property
+    def misses_goal(self) -> bool:
+        return self.goal is not None and self.advantage(round(self.ratio, 2)) < self.advantage(self.goal)
+
+    def advantage(self, ratio: float) -> float:
+        """Return how many times better than the other RaftKV is with this ratio."""
+        return ratio if self.unit == RATE else 1 / ratio
+
+
+Sections = Mapping[str, Sequence[Result]]
+
+
+def format_table(sections: Sections) -> str:
+    """Return Markdown, with columns that line up on a terminal too. A ratio that misses its goal is bold."""
+    rows = [["work", "RaftKV", "compared with", "ratio", "goal", "ratio before"]]
+    for title, results in sections.items():
+        rows += [[f"**{title}**", *[""] * 5], *map(_cells, results)]
+    if not any(row[-1] for row in rows[1:]):
+        rows = [row[:-1] for row in rows]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    rows.insert(1, ["-" * width for width in widths])
+    return "\n".join("| " + " | ".join(map(str.ljust, row, widths)) + " |" for row in rows)
+
+
+def _cells(result: Result) -> list[str]:
+    def figure(value: float) -> str:
+        return (f"{value:,.0f}" if value >= 100 else f"{value:.3g}") + result.unit
+
+    return [
+        result.title,
+        figure(result.own),
+        f"{result.other_name}: {figure(result.other)}",
+        f"**{result.ratio:.2f}**" if result.misses_goal else f"{result.ratio:.2f}",
+        "" if result.goal is None else f"{'≥' if result.unit == RATE else '≤'} {result.goal:.2g}",
+        "" if result.before is None else f"{result.before / result.other:.2f}",
+    ]
+
+
+def draw_chart(sections: Sections) -> str:
+    """Return an SVG with a bar for each ratio, on a logarithmic scale. It points right if RaftKV is ahead."""
+    right = 2 * _MIDDLE - _LEFT
+    parts = [
+        f'<text x="{_MIDDLE - 8}" y="14" text-anchor="end">← behind</text>',
+        f'<text x="{_MIDDLE + 8}" y="14">ahead →</text>',
+        '<text x="8" y="14">Ratios of the table. ◆ goal, orange: missed</text>',
+    ]
+    top = _LINE
+    for title, results in sections.items():
+        parts.append(f'<text x="8" y="{top + _LINE + 8}" font-weight="bold">{escape(title)}</text>')
+        top += 2 * _LINE
+        parts.append(f'<path d="M{_MIDDLE} {top - 3}v{len(results) * _LINE + 2}" stroke="black"/>')
+        for result in results:
+            end = _place(result.advantage(result.ratio))
+            colour = "#d08030" if result.misses_goal else "#2a7ab0"
+            parts += [
+                f'<text x="{_LEFT - 8}" y="{top + 11}" text-anchor="end">{escape(result.title)}</text>',
+                f'<path d="M{_MIDDLE} {top + 7}H{end}" stroke="{colour}" stroke-width="13"/>',
+                f'<text x="{right + 44}" y="{top + 11}" text-anchor="end">{result.ratio:.2f}</text>',
+            ]
+            if result.goal is not None:
+                parts.append(f'<path d="M{_place(result.advantage(result.goal))} {top + 2}l5 5l-5 5l-5 -5z"/>')
+            top += _LINE
+    return (
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{right + 52}" height="{top + 8}" font-family="sans-serif" '
+        'font-size="12">\n<rect width="100%" height="100%" fill="white"/>\n' + "\n".join(parts) + "\n</svg>\n"
+    )
+
+
+def _place(advantage: float) -> int:
+    return _MIDDLE + round(_DOUBLING * max(-_DOUBLINGS_MAX, min(log2(advantage), _DOUBLINGS_MAX)))

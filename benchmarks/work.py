@@ -1,0 +1,106 @@
+"""The kinds of work that `benchmarks.workloads` gives to RaftKV and to etcd alike."""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import json
+import math
+import sys
+import time
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import urlsplit
+
+from benchmarks.peers import Measured, etcd_grpc, wrk
+
+__all__ = ["GrpcWork", "HttpList", "HttpWork", "Server", "Work"]
+
+CONNECTIONS: Final = 4
+
+
+@dataclass(frozen=True)
+class Server:
+    """The addresses of a leader, and the topmost processes of its cluster."""
+
+    name: str
+    grpc_url: str
+    http_url: str
+    roots: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class GrpcWork:
+    """`operation` is one of the Go program's. Meanwhile `watches` watch keys that nobody writes."""
+
+    title: str
+    operation: str
+    callers: int = 1
+    goal: float | None = None
+    watches: int = 0
+
+    def measure_rate(self, server: Server, seconds: float) -> float:
+        found = etcd_grpc(
+            server.grpc_url,
+            self.operation,
+            seconds=seconds,
+            workers=self.callers,
+            connections=CONNECTIONS,
+            watches=self.watches,
+        )
+        return _checked_rate(found, server, self.title)
+
+
+@dataclass(frozen=True)
+class HttpWork:
+    """A put or a get from wrk, which runs for whole seconds."""
+
+    title: str
+    operation: str
+    callers: int = 1
+    goal: float | None = None
+
+    def measure_rate(self, server: Server, seconds: float) -> float:
+        script = "etcd.lua" if server.name == "etcd" else "raftkv.lua"
+        arguments = self.operation, "linearizable"
+        found = wrk(server.http_url, script, *arguments, seconds=math.ceil(seconds), connections=self.callers)
+        return _checked_rate(found, server, self.title)
+
+
+@dataclass(frozen=True)
+class HttpList:
+    """The same read as a path of RaftKV, and as a range from the list's first key for etcd's gateway."""
+
+    title: str
+    path: str
+    range_end: bytes
+    options: tuple[tuple[str, int], ...] = ()
+    callers: int = 1
+    goal: float | None = None
+
+    def measure_rate(self, server: Server, seconds: float) -> float:
+        method, path, body = "GET", self.path, None
+        if server.name == "etcd":
+            key, end = (base64.b64encode(bound).decode() for bound in (b"list/", self.range_end))
+            method, path = "POST", "/v3/kv/range"
+            body = json.dumps({"key": key, "range_end": end, **dict(self.options)})
+        with closing(http.client.HTTPConnection(urlsplit(server.http_url).netloc, timeout=60)) as connection:
+            began, done = time.monotonic(), 0
+            while (elapsed_s := time.monotonic() - began) < seconds:
+                connection.request(method, path, body)
+                reply = connection.getresponse()
+                content = reply.read()
+                if reply.status != 200:
+                    sys.exit(f"{server.name} answered {reply.status} to '{self.title}': {content[:200]!r}")
+                done += 1
+        return done / elapsed_s
+
+
+Work = GrpcWork | HttpWork | HttpList
+
+
+def _checked_rate(found: Measured, server: Server, title: str) -> float:
+    if found.errors:
+        sys.exit(f"{server.name}: {found.errors} requests of '{title}' failed or got a wrong answer")
+    return found.rate
