@@ -33,8 +33,8 @@ from raftkv_core.commands.records import (
 )
 from raftkv_core.errors import Compacted, InvalidRequest, StorageError
 from raftkv_core.interfaces.storage import ReadTransaction
-from raftkv_core.limits import COMMAND_KEYS_MAX
-from raftkv_core.values import Change, ChangesPage, Lease, Record
+from raftkv_core.limits import COMMAND_KEYS_MAX, FORMAT
+from raftkv_core.values import Change, ChangesPage, Lease, Record, new
 from raftkv_server.fsm.leases import ID_BYTES, decode_lease, lease_key
 from raftkv_server.fsm.storage.compaction import Get
 from raftkv_server.fsm.storage.counts import RangeCounter, keys_added
@@ -46,9 +46,8 @@ _EXAMINED_MAX: Final = 1_000
 """Limit on changes examined for one page, unless `limit` is higher."""
 _PAGE_BYTES: Final = 4 << 20
 """Size of the records after which a page ends."""
-_FLAGS: Final = 1
 _MOD_REVISION: Final = slice(10, 18)
-"""Places in `RECORD_HEAD`."""
+"""Its place in `RECORD_HEAD`."""
 
 
 def get(txn: ReadTransaction, key: bytes, revision: int | None = None) -> Record | None:
@@ -127,15 +126,21 @@ def range_rows(
 def _decode_page(
     rows: Iterable[tuple[bytes, bytes]], keys_only: bool, bytes_left: float
 ) -> list[tuple[bytes, Record]]:
-    """Decode rows, up to the one that uses up `bytes_left`."""
+    """Decode rows, up to the one that uses up `bytes_left`. Rows without attributes need no call of `decode_record`,
+    which would take a quarter of the time."""
     page = []
+    unpack, head_bytes = RECORD_HEAD.unpack_from, RECORD_HEAD.size
     for tkey, row in rows:
-        key, wanted = tkey[1:], row
-        if keys_only:
-            wanted = without_value(row) if row[_FLAGS] else row[: RECORD_HEAD.size]
-        record = decode_record(wanted)
+        form, flags, create, mod, version, lease, _sub = unpack(row)
+        if form == FORMAT and not flags:
+            value = b"" if keys_only else row[head_bytes:]
+            record = new(Record, (create, mod, version, lease, value, None))
+        else:
+            record = decode_record(without_value(row) if keys_only else row)
+            value = record.value
+        key = tkey[1:]
         page.append((key, record))
-        bytes_left -= len(key) + len(record.value)
+        bytes_left -= len(key) + len(value)
         if bytes_left <= 0:
             break
     return page
