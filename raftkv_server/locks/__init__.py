@@ -14,6 +14,17 @@ places. Clients of etcd use the same layout, so they and RaftKV's clients exclud
 """
 
 from raftkv_server.locks.claims import CLAIMS_MAX, Claims, Held
-from raftkv_server.locks.layout import Claim, HolderInfo, holding, listed_claims, put_and_list
+from raftkv_server.locks.layout import Claim, HolderInfo, escape_name, holding, listed_claims, name_of, put_and_list
 
-__all__ = ["CLAIMS_MAX", "Claim", "Claims", "Held", "HolderInfo", "holding", "listed_claims", "put_and_list"]
+__all__ = [
+    "CLAIMS_MAX",
+    "Claim",
+    "Claims",
+    "Held",
+    "HolderInfo",
+    "escape_name",
+    "holding",
+    "listed_claims",
+    "name_of",
+    "put_and_list",
+]

@@ -20,9 +20,11 @@ __all__ = [
     "HolderInfo",
     "claim_of",
     "end_of",
+    "escape_name",
     "holding",
     "is_claim",
     "listed_claims",
+    "name_of",
     "prefix_of",
     "put_and_list",
 ]
@@ -71,10 +73,22 @@ def holding(claims: list[Claim]) -> list[Claim]:
     return list(takewhile(lambda claim: claim.who.shared, claims))
 
 
+def escape_name(name: bytes) -> bytes:
+    """Return a name, or its beginning, as it stands in keys. A `/` is escaped, because the lock `a/b` would otherwise
+    be among the claims on `a`."""
+    return name.replace(b"%", b"%25").replace(b"/", b"%2F")
+
+
+def name_of(kind: bytes, prefix: bytes) -> str | None:
+    """Return the name whose claims have this key prefix; None if there is no such name."""
+    escaped = prefix[len(kind) + 1 : -1]
+    name = escaped.replace(b"%2F", b"/").replace(b"%25", b"%").decode(errors="replace")
+    return name if name and escape_name(name.encode()) == escaped else None
+
+
 def prefix_of(kind: bytes, name: str) -> bytes:
-    """Return the key prefix of all claims on `name`. A `/` is escaped, because the lock `a/b` would otherwise be
-    among the claims on `a`."""
-    escaped = name.encode().replace(b"%", b"%25").replace(b"/", b"%2F")
+    """Return the key prefix of all claims on `name`."""
+    escaped = escape_name(name.encode())
     if not escaped:
         raise InvalidRequest("the name must not be empty", code="empty_name")
     prefix = kind + b"/" + escaped + b"/"

@@ -205,7 +205,7 @@ def test_each_plugin_is_found_once(installed: Path, tmp_path: Path) -> None:
     rows = json.loads(run(installed / "raftkv", "plugins", "--json", cwd=tmp_path))
     assert {(row["distribution"], row["status"]) for row in rows} == {(PRODUCT.name, "ok")}
     names = [row["name"] for row in rows if row["kind"] != "command"]
-    assert sorted(names) == ["etcd", "http", "lmdb", "memory", "pysyncobj", "sidecar", "solo"]
+    assert sorted(names) == ["console", "etcd", "http", "lmdb", "memory", "pysyncobj", "sidecar", "solo"]
 
 
 def test_the_fixtures_are_there_for_other_peoples_tests(installed: Path, tmp_path: Path) -> None:

@@ -93,6 +93,8 @@ MACHINE: Mapping[str, Need] = {
     "etcdctl": Need("needs etcdctl", lambda: shutil.which("etcdctl") is not None),
     "postgresql": Need("needs PostgreSQL's server", lambda: postgresql_programs() is not None),
     "user_namespaces": Need("needs user namespaces", lambda: _runs("unshare", "--user", "--map-user=65534", "true")),
+    "chromium": Need("needs Chromium", lambda: shutil.which("chromium") is not None),
+    "npm": Need("needs Node.js and npm", lambda: shutil.which("npm") is not None),
     "zsh": Need("needs zsh", lambda: shutil.which("zsh") is not None),
     "fish": Need("needs fish", lambda: shutil.which("fish") is not None),
     "etcd": Need("needs etcd to compare with", lambda: shutil.which("etcd") is not None),
@@ -112,6 +114,7 @@ PLUGINS: Mapping[str, PluginUnderTest] = {
     "etcd": PluginUnderTest("plugins/transport_etcd", ("raftkv_transport_etcd", "hpack")),
     "memory": PluginUnderTest("plugins/storage_memory", ("raftkv_storage_memory",)),
     "solo": PluginUnderTest("plugins/consensus_solo", ("raftkv_consensus_solo",)),
+    "console": PluginUnderTest("plugins/console", ("raftkv_console",)),
 }
 
 EXAMPLES: Mapping[str, PluginUnderTest] = {

@@ -3,6 +3,7 @@
     @hookimpl(optionalhook=True)
     def raftkv_register_http_routes(register):
         register(HttpRoute("/visits/{page}", "raftkv_visits:Visits"))
+        register(HttpFiles("/guide/", Path(__file__).with_name("guide")))
 
 Like every plugin, the module needs an entry point in the group `raftkv.v1`, and takes `hookimpl` from
 `raftkv_core.hookspecs`. The hook is optional because the core does not know it.
@@ -12,13 +13,15 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final, Literal
 
 from raftkv_core.hookspecs import Register, hookspec
 
-__all__ = ["HttpRoute", "raftkv_register_http_routes"]
+__all__ = ["HttpFiles", "HttpRoute", "raftkv_register_http_routes"]
 
 _PATH: Final = re.compile(r"(/[\w.~-]+)+|(/[\w.~-]+)+/\{[a-z_]+\}", re.ASCII)
+_FOLDER: Final = re.compile(r"(/[\w.~-]+)+/", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +47,29 @@ class HttpRoute:
             )
 
 
+@dataclass(frozen=True, slots=True)
+class HttpFiles:
+    """Pages for browsers on the clients' listener. Everybody gets them without a token, and they reach no store: a
+    page asks the API, with the token of its user.
+
+    They may load scripts, styles, images and fonts from the listener, and nothing inline. No other page may frame
+    them, and their scripts cannot turn text into markup (`innerHTML`).
+    """
+
+    path: str
+    """`/guide/`. It shows `index.html`, and `/guide` leads to it."""
+    folder: Path
+    """Read when a worker starts, with its subfolders. Only files that end in `.html`, `.css`, `.js`, `.json`, `.svg`,
+    `.png` or `.woff2` are served."""
+    is_home: bool = False
+    """Whether a browser that asks for `/` is led here. If several plugins ask for that, the first gets it."""
+
+    def __post_init__(self) -> None:
+        """Raises ValueError for an invalid path."""
+        if not _FOLDER.fullmatch(self.path) or self.path.startswith("/v1/"):
+            raise ValueError(f"expected a path like /name/, not {self.path!r}; /v1/ is reserved")
+
+
 @hookspec
 def raftkv_register_http_routes(register: Register) -> None:
-    """Call register(HttpRoute(...)) once per path."""
+    """Call register(HttpRoute(...)) or register(HttpFiles(...)) once per path."""

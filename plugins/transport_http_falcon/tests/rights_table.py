@@ -31,6 +31,7 @@ class Row(NamedTuple):
 
 def _claims(kind: str, places: str = "") -> dict[str, Row]:
     return {
+        f"http GET /v1/{kind}": Row("read", f"/v1/{kind}?prefix=TEAM/"),
         f"http GET /v1/{kind}/{{name}}": Row("read", f"/v1/{kind}/TEAM/held?", waits="wait_s=600&after=TOKEN"),
         f"http POST /v1/{kind}/{{name}}": Row("write", f"/v1/{kind}/TEAM/free?{places}", waits="&wait_s=600"),
         f"http DELETE /v1/{kind}/{{name}}": Row("write", f"/v1/{kind}/TEAM/held?lease=CLAIM"),
@@ -43,6 +44,7 @@ ROWS = {
     "http DELETE /v1/kv/{key}": Row("write", "/v1/kv/TEAM/a"),
     "http GET /v1/kv": Row("read", "/v1/kv?prefix=TEAM/"),
     "http DELETE /v1/kv": Row("write", "/v1/kv?prefix=TEAM/"),
+    "http GET /v1/search": Row("read", "/v1/search?contains=a&prefix=TEAM/"),
     "http GET /v1/export": Row("read", "/v1/export?prefix=TEAM/"),
     "http POST /v1/import": Row("write", "/v1/import", {"key": "TEAM/a", "value": "new"}, "application/x-ndjson"),
     "http POST /v1/counters/{key}": Row("write", "/v1/counters/TEAM/count"),

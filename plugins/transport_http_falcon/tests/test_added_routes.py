@@ -11,7 +11,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from raftkv_transport_http_falcon.hookspecs import HttpRoute
+from raftkv_transport_http_falcon.hookspecs import HttpFiles, HttpRoute
 from raftkv_transport_http_falcon.serving import plugin_routes
 from raftkv_transport_http_falcon.serving.routes import route_labels
 
@@ -31,13 +31,13 @@ class Plain:
     async def on_get(self, req: Any, resp: Any) -> None: ...
 
 
-def plugin(name: str, *routes: tuple[str, ...]) -> PluginEntryPoint:
+def plugin(name: str, *routes: tuple[Any, ...]) -> PluginEntryPoint:
     """Make a plugin that adds the given paths, each with what to load."""
 
     @hookimpl(optionalhook=True)
     def raftkv_register_http_routes(register: Callable[[Any], None]) -> None:
         for route in routes:
-            register(HttpRoute(*route))
+            register((HttpFiles if isinstance(route[1], Path) else HttpRoute)(*route))
 
     module = ModuleType(name)
     module.raftkv_register_http_routes = raftkv_register_http_routes  # type: ignore[attr-defined]
@@ -168,6 +168,55 @@ class TestRights:
             served.remove_name("leaving", admin=True)
             served.call(Secrets.send_continue.set)
             assert read_all(connection) == b""
+
+
+class TestFiles:
+    """Pages for browsers need no token, and open nothing else."""
+
+    @pytest.fixture
+    def served(self, serve: Callable[..., Any]) -> Any:
+        return serve(access="names")
+
+    @pytest.fixture
+    def folder(self, tmp_path: Path) -> Path:
+        for name in ("pages/index.html", "pages/lib/a.js", "pages/notes.txt", "outside.html"):
+            (tmp_path / name).parent.mkdir(exist_ok=True)
+            (tmp_path / name).write_text(name)
+        return tmp_path / "pages"
+
+    def test_only_the_folders_files_are_served(self, served: Any, install: Any, folder: Path) -> None:
+        """They have their type and a strict policy, and the management listener has none of them."""
+        install(plugin("p", ("/guide/", folder)))
+        page, script = served.get("/guide/"), served.get("/guide/lib/a.js")
+        assert (page.body, page.headers["content-type"]) == (b"pages/index.html", "text/html; charset=utf-8")
+        assert script.headers["content-type"] == "text/javascript; charset=utf-8"
+        policy = page.headers["content-security-policy"]
+        assert "frame-ancestors 'none'" in policy
+        assert "unsafe" not in policy
+        assert page.headers["cross-origin-resource-policy"] == "same-origin"
+        for name in ("notes.txt", "../outside.html", "%2E%2E%2Foutside.html", "lib"):
+            served.get(f"/guide/{name}").assert_problem(404, "not_found")
+        assert served.request("POST", "/guide/", b"x").status == 401
+        assert served.management.get("/guide/").status == 401
+        assert served.get("/guide").headers["location"] == "guide/"
+
+    @pytest.mark.parametrize("is_home", [True, False])
+    def test_only_browsers_are_led_home(self, served: Any, install: Any, folder: Path, is_home: bool) -> None:
+        """Other clients get at `/` what they get without the plugin."""
+        install(plugin("p", ("/guide/", folder, is_home)))
+        answer = served.get("/", Accept="text/html,*/*;q=0.8")
+        assert (answer.status, answer.headers.get("location")) == ((302, "guide/") if is_home else (401, None))
+        assert served.get("/", Accept="*/*").status == 401
+        assert served.get("/", **served.add_name("any")).body == b"404 Not Found"
+        assert served.get("/other", Accept="text/html").status == 401
+
+    def test_files_cannot_cover_a_route(self, served: Any, install: Any, folder: Path, caplog: Any) -> None:
+        """The log says why they are not served."""
+        wrong = [("/metrics/", folder), ("/v1/", folder), ("/guide", folder), ("/empty/", folder / "lib")]
+        install(*(plugin(f"p{number}", each) for number, each in enumerate(wrong)))
+        for reason in ("/metrics/ is taken", "not '/v1/'", "not '/guide'", "has no index.html"):
+            assert reason in caplog.text
+        assert served.get("/metrics").status == 401
 
 
 def test_a_wrong_plugin_is_nobody_elses_trouble(served: Any, install: Any, caplog: pytest.LogCaptureFixture) -> None:

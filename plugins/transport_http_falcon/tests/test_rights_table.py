@@ -185,7 +185,7 @@ def test_range_over_the_border(teams: Teams) -> None:
         parts = {"limit": "&limit=1", "limit.some": "&limit=1", "after": "&after=red/", "count": "&count&limit=0"}
         parts |= {"delimiter": "&delimiter=/", "after.revision": "&after=0"}
         for part in ("", *(text for parameter, text in parts.items() if parameter in known)):
-            for keys in RANGES[:2] if name.endswith("/v1/revert") else RANGES:  # a revert takes only a prefix
+            for keys in RANGES if "start" in known else RANGES[:2]:  # some routes take only a prefix
                 target = row.target.replace("prefix=TEAM/", keys + part + "&all" * ("all" in known))
                 answer = teams.ask(name, row._replace(target=target), teams.tokens["red"])
                 assert_forbidden(answer, "red", target)

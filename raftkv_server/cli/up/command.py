@@ -138,7 +138,9 @@ def up(
         again = len(laid_out) > 1 if restart is None else restart
         members = [held.enter_context(closing(LocalMember(node, registry, restart=again))) for node in laid_out]
         ports.check(laid_out, registry)
-        status = _run(members, introduction(members, wanted, data_dir, registry))
+        console = registry.find("plugin", "console")
+        has_console = console is not None and console.status == "ok"
+        status = _run(members, introduction(members, wanted, data_dir, registry), has_console=has_console)
     raise typer.Exit(status)
 
 
@@ -220,7 +222,7 @@ def _why_one(member: LocalMember, registry: Registry) -> str:
     )
 
 
-def _run(members: Sequence[LocalMember], introduction: Sequence[str]) -> int:
+def _run(members: Sequence[LocalMember], introduction: Sequence[str], *, has_console: bool) -> int:
     """Run all nodes until they have ended; return the exit status."""
     make_nonblocking(lambda event, lines: typer.echo(f"{lines} {event}"), "stdout")
     with Signals() as signals:
@@ -231,13 +233,13 @@ def _run(members: Sequence[LocalMember], introduction: Sequence[str]) -> int:
             with suppress(OSError):
                 for line in introduction:
                     view.say(line)
-            return _watch(members, view, signals)
+            return _watch(members, view, signals, has_console=has_console)
         finally:
             with suppress(OSError):
                 view.close()
 
 
-def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals) -> int:
+def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals, *, has_console: bool) -> int:
     hints: list[str] = []
     while True:
         now, stops = time.monotonic(), signals.stops
@@ -250,7 +252,7 @@ def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals
         rows = [member.row(now) for member in members]
         answering = [member for member, row in zip(members, rows, strict=True) if row.applied is not None]
         rows = compare(rows, {member.node.name: member.samples.digests for member in answering})
-        hints = hints or example_commands(rows)
+        hints = hints or example_commands(rows, has_console=has_console)
         with suppress(OSError):  # nodes need a clean stop even if the output goes to a full disk
             view.show(rows, hints)
             for member in members:
@@ -266,9 +268,9 @@ def _watch(members: Sequence[LocalMember], view: Plain | Table, signals: Signals
         )
 
 
-def example_commands(rows: Sequence[Row]) -> list[str]:
+def example_commands(rows: Sequence[Row], *, has_console: bool = False) -> list[str]:
     """Return commands to try once all nodes have started: a write to one node, and a read from another if there is
-    one. If the nodes use other URLs than the defaults, `export` lines come first."""
+    one. If the nodes use other URLs than the defaults, `export` lines come first. The console's URL is above them."""
     if any(row.state in {"starting", "waiting", "catching up"} for row in rows):
         return []
     nodes = [urls for row in rows if row.state == "ready" and "http" in (urls := dict(row.urls))]
@@ -283,4 +285,4 @@ def example_commands(rows: Sequence[Row]) -> list[str]:
     lines = ["Try it:", *elsewhere, f"  curl -X PUT -d world {write}/v1/kv/hello", f"  curl {read}/v1/kv/hello"]
     if endpoints := ",".join(node["etcd"] for node in nodes if "etcd" in node):
         lines.append(f"  etcdctl --endpoints {endpoints} get hello")
-    return lines
+    return [f"console  {write}/console/", *lines] if has_console else lines

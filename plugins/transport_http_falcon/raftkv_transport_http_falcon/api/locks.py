@@ -56,8 +56,7 @@ class LockResource(Resource):
         else:
             req.scope[LONG_POLL] = True
             claims = await req.store.claims(self.KIND).changed(text, after, wait_s)
-        rows, held = [self._row(claim) for claim in claims], len(holding(claims))
-        respond(req, resp, {"name": text, "holders": rows[:held], "waiting": rows[held:]})
+        respond(req, resp, self.describe(text, claims))
 
     on_head = on_get
 
@@ -94,9 +93,16 @@ class LockResource(Resource):
             raise Problem(404, "claim_not_found", "there is no such claim; it has expired, or was already released")
         resp.status = 204
 
-    def _row(self, claim: Claim) -> dict[str, Any]:
+    @classmethod
+    def describe(cls, name: str, claims: list[Claim]) -> dict[str, Any]:
+        """The document of a name, given its claims, oldest first."""
+        rows, held = [cls._row(claim) for claim in claims], len(holding(claims))
+        return {"name": name, "holders": rows[:held], "waiting": rows[held:]}
+
+    @classmethod
+    def _row(cls, claim: Claim) -> dict[str, Any]:
         row: dict[str, Any] = {"lease": lease_id(claim.lease)}
-        if not self.IS_SEMAPHORE:  # fencing would exclude all holders but the newest
+        if not cls.IS_SEMAPHORE:  # fencing would exclude all holders but the newest
             row["token"] = claim.token
         row.update({fact: getattr(claim.who, fact) for fact in ("holder", "address", "since")})
         return row

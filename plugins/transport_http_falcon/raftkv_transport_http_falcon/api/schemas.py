@@ -59,6 +59,16 @@ class Page(Struct, kw_only=True):
     next: str | UnsetType = UNSET
 
 
+class Found(Struct, kw_only=True):
+    """One step of a search: the keys that match, among the `searched` ones. `next` leads to the next step."""
+
+    rows: list[Row]
+    searched: Number
+    after: str | UnsetType = UNSET
+    after_base64: Base64 | UnsetType = UNSET
+    next: str | UnsetType = UNSET
+
+
 class Removed(Struct, kw_only=True):
     """The result of removing a range."""
 
@@ -253,6 +263,19 @@ class Claims(Struct, kw_only=True):
     name: str
     holders: list[Claim]
     waiting: list[Claim]
+
+
+class ClaimedName(Claims, kw_only=True):
+    """A name in a list. `problem` says why its claims cannot be read."""
+
+    problem: str | UnsetType = UNSET
+
+
+class ClaimedNames(Struct, kw_only=True):
+    """A page of a list of locks, elections or semaphores."""
+
+    names: list[ClaimedName]
+    next: str | UnsetType = UNSET
 
 
 class Members(Struct, kw_only=True):

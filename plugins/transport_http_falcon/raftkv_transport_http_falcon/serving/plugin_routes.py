@@ -16,7 +16,7 @@ from raftkv_transport_http_falcon import hookspecs
 from raftkv_transport_http_falcon.api.description import Answer, Operation
 from raftkv_transport_http_falcon.api.service import Service
 from raftkv_transport_http_falcon.connections.exchange import SAFE
-from raftkv_transport_http_falcon.hookspecs import HttpRoute
+from raftkv_transport_http_falcon.hookspecs import HttpFiles, HttpRoute
 from raftkv_transport_http_falcon.serving.routes import Route, Router
 
 __all__ = ["add_routes", "find_routes"]
@@ -24,14 +24,14 @@ __all__ = ["add_routes", "find_routes"]
 _logger = logging.getLogger("raftkv.http")
 
 
-def find_routes(disabled: Collection[str]) -> Iterator[tuple[PluginEntryPoint, HttpRoute]]:
+def find_routes(disabled: Collection[str]) -> Iterator[tuple[PluginEntryPoint, HttpRoute | HttpFiles]]:
     """Yield the routes of all usable plugins."""
     rows = Registry.discover(disabled).rows
     usable = {(row.distribution, row.entry_point) for row in rows if row.status == "ok"}
     for entry in installed_entry_points():
         if (entry.distribution, entry.name) not in usable:
             continue
-        found: list[HttpRoute] = []
+        found: list[HttpRoute | HttpFiles] = []
         manager = pluggy.PluginManager("raftkv")
         manager.add_hookspecs(hookspecs)
         try:
@@ -47,6 +47,9 @@ def add_routes(router: Router, service: Service) -> None:
     """Add the plugins' routes to the router and the OpenAPI description, once the store is connected."""
     for entry, route in find_routes(service.config.disabled):
         try:
+            if isinstance(route, HttpFiles):
+                router.add_files(route)
+                continue
             resource = resolve_name(route.load)(service.node)
             operations = {
                 method: Operation(

@@ -23,11 +23,13 @@ from raftkv_transport_http_falcon.api import (
     kv,
     leases,
     listing,
+    lock_lists,
     locks,
     maintenance,
     monitoring,
     openapi,
     revert,
+    search,
     transactions,
     users,
     watch,
@@ -38,9 +40,11 @@ from raftkv_transport_http_falcon.api.parameters import Limits
 from raftkv_transport_http_falcon.api.requests import Request, decode_key
 from raftkv_transport_http_falcon.api.service import Service
 from raftkv_transport_http_falcon.connections.exchange import ROUTE, SAFE
+from raftkv_transport_http_falcon.hookspecs import HttpFiles
 from raftkv_transport_http_falcon.legacy import keys as legacy_keys
 from raftkv_transport_http_falcon.legacy import management
 from raftkv_transport_http_falcon.problems import Problem, from_error
+from raftkv_transport_http_falcon.serving.files import FilesResource, RedirectResource
 
 __all__ = ["ROUTES", "Route", "Router", "route_labels"]
 
@@ -74,6 +78,7 @@ class Route:
 ROUTES: Final = (
     Route("http", "/v1/kv/{key}", kv.KeyResource),
     Route("http", "/v1/kv", listing.RangeResource),
+    Route("http", "/v1/search", search.SearchResource),
     Route("http", "/v1/export", export.ExportResource),
     Route("http", "/v1/import", bulk_import.ImportResource),
     Route("http", "/v1/counters/{key}", counters.CounterResource),
@@ -83,6 +88,9 @@ ROUTES: Final = (
     Route("http", "/v1/locks/{name}", locks.LockResource),
     Route("http", "/v1/elections/{name}", locks.ElectionResource),
     Route("http", "/v1/semaphores/{name}", locks.SemaphoreResource),
+    Route("http", "/v1/locks", lock_lists.LocksResource),
+    Route("http", "/v1/elections", lock_lists.ElectionsResource),
+    Route("http", "/v1/semaphores", lock_lists.SemaphoresResource),
     Route("http", "/v1/txn", transactions.TransactionResource),
     Route("http", "/v1/watch", watch.WatchResource),
     Route("http", "/v1/changes", watch.ChangesResource),
@@ -196,6 +204,8 @@ class Router:
             {method: _Handler(self._missing, "any", changes=False, limits={}, number=0) for method in SAFE}
         )
         self._unknown.otherwise = self._unknown["GET"]._replace(changes=True)
+        self._home = self._unknown
+        """What a browser gets at `/`."""
         for route in ROUTES:
             if route.listener == listener:
                 self.add(route, route.resource(service), route.methods)
@@ -205,8 +215,7 @@ class Router:
         before, brace, parameter = route.path.partition("{")
         if before.encode() in (self._with_rest if brace else self._exact):
             raise ValueError(f"the path {route.path} is taken")
-        name = f"{route.listener}:{route.path}"
-        number = self._counted.index(name) if name in self._counted else 0  # 0: installed after the start
+        number = self._number(f"{route.listener}:{route.path}")
         responders = cast("dict[str, Responder]", map_http_methods(resource))
         set_default_responders(responders, asgi=True)  # type: ignore[arg-type]
         # No resource supports CONNECT, so its responder answers 405.
@@ -231,6 +240,30 @@ class Router:
         else:
             self._exact[before.encode()] = methods
 
+    def add_files(self, files: HttpFiles) -> None:
+        """Serve a plugin's files, and the redirects to them. Raises OSError, or ValueError if their path is taken."""
+        path = files.path.encode()
+        taken = (*self._exact, *self._with_rest)
+        if any((other + b"/").startswith(path) for other in taken) or path.startswith((*self._with_rest,)):
+            raise ValueError(f"the path {files.path} is taken")
+        number = self._number(f"http:{files.path}")
+
+        def open_to_all(responder: Responder) -> _Methods:
+            handler = _Handler(responder, "open", changes=False, limits={}, number=number)
+            methods = _Methods({**self._unknown, "GET": handler, "HEAD": handler})
+            methods.otherwise = self._unknown.otherwise
+            return methods
+
+        self._with_rest[path] = ("file", open_to_all(FilesResource(files.folder).on_get))
+        # The locations are relative, so that they also work behind a proxy that adds a prefix.
+        self._exact[path[:-1]] = open_to_all(RedirectResource(files.path.split("/")[-2] + "/").on_get)
+        if files.is_home and self._home is self._unknown:
+            self._home = open_to_all(RedirectResource(files.path[1:]).on_get)
+
+    def _number(self, name: str) -> int:
+        """The route's number in the metrics; 0 if it was installed after the start."""
+        return self._counted.index(name) if name in self._counted else 0
+
     def find(self, req: Request) -> tuple[Responder, dict[str, Any]]:
         """Return the responder and its parameters. Raises Problem or RequestError if access is denied or the path
         cannot be decoded."""
@@ -244,7 +277,8 @@ class Router:
                     methods, parameters[parameter] = each, raw_path[len(before) :]
                     break
             else:
-                methods = self._unknown
+                is_home = raw_path == b"/" and b"text/html" in req.fields.get(b"accept", b"")
+                methods = self._home if is_home else self._unknown
         responder, right, changes, req.limits, scope[ROUTE] = methods[req.method]
         if (store := self._access_control.admit(req.fields, scope, right, changes)) is not None:
             req.store = store
@@ -256,9 +290,11 @@ class Router:
         """Check a request before its body arrives. Returns whether the route reads the body. Raises Problem if
         `find` refuses it."""
         try:
-            self.find(req)
+            responder, _parameters = self.find(req)
         except RequestError as error:
             raise from_error(error) from None
+        if isinstance(getattr(responder, "__self__", None), FilesResource | RedirectResource):
+            return False
         return self._exact.get(req.scope["raw_path"], self._unknown)[req.method].right != "open"
 
     async def _missing(self, req: Request, resp: Response) -> None:
