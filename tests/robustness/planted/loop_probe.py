@@ -95,7 +95,7 @@ class Probe:
                 while frame is not None:
                     module = frame.f_globals.get("__name__", "")
                     if module.startswith(("raftkv", "sitecustomize")) and not module.endswith(
-                        ("__main__", "workers")
+                        ("__main__", "processes")
                     ):
                         names.append(f"{module.rpartition('.')[2]}.{frame.f_code.co_name}")
                     frame = frame.f_back

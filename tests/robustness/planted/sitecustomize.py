@@ -129,12 +129,12 @@ def rights_for_ever() -> None:
 
 def careless_etcd() -> None:
     """etcd's transport serves every range as a serializable one, and begins a resumed watch one revision late."""
-    from raftkv_transport_etcd.services.keys import Keys
+    from raftkv_transport_etcd.services.ranges import Ranges
     from raftkv_transport_etcd.services.watches import _Stream
 
-    read, create = Keys.range, _Stream._create
+    read, create = Ranges.range, _Stream._create
 
-    async def stale(self: Keys, store: Any, request: Any) -> Any:
+    async def stale(self: Ranges, store: Any, request: Any) -> Any:
         request.serializable = True
         return await read(self, store, request)
 
@@ -142,7 +142,7 @@ def careless_etcd() -> None:
         request.start_revision += request.start_revision > 2
         await create(self, request)
 
-    Keys.range = stale  # type: ignore[method-assign]
+    Ranges.range = stale  # type: ignore[method-assign]
     _Stream._create = late  # type: ignore[method-assign]
 
 
