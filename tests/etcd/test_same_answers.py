@@ -1,4 +1,4 @@
-"""Random requests get the same answers from etcd and from RaftKV."""
+"""Random requests get the same answers from etcd 3.7 and from RaftKV."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from benchmarks.peers import etcd
 from tests.etcd.random_requests import EDGE, Requests
 from tests.etcd.servers import Gateway, Node, leader_of, three_nodes
 
-pytestmark = [pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.needs("etcd")]
+pytestmark = [pytest.mark.etcd, pytest.mark.http, pytest.mark.lmdb, pytest.mark.needs("go")]
 
 OF_THE_SERVER = {"cluster_id", "member_id", "raft_term"}
 WATCH_EVERY_STEPS = 250
@@ -41,6 +41,13 @@ def comparable(answer: Any) -> Any:
     }
 
 
+def in_new_form(status: int, answer: Any) -> list[Any]:
+    """RaftKV's gateway keeps two things of etcd 3.4's errors: the text also as `error`, and the status 412."""
+    if status != 200:
+        assert answer.pop("error") == answer["message"]
+    return [400 if status == 412 else status, answer]
+
+
 @contextmanager
 def served_by(folder: Path, engine: str) -> Iterator[Node]:
     """Run one node, or three and yield a follower, which must forward each write."""
@@ -65,7 +72,7 @@ def served_by(folder: Path, engine: str) -> Iterator[Node]:
 def test_random_requests_get_the_same_answers(tmp_path: Path, engine: str, seed: int, steps: int) -> None:
     """Status, error and every field agree, revisions included; so do the events of a watch."""
     with (
-        etcd(tmp_path, installed=True) as (url,),
+        etcd(tmp_path) as (url,),
         served_by(tmp_path / "raftkv", engine) as node,
         closing(Gateway(url)) as theirs,
         closing(Gateway(node.url)) as ours,
@@ -76,8 +83,8 @@ def test_random_requests_get_the_same_answers(tmp_path: Path, engine: str, seed:
         watched = 1
 
         def ask(path: str, body: Any) -> Any:
-            expected, actual = (comparable([*each.post(path, body)]) for each in (theirs, ours))
-            if actual != expected and {actual[1].get("error"), expected[1].get("error")} <= FAULTS:
+            expected, actual = comparable([*theirs.post(path, body)]), comparable(in_new_form(*ours.post(path, body)))
+            if actual != expected and {actual[1].get("message"), expected[1].get("message")} <= FAULTS:
                 disputed.append(body)
             else:
                 assert actual == expected, f"step {seen.total()}: {path} {body}"
@@ -87,9 +94,9 @@ def test_random_requests_get_the_same_answers(tmp_path: Path, engine: str, seed:
         for step in range(1, steps + 1):
             path, body = requests.draw()
             answer = ask(path, body)
-            seen[answer.get("error", "answered")] += 1
+            seen[answer.get("message", "answered")] += 1
             requests.newest = int(answer.get("header", {}).get("revision", requests.newest))
-            if path.endswith("compaction") and "error" not in answer:
+            if path.endswith("compaction") and "message" not in answer:
                 watched = max(watched, body["revision"] + 1)  # etcd has no previous values right after a compaction
             if step % WATCH_EVERY_STEPS == 0 and watched < requests.newest:
                 create = {"key": EDGE, "range_end": EDGE, "start_revision": watched + 1, "prev_kv": True}
@@ -103,10 +110,10 @@ def test_random_requests_get_the_same_answers(tmp_path: Path, engine: str, seed:
 
 
 @pytest.mark.long
-def test_only_we_send_the_deletes_of_the_compacted_revision(tmp_path: Path) -> None:
-    """An intended difference: etcd 3.4 skips them in silence, and etcd 3.7 sends them."""
+def test_both_send_the_deletes_of_the_compacted_revision(tmp_path: Path) -> None:
+    """A watch may begin exactly there."""
     found = []
-    with etcd(tmp_path, installed=True) as (url,), served_by(tmp_path / "raftkv", "solo") as node:
+    with etcd(tmp_path) as (url,), served_by(tmp_path / "raftkv", "solo") as node:
         for each in url, node.url:
             with closing(Gateway(each)) as gateway:
                 gateway.post("/v3/kv/range", {"key": EDGE})
@@ -115,4 +122,4 @@ def test_only_we_send_the_deletes_of_the_compacted_revision(tmp_path: Path) -> N
                 assert gateway.post("/v3/kv/compaction", {"revision": 3, "physical": True})[0] == 200
                 events = gateway.events({"key": "aw==", "start_revision": 3}, 4)
                 found.append([(event.get("type"), int(event["kv"]["mod_revision"])) for event in events])
-    assert found == [[(None, 4)], [("DELETE", 3), (None, 4)]]
+    assert found == [[("DELETE", 3), (None, 4)]] * 2
