@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -89,6 +90,17 @@ def test_keys_are_shared_with_http(etcdctl: Etcdctl) -> None:
     assert etcdctl("put", "app/b", "3", "--prev-kv") == "OK\napp/b\n1\n"
     assert etcdctl("get", "app/b", f"--rev={before}", "--print-value-only") == "1\n"
     assert etcdctl("del", "--prefix", "app/", "--prev-kv") == "2\napp/a\n2\napp/b\n3\n"
+
+
+def test_newer_commands(etcdctl: Etcdctl) -> None:
+    """get --stream, the revision of a hash, and downgrade. etcdctl 3.4 only sees the version."""
+    one = etcdctl.at(etcdctl.nodes[0].url)
+    assert one.json("endpoint", "status")[0]["Status"]["version"] == "3.6.11"
+    if etcdctl.program != "etcdctl":
+        revision = one.json("put", "streamed/a", "1")["header"]["revision"]
+        assert one("get", "--stream", "--prefix", "streamed/") == "streamed/a\n1\n"
+        assert one.json("endpoint", "hashkv", f"--rev={revision}")[0]["HashKV"]["hash_revision"] == revision
+        assert "raftkv restore" in one("downgrade", "validate", "3.5", fails=True)
 
 
 def test_a_transaction_chooses_its_branch(etcdctl: Etcdctl) -> None:
@@ -179,17 +191,28 @@ def test_a_mirror_copies_and_follows(etcdctl: Etcdctl, tmp_path: Path) -> None:
         ("member remove 1", "raftkv members"),
         ("member update 1 --peer-urls=http://127.0.0.1:1", "raftkv members"),
         ("member promote 1", "raftkv members"),
-        ("snapshot save {folder}/file", "raftkv backup"),
         ("user add name:password", "raftkv token"),
         ("role add name", "raftkv token"),
         ("auth enable", "raftkv token"),
         ("auth disable", "raftkv token"),
     ],
 )
-def test_what_is_not_served_names_the_remedy(etcdctl: Etcdctl, tmp_path: Path, command: str, remedy: str) -> None:
+def test_what_is_not_served_names_the_remedy(etcdctl: Etcdctl, command: str, remedy: str) -> None:
     """The command fails, and its error names the remedy."""
     one = etcdctl.at(etcdctl.nodes[0].url)
-    assert remedy in one(*command.format(folder=tmp_path).split(), fails=True)
+    assert remedy in one(*command.split(), fails=True)
+
+
+def test_a_saved_snapshot_is_restored(etcdctl: Etcdctl, tmp_path: Path) -> None:
+    """A follower's snapshot has the write that the leader has just acknowledged."""
+    leader, file, restored = leader_of(etcdctl.nodes), tmp_path / "snapshot", Node(tmp_path / "restored")
+    etcdctl.at(leader.url)("put", "saved", "1")
+    follower = next(node for node in etcdctl.nodes if node is not leader)
+    assert "Snapshot saved" in etcdctl.at(follower.url)("snapshot", "save", str(file))
+    restore = [sys.executable, "-m", "raftkv_server.cli", "restore", file, "--config", restored.config]
+    subprocess.run(restore, check=True)
+    with restored.started():
+        assert etcdctl.at(restored.url)("get", "saved") == "saved\n1\n"
 
 
 def test_a_token_is_the_password(etcdctl: Etcdctl, tmp_path: Path) -> None:

@@ -48,6 +48,15 @@ def in_new_form(status: int, answer: Any) -> list[Any]:
     return [400 if status == 412 else status, answer]
 
 
+def drop_leases_of_bare_keys(request: Any, answer: Any) -> None:
+    """With `keys_only`, etcd 3.7 mostly leaves leases out. Earlier releases and RaftKV name them."""
+    for row in answer.get("kvs", ()) if request.get("keys_only") else ():
+        row.pop("lease", None)
+    branch = request.get("success" if answer.get("succeeded") else "failure", ())
+    for operation, response in zip(branch, answer.get("responses", ()), strict=False):
+        drop_leases_of_bare_keys(*operation.values(), *response.values())
+
+
 @contextmanager
 def served_by(folder: Path, engine: str) -> Iterator[Node]:
     """Run one node, or three and yield a follower, which must forward each write."""
@@ -84,6 +93,8 @@ def test_random_requests_get_the_same_answers(tmp_path: Path, engine: str, seed:
 
         def ask(path: str, body: Any) -> Any:
             expected, actual = comparable([*theirs.post(path, body)]), comparable(in_new_form(*ours.post(path, body)))
+            for _status, answer in expected, actual:
+                drop_leases_of_bare_keys(body, answer)
             if actual != expected and {actual[1].get("message"), expected[1].get("message")} <= FAULTS:
                 disputed.append(body)
             else:

@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.install, pytest.mark.etcd, pytest.mark.http, pytest.ma
 
 SIGNALS = "not run: it stops other processes, which it finds by name"
 USERS = "not run: it manages users with etcdctl; RaftKV has `raftkv token`"
-SNAPSHOT = "RaftKV has `raftkv backup` instead of bbolt's files"
+SNAPSHOT = "it opens the snapshot as a file of bbolt; test_etcdctl.py restores one"
 ALARMS = "clients cannot raise alarms"
 THREE_MEMBERS = "it wants three members with certain names; test_etcdctl.py lists the members of a cluster"
 CANNOT_PASS = {
@@ -72,7 +72,7 @@ ENVIRON = {
     "PYTHONPATH": str(HERE),
     "PYTHONDONTWRITEBYTECODE": "1",
     "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python",  # python-etcd3's generated code is too old for the other
-    "TEST_ETCD_VERSION": "v3.4",
+    "TEST_ETCD_VERSION": "v3.6",
 }
 
 

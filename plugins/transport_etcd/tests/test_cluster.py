@@ -1,12 +1,16 @@
 """Members, status, alarms and hashes."""
 
+from hashlib import sha256
+
 import pytest
 from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.node import id_of
 
 from plugins.transport_etcd.tests.clients import Failed
+from raftkv_core.errors import StreamInvalid
 from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_core.interfaces.transport import Standing
+from raftkv_server.node.storage.backup import read_backup
 from raftkv_testing.transport.kit import eventually
 
 
@@ -94,3 +98,19 @@ def test_a_downgrade_is_refused_with_a_remedy(etcd):
     stream = etcd.begin("/etcdserverpb.Maintenance/Downgrade")
     headers = etcd.whole(stream).headers
     assert (headers["grpc-status"], "`raftkv restore`" in headers["grpc-message"]) == ("12", True)
+
+
+@pytest.mark.parametrize("way", ["grpc", "json"])
+def test_a_snapshot_is_a_backup_that_etcdctl_keeps(server, tmp_path, way):
+    """It has whole sectors and their SHA-256. A file that lacks part of that end is refused."""
+    server.put(b"a", b"b", value=bytes(200_000))
+    parts = [*getattr(server, way)().responses("Maintenance/Snapshot")]
+    saved, file = b"".join(each.blob for each in parts), tmp_path / "snapshot"
+    assert (len(saved) % 512, saved[-32:]) == (32, sha256(saved[:-32]).digest())
+    assert (parts[0].remaining_bytes, parts[-1].remaining_bytes) == (len(saved) - 32 - len(parts[0].blob), 0)
+    file.write_bytes(saved)
+    header, label = read_backup(file)
+    assert (header.revision, label is not None) == (2, True)
+    file.write_bytes(saved[:-1])
+    with pytest.raises(StreamInvalid, match="copy it again"):
+        read_backup(file)

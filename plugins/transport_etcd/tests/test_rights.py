@@ -79,6 +79,7 @@ ROWS = [
     Row("Maintenance/Hash", ADMIN, {}),
     Row("Maintenance/HashKV", ADMIN, {}),
     Row("Maintenance/Defragment", ADMIN, {}),
+    Row("Maintenance/Snapshot", ADMIN, {}),
     Row("Maintenance/MoveLeader", ADMIN, {"targetID": id_of("node1")}),
     Row("Auth/Authenticate", EVERYBODY, {"name": "anybody", "password": "secret"}),
     Row("Auth/AuthStatus", EVERYBODY, {}),
@@ -221,6 +222,17 @@ def test_only_a_failed_login_is_a_refusal_in_the_audit_log(teams):
         client("Auth/Authenticate", name="owner", password="guess")
     (refused,) = eventually(lambda: [each for each in audited if each["event"] == "refused"], "the refusal")
     assert (refused["reason"], refused["address"]) == ("unknown token", "127.0.0.1")
+
+
+def test_snapshots_are_audited(teams):
+    """The log names who took one, and who was refused."""
+    list(teams.client("admin").responses("Maintenance/Snapshot"))
+    assert refusal(teams.client("owner"), Row("Maintenance/Snapshot", ADMIN, {})) == DENIED
+
+    def events():
+        return {(each["event"], each.get("name")) for each in [*teams.server.store.audited]}
+
+    eventually(lambda: {("backup_request", "boss"), ("refused", "owner")} <= events(), "both events")
 
 
 def test_callers_see_only_their_own(teams):

@@ -108,7 +108,7 @@ def read_backup(source: Path) -> Backup:
         begin = file.read(LABEL_BYTES_MAX)
         header = read_header(begin)
         size = file.seek(0, os.SEEK_END)
-    if size != header.length_bytes:
+    if size not in (header.length_bytes, _size_from_etcdctl(header.length_bytes)):
         raise StreamInvalid(f"{source} has {size} bytes but should have {header.length_bytes}: copy it again")
     if not header.history_id:
         raise StreamInvalid(f"the store in {source} has no history: there is nothing to restore")
@@ -117,7 +117,21 @@ def read_backup(source: Path) -> Backup:
 
 def read_members(source: Path) -> list[str]:
     """Return the ids of the members that had reported to the backup's cluster. Raises OSError or StreamInvalid."""
-    return [key.decode() for key in keys_of_table(chunks_of(source), "members")]
+    return [key.decode() for key in keys_of_table(_snapshot_in(source), "members")]
+
+
+def _size_from_etcdctl(length_bytes: int) -> int:
+    """Return the size of a backup that `etcdctl snapshot save` wrote: whole sectors, and their SHA-256."""
+    return length_bytes + -length_bytes % 512 + 32
+
+
+def _snapshot_in(source: Path) -> Iterator[bytes]:
+    """Yield the file without the end that etcdctl needs. The snapshot has a checksum of its own."""
+    left = read_backup(source).header.length_bytes
+    for chunk in chunks_of(source):
+        if left > 0:
+            yield chunk[:left]
+        left -= len(chunk)
 
 
 def restore(
@@ -172,7 +186,7 @@ def _fill(
                 raise _holds_data(data)
         target = storage.begin_restore()
         try:
-            meta = install(chunks_of(source), target, progress, with_changes=False)
+            meta = install(_snapshot_in(source), target, progress, with_changes=False)
             with target.write() as txn:
                 begin_new_epoch(txn, min_revision, short=short)
                 txn.commit()

@@ -17,6 +17,7 @@ from raftkv_transport_etcd.services.locks import Locks
 from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.ranges import Ranges
 from raftkv_transport_etcd.services.rpc_types import Method, ServerStreaming, Streaming, Unary
+from raftkv_transport_etcd.services.snapshot import snapshot
 from raftkv_transport_etcd.services.watches import Watches
 
 __all__ = ["methods_of", "remedy_for"]
@@ -29,7 +30,6 @@ HEALTH: Final = "grpc.health.v1.Health"
 _REMEDIES: Final = {
     (f"/{AUTH}/", "/v3/auth/"): "users and roles cannot be managed here; use `raftkv token`",
     (f"/{CLUSTER}/", "/v3/cluster/"): "members cannot be changed here; use `raftkv members`",
-    (f"/{MAINTENANCE}/Snapshot", "/v3/maintenance/snapshot"): "there are no snapshots for etcd; use `raftkv backup`",
     (f"/{MAINTENANCE}/Downgrade", "/v3/maintenance/downgrade"): (
         "this is RaftKV, which has no etcd version to downgrade; to return to an older release, restore a backup "
         "that it made with `raftkv restore`"
@@ -80,6 +80,9 @@ def methods_of(
         Unary(f"{MAINTENANCE}/Hash", "maintenance/hash", pb.HashRequest, cluster.hash),
         Unary(f"{MAINTENANCE}/HashKV", "maintenance/hashkv", pb.HashKVRequest, cluster.hash_kv),
         Unary(f"{MAINTENANCE}/Defragment", "maintenance/defragment", pb.DefragmentRequest, cluster.defragment),
+        ServerStreaming(
+            f"{MAINTENANCE}/Snapshot", "maintenance/snapshot", pb.SnapshotRequest, pb.SnapshotResponse, snapshot
+        ),
         Unary(
             f"{MAINTENANCE}/MoveLeader",
             "maintenance/transfer-leadership",
