@@ -47,7 +47,7 @@ def test_an_erased_secret_is_in_no_file(tmp_path: Path, engine: str) -> None:
             one.put(f"oops/{key}", value)
         assert [node.get("oops/a") for node in cluster] == [SECRET] * 3  # so that each storage has written it
         url, management = f"--url=http://127.0.0.1:{one.port}", f"--url=http://{two.management}"
-        assert said_here("delete", "--prefix", "oops/", "--yes", url).returncode == 0
+        assert said_here("delete", "--prefix", "oops/", url).returncode == 0
         assert said_here("backup", tmp_path / "before", management).returncode == 0
         assert said_here("compact", "--yes", management).returncode == 0
         assert said_here("backup", tmp_path / "after", management).returncode == 0
