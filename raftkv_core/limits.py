@@ -1,7 +1,8 @@
 """Limits of the format. They are equal on all nodes and engines: a smaller limit on one node would stop its replay.
 
 Configuration and replicated settings can only lower them (see `config` and `commands/cluster_settings.py`). Sizes are
-in bytes.
+in bytes. Commands and reads may have long keys and large values, but a node refuses to write them unless every member
+can hold them (`raftkv_server/fsm/sizes.py`).
 """
 
 from __future__ import annotations
@@ -20,7 +21,11 @@ __all__ = [
     "FORMATS_REPORTED",
     "IDEMPOTENCY_KEY_BYTES_MAX",
     "KEY_BYTES_MAX",
+    "LARGE_ROW_BYTES_MAX",
+    "LARGE_VALUE_BYTES_MAX",
     "LEASE_TTL_MS_MAX",
+    "LONG_KEY_BYTES_MAX",
+    "LONG_TABLE_KEY_BYTES_MAX",
     "NODE_ID_BYTES_MAX",
     "NODE_ID_PATTERN",
     "ROW_BYTES_MAX",
@@ -45,7 +50,7 @@ FORMATS_REPORTED: Final = (1, 3, 4, 5)
 """Formats that a member reports as readable; 3 to 5 stand for entries of those formats (`commands/operations.py`)."""
 
 KEY_BYTES_MAX: Final = 480
-"""Longest user key; the shortest has one byte."""
+"""Longest user key that every member holds; the shortest has one byte."""
 
 TABLE_KEY_BYTES_MAX: Final = 511
 """Longest key of a table row: a user key with the core's prefix, and some room (LMDB's own limit)."""
@@ -59,6 +64,14 @@ ATTRIBUTES_BYTES_MAX: Final = 4 << 10
 
 ROW_BYTES_MAX: Final = VALUE_BYTES_MAX + (64 << 10)
 """Largest value of a table row: a record, or a change that contains the previous record."""
+
+LONG_KEY_BYTES_MAX: Final = 4 << 10
+LARGE_VALUE_BYTES_MAX: Final = 3 << 19
+"""Longest key and largest value of format 5."""
+
+LONG_TABLE_KEY_BYTES_MAX: Final = TABLE_KEY_BYTES_MAX - KEY_BYTES_MAX + LONG_KEY_BYTES_MAX
+LARGE_ROW_BYTES_MAX: Final = ROW_BYTES_MAX - VALUE_BYTES_MAX + LARGE_VALUE_BYTES_MAX
+"""What a storage engine must take to hold them."""
 
 COMMAND_BYTES_MAX: Final = 2 << 20
 

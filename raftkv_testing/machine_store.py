@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,13 +25,16 @@ from raftkv_storage_memory.memory_storage import MemoryStorage
 from raftkv_core import commands
 from raftkv_core.commands import Outcome, Status
 from raftkv_core.commands.cluster_settings import DEFAULTS
+from raftkv_core.commands.decode import BadCommand, decode_sequenced
 from raftkv_core.commands.entries import ProposalId, encode_entry
+from raftkv_core.commands.principal import split_principal
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.transport import Change, ChangesPage, History, Lease, Range, ReadInfo, Record, Standing
 from raftkv_core.values import LeaderState
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.fsm.keys.query import Query
+from raftkv_server.fsm.sizes import largest, needed_by
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
@@ -186,7 +190,12 @@ class MachineStore:
     # ---------------------------------------------------------------- the state machine
 
     def apply(self, command: bytes) -> Outcome:
-        """Apply a command directly, without recording a request."""
+        """Apply a command directly, without recording a request. Like a node, it first raises the store's limits if
+        the command needs that."""
+        with suppress(BadCommand):  # apply answers it
+            decoded, data, _sequence, _form = decode_sequenced(split_principal(command)[1])
+            if lacking := needed_by(decoded, len(data)) & ~self._machine.state.sizes:
+                self.apply(commands.raise_limits(lacking))
         epoch = b"\x00" * 16 if self.index == 0 else _EPOCH
         self.index += 1
         data = encode_entry(epoch, ProposalId("test", 1, self.index), [command])
@@ -440,6 +449,7 @@ class MachineStore:
             "term": _TERM,
             "revision": self.revision,
             "format": self._machine.state.form,
+            "sizes": {**largest(self._machine.state.sizes), "held": {}},
             "storage": "memory",
             "consensus": "solo",
             "version": "0.1.0",

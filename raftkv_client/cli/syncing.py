@@ -22,8 +22,8 @@ from raftkv_client.values import Entry, octets
 __all__ = ["Plan", "apply", "compare", "place"]
 
 # The store's limits. With them, a file is refused before its first part is written.
-KEY_BYTES_MAX: Final = 480
-VALUE_BYTES_MAX: Final = 1 << 20
+LONG_KEY_BYTES_MAX: Final = 4 << 10
+LARGE_VALUE_BYTES_MAX: Final = 3 << 19
 TXN_OPERATIONS_MAX: Final = 1_024
 COMMAND_BYTES_MAX: Final = 2 << 20
 
@@ -88,10 +88,12 @@ def place(contents: Contents, prefix: bytes, *, prune: bool) -> dict[bytes, Row]
         key = prefix + row.key
         if not key or (not row.key and not contents.format.is_relative):
             raise BadFile("a value has an empty key; give it one", row.line)
-        if len(key) > KEY_BYTES_MAX:
-            raise BadFile(f"the key {key_name(key)} has more than {KEY_BYTES_MAX} bytes; shorten it", row.line)
-        if len(row.value) > VALUE_BYTES_MAX:
-            raise BadFile(f"the value of {key_name(key)} has more than {VALUE_BYTES_MAX:,} bytes; split it", row.line)
+        if len(key) > LONG_KEY_BYTES_MAX:
+            raise BadFile(f"the key {key_name(key)} has more than {LONG_KEY_BYTES_MAX} bytes; shorten it", row.line)
+        if len(row.value) > LARGE_VALUE_BYTES_MAX:
+            raise BadFile(
+                f"the value of {key_name(key)} has more than {LARGE_VALUE_BYTES_MAX:,} bytes; split it", row.line
+            )
         if (first := rows.setdefault(key, row)).value != row.value:
             where = f" on line {first.line}" if first.line else ""
             raise BadFile(f"{key_name(row.key)} already has another value{where}; remove one", row.line)

@@ -30,6 +30,7 @@ before it is proposed and again when it is applied, where an invalid command get
 | TICK | term, interval (ms) |
 | SEAL | history id |
 | FORMAT_5 | none |
+| RAISE_LIMITS | sizes (1: long keys, 2: large values, 3: both) |
 | TIME | the revision before the first one with this time, the last one, the time (ms since 1970) |
 | CHECK | node id, index, digests (an array of the two) |
 
@@ -258,7 +259,7 @@ def op_put(
 def op_puts(keys: Sequence[bytes], values: Sequence[bytes]) -> list[Operation]:
     """Build an `op_put` for each key and its value."""
     if not are_plain(keys, values):
-        return [*map(op_put, keys, values)]  # raises the error for the invalid one
+        return [*map(op_put, keys, values)]  # for a long one, or to raise the error for an invalid one
     return [*map(Operation, zip(repeat(1), keys, values, repeat(0), repeat(None), repeat(False)))]
 
 
@@ -452,6 +453,11 @@ def seal(history_id: bytes) -> bytes:
 def format_5() -> bytes:
     """Raise the store's format to 5, so that later commands follow the rules of that format."""
     return _command(Op.FORMAT_5, None)
+
+
+def raise_limits(sizes: int) -> bytes:
+    """Let later commands have long keys, large values or both."""
+    return _command(Op.RAISE_LIMITS, None, sizes)
 
 
 def time(after: int, revision: int, time_ms: int) -> bytes:

@@ -51,6 +51,7 @@ BULK_OPERATIONS_MIN: Final = 8
 """Number of operations from which checking all at once is faster."""
 _KEY_BYTES_MAX: Final = limits.KEY_BYTES_MAX
 _VALUE_BYTES_MAX: Final = limits.VALUE_BYTES_MAX
+"""Limits of plain puts, which every store takes."""
 _URLS_MAX: Final = 16
 _URL_LENGTH_MAX: Final = 512
 _PUT_HEAD: Final = bytes((0x97, Op.PUT))
@@ -111,14 +112,14 @@ def check_idempotency_key(key: bytes | None) -> None:
 
 
 def check_key(key: bytes) -> None:
-    """Raise InvalidRequest unless `key` is 1 to 480 bytes."""
-    if type(key) is not bytes or not 1 <= len(key) <= limits.KEY_BYTES_MAX:
+    """Raise InvalidRequest unless `key` is 1 to 4,096 bytes."""
+    if type(key) is not bytes or not 1 <= len(key) <= limits.LONG_KEY_BYTES_MAX:
         if type(key) is not bytes:
             raise _not_bytes("a key", key)
         if not key:
             raise InvalidRequest("a key has at least one byte", code="empty_key")
         raise InvalidRequest(
-            f"the key has {len(key)} bytes; the longest allowed has {limits.KEY_BYTES_MAX}",
+            f"the key has {len(key)} bytes; the longest allowed has {limits.LONG_KEY_BYTES_MAX}",
             code="key_too_long",
         )
 
@@ -129,9 +130,9 @@ def check_range(key: bytes, end: bytes | None) -> None:
     for bound in (key, b"" if end is None else end):
         if type(bound) is not bytes:
             raise _not_bytes("a range bound", bound)
-        if len(bound) > limits.KEY_BYTES_MAX:
+        if len(bound) > limits.LONG_KEY_BYTES_MAX:
             raise InvalidRequest(
-                f"a range bound has {len(bound)} bytes; the longest allowed has {limits.KEY_BYTES_MAX}",
+                f"a range bound has {len(bound)} bytes; the longest allowed has {limits.LONG_KEY_BYTES_MAX}",
                 code="key_too_long",
             )
     if end and end <= key:
@@ -143,9 +144,9 @@ def check_bound(bound: bytes) -> None:
     may be followed by a zero byte, which gives the first bound above it."""
     if type(bound) is not bytes:
         raise _not_bytes("a range bound", bound)
-    if bound[_KEY_BYTES_MAX:] not in (b"", b"\0"):
+    if bound[limits.LONG_KEY_BYTES_MAX :] not in (b"", b"\0"):
         raise InvalidRequest(
-            f"a range bound has {len(bound)} bytes; the longest allowed has {limits.KEY_BYTES_MAX}",
+            f"a range bound has {len(bound)} bytes; the longest allowed has {limits.LONG_KEY_BYTES_MAX}",
             code="key_too_long",
         )
 
@@ -174,9 +175,9 @@ def _not_bytes(what: str, value: object) -> InvalidRequest:
 def _value(value: bytes) -> None:
     if type(value) is not bytes:
         raise _not_bytes("a value", value)
-    if len(value) > limits.VALUE_BYTES_MAX:
+    if len(value) > limits.LARGE_VALUE_BYTES_MAX:
         raise InvalidRequest(
-            f"the value has {len(value)} bytes; the largest allowed has {limits.VALUE_BYTES_MAX}",
+            f"the value has {len(value)} bytes; the largest allowed has {limits.LARGE_VALUE_BYTES_MAX}",
             code="value_too_large",
         )
 
@@ -305,7 +306,7 @@ def are_plain_puts(operations: Sequence[Any]) -> bool:
 
 
 def are_plain(keys: Sequence[Any], values: Sequence[Any]) -> bool:
-    """Return whether all of these keys and values are valid; False if there are none."""
+    """Return whether all of these keys and values are those of plain puts; False if there are none."""
     return (
         set(map(type, keys)) == set(map(type, values)) == {bytes}
         and 0 < min(map(len, keys)) <= max(map(len, keys)) <= _KEY_BYTES_MAX
@@ -600,5 +601,6 @@ _COMMANDS: Final[dict[int, _Rule]] = {
     Op.FORMAT_5: (0, lambda: None),
     Op.TIME: (3, _time),
     Op.TXN_STRICT: (3, check_wide),
+    Op.RAISE_LIMITS: (1, partial(_number, "a set of sizes", code="malformed", minimum=1, maximum=3)),
     Op.NAME_ADD_UNTIL: (9, check_name_add),
 }

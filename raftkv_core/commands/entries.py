@@ -61,9 +61,9 @@ COMMAND_OVERHEAD_BYTES: Final = _LENGTH.size
 COMMAND_WEIGHT_MAX: Final = COMMAND_REPLACED_BYTES_MAX // VALUE_BYTES_MAX
 WIDE_WEIGHT_MAX: Final = WIDE_BYTES_MAX // VALUE_BYTES_MAX
 ENTRY_WEIGHT_MAX: Final = 256
-"""Limit in units of the largest value: an entry replaces at most this many MiB of records. The write buffer takes
-whole entries, so this limits its size too. (A limit at apply would refuse commands; a limit when entries are built
-costs nothing.)"""
+"""Limit in units of the largest value: an entry replaces at most this many MiB of records, or half as much again with
+large values. The write buffer takes whole entries, so this limits its size too. (A limit at apply would refuse
+commands; a limit when entries are built costs nothing.)"""
 
 
 class ProposalId(NamedTuple):

@@ -59,6 +59,8 @@ class Op(IntEnum):
     TXN_STRICT = 31
     """A wide transaction whose compares of `MOD` also see deleted keys, with the revision of their deletion."""
     NAME_ADD_UNTIL = 32
+    RAISE_LIMITS = 33
+    """Lets the store take long keys, large values or both: see `fsm/sizes.py`."""
 
 
 WIDE: Final = frozenset((Op.TXN_WIDE, Op.TXN_STRICT))

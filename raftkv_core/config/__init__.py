@@ -24,7 +24,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftkv_core._util.text_files import read_tokens
-from raftkv_core.limits import NODE_ID_PATTERN, VALUE_BYTES_MAX
+from raftkv_core.limits import LARGE_VALUE_BYTES_MAX, NODE_ID_PATTERN
 
 if TYPE_CHECKING:
     from raftkv_core.registry import Registry
@@ -185,8 +185,8 @@ class LogSettings(Struct, forbid_unknown_fields=True, kw_only=True):
 class LimitSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     """Limits on what this node accepts; never above those of the format (`raftkv_core.limits`)."""
 
-    value_bytes: Annotated[int, Meta(description="Largest value of a key.", ge=1, le=VALUE_BYTES_MAX)] = (
-        VALUE_BYTES_MAX
+    value_bytes: Annotated[int, Meta(description="Largest value of a key.", ge=1, le=LARGE_VALUE_BYTES_MAX)] = (
+        LARGE_VALUE_BYTES_MAX
     )
     queue_commands: Annotated[
         int, Meta(description="Commands that may wait for their outcome; further ones are refused at once.", ge=1)

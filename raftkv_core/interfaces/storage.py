@@ -88,8 +88,8 @@ class ReadTransaction(ABC):
 
     @abstractmethod
     def get(self, table: str, key: bytes) -> bytes | None:
-        """Return the value of `key`, or None. Keys have 1 to 511 bytes; for others, return None or raise
-        StorageError."""
+        """Return the value of `key`, or None. Keys have 1 to `Storage.key_bytes_max` bytes; for others, return None
+        or raise StorageError."""
 
     @abstractmethod
     def scan(
@@ -136,7 +136,7 @@ class WriteTransaction(ReadTransaction):
 
     @abstractmethod
     def put(self, table: str, key: bytes, value: bytes) -> None:
-        """Set a row. Keys have 1 to 511 bytes (`TABLE_KEY_BYTES_MAX`), values 0 to `ROW_BYTES_MAX`. Raises
+        """Set a row. Keys have 1 to `Storage.key_bytes_max` bytes, values 0 to `Storage.value_bytes_max`. Raises
         StorageError at once, and stores nothing, for other sizes."""
 
     @abstractmethod
@@ -185,6 +185,8 @@ class Storage(StorageReader):
 
     key_bytes_max: int = TABLE_KEY_BYTES_MAX
     value_bytes_max: int = ROW_BYTES_MAX
+    """The defaults are the least that a node accepts. Exactly `limits.LONG_TABLE_KEY_BYTES_MAX` claims keys of
+    4 KiB, and exactly `limits.LARGE_ROW_BYTES_MAX` values of 1.5 MiB. Never withdraw a claim in a later version."""
 
     @abstractmethod
     def __init__(self, directory: Path, settings: Any) -> None: ...

@@ -45,6 +45,7 @@ from raftkv_server.fsm.keys.counters import add_decimal
 from raftkv_server.fsm.keys.puts import apply_put_run, remove_tombstone
 from raftkv_server.fsm.keys.wide import ROW_BYTES, Steps, WideExecutor, holds
 from raftkv_server.fsm.leases import LEASE_RULES_FORM, Leases
+from raftkv_server.fsm.sizes import LONG_KEYS, check_held, check_taken
 from raftkv_server.fsm.storage.aux_rows import AuxRows
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.compaction import HistoryBound
@@ -78,6 +79,7 @@ class MemberReport(NamedTuple):
     """A member's report about itself."""
 
     formats: tuple[int, ...]
+    """Followed by what its storage can hold: see `sizes.to_report`."""
     low_space: bool
     urls: Mapping[str, tuple[str, ...]] = MappingProxyType({})
     """Where clients reach it, by transport."""
@@ -94,7 +96,10 @@ class Check(NamedTuple):
 class Applier:
     """Executes commands on a write buffer and the state that belongs to it."""
 
-    def __init__(self, buffer: WriteBuffer, meta: Meta) -> None:
+    def __init__(self, buffer: WriteBuffer, meta: Meta, held_sizes: int) -> None:
+        """Raises StorageTooSmall unless the store fits into a storage that holds `held_sizes`."""
+        check_held(meta.state.sizes, held_sizes)
+        self.held_sizes = held_sizes
         self._buffer = buffer
         self.state: State = meta.state
         """The current state. Only commands change it."""
@@ -191,6 +196,7 @@ class Applier:
         principal_id, data = split_principal(data) if self._form >= _USERS_FORMAT else (b"", data)
         try:
             command, data, sequence, form = decode_sequenced(data, self._upgrade if self._is_format_1 else None)
+            check_taken(command, len(data), state.sizes)
         except BadCommand as error:
             return Outcome(Status.INVALID, state.revision, str(error))
         op = command[0]
@@ -482,7 +488,7 @@ class Applier:
         if self.state.form >= LEASE_RULES_FORM:
             keys_max, bytes_left = WIDE_KEYS_MAX, WIDE_BYTES_MAX
         for removed, (tkey, row) in enumerate(self.leases.records(lease)):
-            bytes_left -= len(row)
+            bytes_left -= len(row) + (len(tkey) if self.state.sizes & LONG_KEYS else 0)
             if removed == keys_max or bytes_left < 0:
                 self.leases.end(lease)
                 return removed
@@ -503,6 +509,11 @@ class Applier:
             raise CommandRefused(Status.COMPACTED, f"history is compacted to revision {state.compacted} already")
         state.compacted = revision
         self.times.trim(self.identity.base_revision)
+
+    def _raise_limits(self, sizes: int) -> None:
+        """A member that cannot follow, because it was added meanwhile, stops here."""
+        check_held(sizes, self.held_sizes)
+        self.state.sizes |= sizes
 
     def _note_time(self, after: int, revision: int, time_ms: int) -> None:
         self.times.add(after, revision, time_ms)
@@ -643,6 +654,7 @@ _HANDLERS: Final[Mapping[int, Callable[..., Any]]] = {
     Op.ADVERTISE: Applier._advertise,
     Op.FORMAT_5: lambda _applier: None,  # `_succeed` raises the format
     Op.TIME: Applier._note_time,
+    Op.RAISE_LIMITS: Applier._raise_limits,
 }
 
 _PAUSING_HANDLERS: Final[Mapping[int, Callable[..., Steps[Any]]]] = {

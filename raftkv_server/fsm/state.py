@@ -35,6 +35,7 @@ from raftkv_core.limits import FORMAT
 from raftkv_core.values import Change, Entry, EntryKind, Position, new
 from raftkv_server.fsm.apply import Applier, Check
 from raftkv_server.fsm.keys.wide import Steps
+from raftkv_server.fsm.sizes import held_by
 from raftkv_server.fsm.storage.buffer import Layer, WriteBuffer
 from raftkv_server.fsm.storage.compaction import (
     TRIM_ROWS_MIN,
@@ -99,7 +100,7 @@ class StateMachine(Applier):
 
     def _load(self) -> None:
         meta = read_meta(self._buffer.txn)
-        super().__init__(self._buffer, meta)
+        super().__init__(self._buffer, meta, held_by(self._storage))
         self._engine_state = meta.engine_state
         self.steps: Steps[AppliedEntry] | None = None
         """The rest of an entry that is paused, for `resume`; otherwise None."""

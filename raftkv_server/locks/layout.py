@@ -13,7 +13,7 @@ from raftkv_core import commands, limits
 from raftkv_core.commands import Operation, Outcome, decode_record
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.transport import Record
-from raftkv_core.limits import KEY_BYTES_MAX
+from raftkv_core.limits import LONG_KEY_BYTES_MAX
 
 __all__ = [
     "Claim",
@@ -33,7 +33,7 @@ LEASE_DIGITS_MAX = 16
 VALUE_BYTES_MAX = 1024
 """Size limit for a claim's value, which holds names and addresses."""
 LISTED_MAX = limits.COMMAND_REPLACED_BYTES_MAX // limits.VALUE_BYTES_MAX - 2
-"""Limit on the claims that the write of a claim lists. Whatever their size, the store does not refuse that many."""
+"""Limit on the claims that the write of a claim lists. The store does not refuse that many of up to 1 MiB each."""
 
 
 class HolderInfo(Struct, omit_defaults=True):
@@ -92,10 +92,10 @@ def prefix_of(kind: bytes, name: str) -> bytes:
     if not escaped:
         raise InvalidRequest("the name must not be empty", code="empty_name")
     prefix = kind + b"/" + escaped + b"/"
-    if len(prefix) + LEASE_DIGITS_MAX > KEY_BYTES_MAX:
+    if len(prefix) + LEASE_DIGITS_MAX > LONG_KEY_BYTES_MAX:
         raise InvalidRequest(
             f"the name is too long: it has {len(escaped)} bytes, but at most "
-            f"{KEY_BYTES_MAX - LEASE_DIGITS_MAX - len(kind) - 2} are allowed",
+            f"{LONG_KEY_BYTES_MAX - LEASE_DIGITS_MAX - len(kind) - 2} are allowed",
             code="name_too_long",
         )
     return prefix

@@ -74,6 +74,7 @@ from raftkv_server.node.writes.leader_tasks import Genesis, LeaseExpirer, Ticker
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.revokes import RevokeGate
 from raftkv_server.node.writes.sealing import Sealing
+from raftkv_server.node.writes.size_gate import SizeGate
 from raftkv_server.node.writes.timekeeper import Timekeeper
 from raftkv_server.node.writes.token_expiry import TokenExpirer
 from raftkv_server.process.datadir import DataDirectory
@@ -293,6 +294,7 @@ class Assembly:
             self.space,
             self.digest_check,
             self.revokes,
+            size_gate=SizeGate(machine, self.proposer, members=self._member_ids, now=self.env.clock.boottime),
             value_bytes=config.limits.value_bytes,
             check_format=partial(check_format, machine, self._member_ids),
         )

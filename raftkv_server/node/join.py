@@ -19,6 +19,7 @@ from urllib.parse import urlencode
 from raftkv_core.addresses import Address
 from raftkv_core.config import Config
 from raftkv_core.errors import ConfigError
+from raftkv_server.fsm.sizes import largest
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.join_credentials import join_tls, join_token
 
@@ -45,10 +46,16 @@ class Joiner:
     """Asks to join until a member accepts. For nodes that were never members."""
 
     def __init__(
-        self, config: Config, data: DataDirectory, logger: Any, *, is_member: Callable[[], bool] = lambda: False
+        self,
+        config: Config,
+        data: DataDirectory,
+        logger: Any,
+        *,
+        is_member: Callable[[], bool] = lambda: False,
+        held_sizes: int = 0,
     ) -> None:
-        """`is_member` tells whether the node has become a member by other means. Raises ConfigError for unusable
-        credential files."""
+        """`is_member` tells whether the node has become a member by other means, and `held_sizes` what its storage
+        holds (`fsm/sizes.py`). Raises ConfigError for unusable credential files."""
         node = config.node
         self._address = Address.parse(node.join_addr)
         self._shown = node.join_addr
@@ -57,6 +64,7 @@ class Joiner:
         self._is_member = is_member
         self._parameters = {"peerID": node.id, "peerAddress": node.raft_advertise or node.raft_bind}
         self._node = node
+        self._held = largest(held_sizes)
         self._tls = join_tls(node)
         join_token(node)
         self.refusal = ""
@@ -116,6 +124,8 @@ class Joiner:
         host, port = self._address
         query = urlencode({**self._parameters, "clusterID": self._data.identity.cluster_id})
         lines = [f"GET /join?{query} HTTP/1.1", f"Host: {self._shown}", "Connection: close"]
+        # Older members would refuse these as parameters.
+        lines += [f"Raftkv-Key-Bytes: {self._held['key_bytes']}", f"Raftkv-Value-Bytes: {self._held['value_bytes']}"]
         if token := join_token(self._node):  # read each time, because the token file may have been replaced
             lines.append(f"Authorization: Bearer {token}")
         reader, writer = await asyncio.wait_for(asyncio.open_connection(host, port, ssl=self._tls), CONNECT_S)

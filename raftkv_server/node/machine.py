@@ -20,6 +20,7 @@ from typing import Any
 from raftkv_core.errors import IdentityMismatch, RaftkvError
 from raftkv_core.interfaces.consensus import Entry, Position, Role, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, Restore, Storage
+from raftkv_server.fsm.sizes import StorageTooSmall
 from raftkv_server.fsm.snapshots.snapshot import SnapshotInstaller
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage.meta import EpochIdentity, Meta
@@ -266,8 +267,10 @@ class NodeMachine:
                 with self._blame.failing("restore"):
                     meta = await self._fill(run, restore, chunks)
                 self._check_snapshot(meta)
-            except BaseException:
+            except BaseException as error:
                 await run(restore.discard)
+                if isinstance(error, StorageTooSmall):  # another attempt would fail too
+                    self.fatal(str(error), error)
                 raise
         if meta.state.position <= self.applied:
             restore.discard()
@@ -279,7 +282,9 @@ class NodeMachine:
 
     async def _fill(self, run: Callable[..., Awaitable[Any]], restore: Restore, chunks: AsyncIterator[bytes]) -> Meta:
         """Feed each chunk to the thread as it arrives, so that the thread never waits for the event loop."""
-        installer: SnapshotInstaller = await run(SnapshotInstaller, restore)
+        installer: SnapshotInstaller = await run(
+            partial(SnapshotInstaller, restore, held_sizes=self._machine.held_sizes)
+        )
         try:
             async for chunk in chunks:
                 await run(installer.feed, chunk)

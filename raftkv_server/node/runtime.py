@@ -185,7 +185,7 @@ class NodeRuntime:
         if is_member():
             data.end_joining()
         elif config.node.join_addr and (data.joining_file.exists() or (parts.is_new and not parts.engine.members())):
-            joiner = Joiner(config, data, self._logger, is_member=is_member)
+            joiner = Joiner(config, data, self._logger, is_member=is_member, held_sizes=parts.machine.held_sizes)
             data.begin_joining()
             parts.status.why_not_joined = lambda: joiner.refusal
             self._spawn(joiner.run(), "joining")

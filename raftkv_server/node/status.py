@@ -17,6 +17,7 @@ from raftkv_core.config.checks import listeners
 from raftkv_core.interfaces.consensus import Consensus
 from raftkv_core.registry import Registry
 from raftkv_server.fsm.apply import SEALED
+from raftkv_server.fsm.sizes import largest, reported
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.times import TIMES_FORM
 from raftkv_server.node.reads.lag import LagMonitor
@@ -122,6 +123,11 @@ class NodeStatus:
         index, term = machine.state.sealed
         return {"index": index, "term": term, "next_history_id": machine.next_history_id.hex()}
 
+    def _held_sizes(self) -> dict[str, dict[str, int]]:
+        """Return the longest key and the largest value that each member has reported to hold."""
+        reports, members = self.machine.members, (member.node_id for member in self.engine.members())
+        return {member: largest(reported(reports[member].formats)) for member in members if member in reports}
+
     def _alarms(self) -> list[str]:
         alarms = self.digest_check.alarms()
         if self.machine.is_sealed:
@@ -150,6 +156,7 @@ class NodeStatus:
             "revision": machine.revision,
             "compacted_revision": machine.compacted,
             "format": machine.state.form,
+            "sizes": {**largest(machine.state.sizes), "held": self._held_sizes()},
             "digest": f"{machine.digest:016x}",
             "storage": config.storage.name,
             "consensus": config.consensus.name,

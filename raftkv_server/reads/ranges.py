@@ -13,14 +13,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv_core.limits import KEY_BYTES_MAX
+from raftkv_core.limits import LONG_KEY_BYTES_MAX
 
 __all__ = ["Range", "Ranges", "above_prefix"]
 
 Range = tuple[bytes, bytes | None]
 """Keys with start <= key < end; an end of None means no upper bound."""
 
-_ABOVE_ALL_KEYS: Final = b"\xff" * (KEY_BYTES_MAX + 1)
+_ABOVE_ALL_KEYS: Final = b"\xff" * (LONG_KEY_BYTES_MAX + 1)
 
 
 class _Node:

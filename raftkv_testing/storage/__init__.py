@@ -20,6 +20,7 @@ from __future__ import annotations
 from raftkv_testing.storage.basics import BasicsContract
 from raftkv_testing.storage.durable import DurableContract
 from raftkv_testing.storage.kit import StorageKit, contents, fill, needs
+from raftkv_testing.storage.long_keys import LongKeysContract
 from raftkv_testing.storage.model import ModelContract, storage_machine
 from raftkv_testing.storage.processes import ProcessesContract
 from raftkv_testing.storage.restores import RestoresContract
@@ -29,6 +30,12 @@ __all__ = ["StorageContract", "StorageKit", "contents", "fill", "needs", "storag
 
 
 class StorageContract(
-    BasicsContract, SnapshotsContract, RestoresContract, ProcessesContract, DurableContract, ModelContract
+    BasicsContract,
+    LongKeysContract,
+    SnapshotsContract,
+    RestoresContract,
+    ProcessesContract,
+    DurableContract,
+    ModelContract,
 ):
     """All parts of the contract. Set `plugin`, and `settings` if they are not the defaults."""

@@ -15,6 +15,7 @@ from raftkv_core.interfaces.storage import TABLES, ReadTransaction, Storage
 from raftkv_core.limits import ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
 from raftkv_testing.simulation.context import seeded
 from raftkv_testing.storage.kit import StorageKit, contents, fill, raises
+from raftkv_testing.storage.long_keys import longest_key_bytes
 
 __all__ = ["BasicsContract"]
 
@@ -110,6 +111,7 @@ class BasicsContract(StorageKit):
     @pytest.mark.parametrize("key", [b"", LONGEST + b"k"], ids=["empty key", "key too long"])
     def test_a_key_out_of_bounds_is_refused(self, storage: Storage, key: bytes) -> None:
         """Putting a key of invalid length raises StorageError and stores nothing."""
+        key = key and key.ljust(longest_key_bytes(storage) + 1, b"k")
         for many in (False, True):
             rule = f"{'put_many' if many else 'put'} must refuse a key of {len(key)} bytes"
             with storage.write() as txn, raises(StorageError, rule):

@@ -14,7 +14,7 @@ from typing import Any, Final
 import pytest
 
 from raftkv_core.errors import InvalidRequest, RequestError
-from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from raftkv_core.limits import LARGE_VALUE_BYTES_MAX, LONG_KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv_testing.transport.kit import Served, TransportKit, eventually
 from raftkv_testing.transport.sockets import end_sending, recorded
 from raftkv_testing.transport_client import DEADLINE_S, Client
@@ -154,7 +154,7 @@ class ConnectionsContract(TransportKit):
 
     @pytest.mark.parametrize(
         ("key", "value"),
-        [(b"", b"v"), (b"k" * (KEY_BYTES_MAX + 1), b"v"), (b"k", bytes(VALUE_BYTES_MAX + 1))],
+        [(b"", b"v"), (b"k" * (LONG_KEY_BYTES_MAX + 1), b"v"), (b"k", bytes(LARGE_VALUE_BYTES_MAX + 1))],
         ids=["empty key", "key too long", "value too large"],
     )
     def test_a_put_beyond_the_limits_is_refused(self, served: Served, key: bytes, value: bytes) -> None:

@@ -9,11 +9,11 @@ import pytest
 from raftkv_client import Client, Conflict
 from raftkv_client.transactions import add, compare, delete, get, put
 from raftkv_core.errors import OutcomeUnknown
-from raftkv_core.limits import VALUE_BYTES_MAX
+from raftkv_core.limits import LARGE_VALUE_BYTES_MAX
 
 pytestmark = pytest.mark.http
 
-LARGE = b"x" * VALUE_BYTES_MAX
+LARGE = b"x" * LARGE_VALUE_BYTES_MAX
 """A value so large that one command may replace fewer than twenty."""
 
 
@@ -103,7 +103,7 @@ def test_a_lost_answer_changes_no_count(db: Client, served: Any) -> None:
 def test_what_was_put_before_a_failure_stays(db: Client) -> None:
     """Each part is written entirely or not at all, and nothing after the failed one."""
     entries = {f"a/{number:04d}": "x" for number in range(600)}
-    entries["a/0300"] = b"x" * (VALUE_BYTES_MAX + 1)  # type: ignore[assignment]
+    entries["a/0300"] = b"x" * (LARGE_VALUE_BYTES_MAX + 1)  # type: ignore[assignment]
     with pytest.raises(Exception, match="bytes"):
         db.put_many(entries)
     assert len(list(db.range("a/"))) == 256

@@ -34,7 +34,7 @@ __all__ = [
 
 JSON = {"Content-Type": "application/json"}
 MSGPACK = {"Content-Type": "application/msgpack"}
-KEY_BYTES_MAX, VALUE_BYTES_MAX = 480, 1 << 20
+KEY_BYTES_MAX, VALUE_BYTES_MAX = 4_096, 3 << 19
 
 PROCESSES: dict[int, set[psutil.Process]] = {}
 """The initial processes of each deployment, by its supervisor's pid."""

@@ -127,8 +127,8 @@ def test_read_levels_say_what_they_had(node: Deployment, level: str) -> None:
 def test_errors_are_problems(node: Deployment) -> None:
     """A key or value that is too long is a 4xx with a code, and nothing is stored."""
     for path, body, status, code in (
-        ("/v1/kv/" + "k" * 481, b"", 400, "key_too_long"),
-        ("/v1/kv/big", b"v" * (1 << 20) + b"v", 413, "value_too_large"),
+        ("/v1/kv/" + "k" * 4_097, b"", 400, "key_too_long"),
+        ("/v1/kv/big", b"v" * (3 << 19) + b"v", 413, "value_too_large"),
         ("/v1/kv/", b"x", 400, "empty_key"),
     ):
         answer = node.request("PUT", path, body)

@@ -465,7 +465,7 @@ ETCD_CONVERSATION: list[tuple[str, Any]] = [
     ("kv/put", {"key": b"b", "ignore_value": True}),
     ("kv/put", {"key": b"none", "ignore_lease": True}),
     ("kv/put", {"value": b"no key"}),
-    ("kv/put", {"key": b"k" * 481}),
+    ("kv/put", {"key": b"k" * 4_097}),
     ("kv/put", {"key": b"a", "lease": 5}),
     ("kv/range", {"key": b"a"}),
     ("kv/range", {"key": b"a", "revision": 1, "serializable": True}),

@@ -13,6 +13,7 @@ from itertools import islice
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
+from zlib import crc32
 
 import msgspec
 import pytest
@@ -94,6 +95,16 @@ def descends_from_the_end(self: Any, *bounds: Any, reverse: bool = False, **opti
 def shortest_first(self: Any, *bounds: Any, limit: int | None = None, **options: Any) -> Iterator[Any]:
     rows = sorted(scan(self, *bounds, **options), key=lambda row: (len(row[0]), row[0]))
     return islice(rows[::-1] if options.get("reverse") else rows, limit)
+
+
+def sorts_by_stem(self: Any, *bounds: Any, limit: int | None = None, **options: Any) -> Iterator[Any]:
+    """As an engine does that stores a long key as its first bytes and a hash."""
+    rows = sorted(scan(self, *bounds, **options), key=lambda row: (row[0][:512], crc32(row[0])))
+    return islice(rows[::-1] if options.get("reverse") else rows, limit)
+
+
+def cuts_long_keys(self: Any, table: str, key: bytes) -> bytes | None:
+    return self._tables.get(table, key[:2_048], None)
 
 
 def sees_later_commits(self: Any, table: str, key: bytes) -> bytes | None:
@@ -210,6 +221,8 @@ METHODS = [
         "scan_keys must give the first",
         machine=False,
     ),
+    Wrong(READ, "scan", sorts_by_stem, "test_keys_that_begin_alike_are_in_order", "in byte order", machine=False),
+    Wrong(READ, "get", cuts_long_keys, "test_keys_of_every_length_are_distinct", "of .2049, 2050", machine=False),
     Wrong(READ, "scan", skips_between_batches, "test_long_reads_miss_no_row", "after 4096 rows", machine=False),
     Wrong(WRITE, "get", forgets_its_own_writes, "test_a_write_reads_its_own_writes", "must read its own writes"),
     Wrong(WRITE, "delete", always_there, ROW, "delete must say that the row was not there"),

@@ -120,7 +120,7 @@ BROKEN: list[tuple[type[InProcessTransport], str, dict[str, Any], str]] = [
     (
         broken.CutsValues,
         "test_a_put_beyond_the_limits_is_refused",
-        {"key": b"k", "value": bytes((1 << 20) + 1)},
+        {"key": b"k", "value": bytes((3 << 19) + 1)},
         "must be refused: it was taken",
     ),
     (broken.AnswersTwice, "test_the_text_of_a_failure_is_no_answer", {}, "must not look like answers"),

@@ -29,6 +29,7 @@ from raftkv_core.interfaces.storage import (
     Storage,
     WriteTransaction,
 )
+from raftkv_core.limits import LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
 from raftkv_storage_lmdb.database import Database
 from raftkv_storage_lmdb.environment import storage_errors
 from raftkv_storage_lmdb.plugin import LmdbSettings
@@ -45,6 +46,9 @@ __all__ = ["LmdbReader", "LmdbStorage"]
 
 class LmdbStorage(Storage):
     """The writer's engine. The module's docstring describes the state after a crash."""
+
+    key_bytes_max = LONG_TABLE_KEY_BYTES_MAX
+    value_bytes_max = LARGE_ROW_BYTES_MAX
 
     def __init__(self, directory: Path, settings: LmdbSettings) -> None:
         self.commits_at_risk = 0 if settings.metasync else 1

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from lmdb import Transaction
 
-__all__ = ["NOTE_BYTES", "cut", "is_note", "pieces", "whole"]
+__all__ = ["NOTE_BYTES", "cut", "has_pieces", "is_note", "pieces", "whole"]
 
 _MARK: Final = bytes.fromhex("3153f754d7d40a36d5ebb05191f20717")
 """Random bytes that mark a note. A row that happens to look like a note is split, too, so there is no ambiguity."""
@@ -45,6 +45,11 @@ def pieces(txn: Transaction[bytes], note: bytes) -> Iterator[tuple[bytes, bytes]
                 if not row[0].startswith(place):
                     return
                 yield row
+
+
+def has_pieces(txn: Transaction[bytes]) -> bool:
+    with txn.cursor() as cursor:
+        return cursor.first() and cursor.key()[0] == 0
 
 
 def whole(txn: Transaction[bytes], value: bytes) -> bytes:

@@ -18,13 +18,14 @@ import lmdb
 
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.interfaces.storage import ReadTransaction, WriteTransaction
-from raftkv_core.limits import ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
+from raftkv_core.limits import LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
 from raftkv_storage_lmdb.environment import to_storage_error
-from raftkv_storage_lmdb.pieces import NOTE_BYTES, cut, is_note, pieces, whole
+from raftkv_storage_lmdb.long_keys import BRANCH_BYTES, prune, split, walk
+from raftkv_storage_lmdb.pieces import NOTE_BYTES, cut, has_pieces, is_note, pieces, whole
 from raftkv_storage_lmdb.space import Room
 
 if TYPE_CHECKING:
-    from lmdb import Cursor, Transaction, _Database
+    from lmdb import Transaction, _Database
 
     Tables = Mapping[str, _Database]
 
@@ -32,7 +33,6 @@ __all__ = ["LmdbRead", "LmdbWrite", "Owner"]
 
 _ROW_COST_BYTES: Final = 16
 """Size of a node header and its slot in the page."""
-_ABOVE_ALL_KEYS: Final = b"\xff" * (TABLE_KEY_BYTES_MAX + 1)
 
 _Rows = Iterator[tuple[bytes, bytes]]
 
@@ -93,13 +93,15 @@ class LmdbRead(_Scanned):
         db = self._tables[table]
         txn = self.txn
         try:
-            value = txn.get(key, None, db)
+            value = txn.get(key, None, db) if len(key) < BRANCH_BYTES else txn.get(split(table, key)[1])
             return value if value is None or len(value) != NOTE_BYTES else whole(txn, value)
         except lmdb.Error as error:
             self._check(txn, error)
             return self.get(table, key)
 
     def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        if max(map(len, keys), default=0) >= BRANCH_BYTES:
+            return super().get_many(table, keys)
         txn = self.txn
         try:
             with txn.cursor(self._tables[table]) as cursor:
@@ -113,19 +115,21 @@ class LmdbRead(_Scanned):
         txn = self.txn
         try:
             with txn.cursor(self._tables[table]) as cursor:
-                keys = [*islice(cursor.iternext(values=False), limit)] if _seek(cursor, start) else []
+                keys = (
+                    [*islice(cursor.iternext(values=False), limit)] if cursor.set_range(start[:BRANCH_BYTES]) else []
+                )
         except lmdb.Error as error:
             self._check(txn, error)
             return self.scan_keys(table, start, end, limit)
         del keys[bisect_left(keys, end) :]  # quicker than comparing each key
-        return keys
+        return super().scan_keys(table, start, end, limit) if BRANCH_BYTES in map(len, keys) else keys
 
     def _scan(self, db: _Database, start: bytes, end: bytes | None, reverse: bool) -> _Rows:
         row = None
         while True:
             txn = self.txn
             try:
-                for row in _walk(txn, db, start, end, reverse):
+                for row in walk(txn, db, start, end, reverse):
                     yield row
                 return
             except lmdb.Error as error:
@@ -165,7 +169,7 @@ class LmdbWrite(_Scanned, WriteTransaction):
         self._written: list[Callable[[], Any]] = []
         self._notes = 0
         """The number of rows that it has split into pieces."""
-        self._has_notes = txn.stat()["entries"] > len(tables)
+        self._has_notes = has_pieces(txn)
 
     def _live(self) -> Transaction[bytes]:
         """LMDB's transaction. Raises StorageError if this one has ended."""
@@ -176,14 +180,15 @@ class LmdbWrite(_Scanned, WriteTransaction):
     def get(self, table: str, key: bytes) -> bytes | None:
         db = self._tables[table]
         try:
-            value = self._live().get(key, None, db)
-            return value if value is None else whole(self._live(), value)
+            txn = self._live()
+            value = txn.get(key, None, db) if len(key) < BRANCH_BYTES else txn.get(split(table, key)[1])
+            return value if value is None else whole(txn, value)
         except lmdb.Error as error:
             raise to_storage_error(error, "reading") from error
 
     def _scan(self, db: _Database, start: bytes, end: bytes | None, reverse: bool) -> _Rows:
         try:
-            yield from _walk(self._live(), db, start, end, reverse)
+            yield from walk(self._live(), db, start, end, reverse)
         except lmdb.Error as error:
             self._live()  # raises if it has ended
             raise to_storage_error(error, "reading") from error
@@ -196,19 +201,20 @@ class LmdbWrite(_Scanned, WriteTransaction):
         rows = [*rows]
         if set(map(type, rows)) - {tuple}:  # LMDB only accepts tuples
             rows = [(key, value) for key, value in rows]
-        sizes = self._admit(table, rows)
+        longest_key, sizes = self._admit(table, rows)
         try:
-            if self._has_notes:
-                self._delete_pieces(db, [key for key, _value in rows])
-            if NOTE_BYTES in sizes or max(sizes, default=0) > self._room.piece_bytes:
-                rows = self._split_long_rows(rows)
-            self._put(db, rows)
+            if longest_key >= BRANCH_BYTES:
+                self._put_long(table, [row for row in rows if len(row[0]) >= BRANCH_BYTES])
+                rows = [row for row in rows if len(row[0]) < BRANCH_BYTES]
+            self._put_values(db, rows, sizes)
         except lmdb.Error as error:
             raise self._break(to_storage_error(error, f"writing to table {table}")) from error
 
     def delete(self, table: str, key: bytes) -> bool:
         db = self._tables[table]
         try:
+            if len(key) >= BRANCH_BYTES:
+                return self._delete_long(table, key)
             if self._has_notes:
                 self._delete_pieces(db, [key])
             return bool(self._write(lambda: self._live().delete(key, b"", db)))
@@ -219,6 +225,11 @@ class LmdbWrite(_Scanned, WriteTransaction):
         db = self._tables[table]
         keys = list(keys)
         try:
+            if max(map(len, keys), default=0) >= BRANCH_BYTES:
+                for key in keys:
+                    if len(key) >= BRANCH_BYTES:
+                        self._delete_long(table, key)
+                keys = [key for key in keys if len(key) < BRANCH_BYTES]
             if self._has_notes:
                 self._delete_pieces(db, keys)
             self._delete(db, keys)
@@ -245,10 +256,10 @@ class LmdbWrite(_Scanned, WriteTransaction):
 
     # ---------------------------------------------------------------- calls of LMDB
 
-    def _put(self, db: _Database | None, rows: list[tuple[bytes, bytes]]) -> None:
+    def _put(self, db: _Database | None, rows: list[tuple[bytes, bytes]], *, overwrite: bool = True) -> None:
         def put() -> None:
             with self._live().cursor(db) as cursor:
-                cursor.putmulti(rows)
+                cursor.putmulti(rows, overwrite=overwrite)
 
         self._write(put)
 
@@ -280,7 +291,39 @@ class LmdbWrite(_Scanned, WriteTransaction):
         if (held := txn()) is not None:
             held.abort()
 
+    # ---------------------------------------------------------------- long keys
+
+    def _put_long(self, table: str, rows: list[tuple[bytes, bytes]]) -> None:
+        first: dict[bytes, bytes] = {}
+        further: dict[bytes, bytes] = {}
+        leaves = []
+        for key, value in rows:
+            branches, leaf = split(table, key)
+            first.update(branches[:1])
+            further.update(branches[1:])
+            leaves.append((leaf, value))
+        self._put(self._tables[table], [*first.items()], overwrite=False)
+        self._put(None, [*further.items()], overwrite=False)
+        self._put_values(None, leaves, [len(value) for _leaf, value in leaves])
+
+    def _delete_long(self, table: str, key: bytes) -> bool:
+        branches, leaf = split(table, key)
+        if self._has_notes:
+            self._delete_pieces(None, [leaf])
+        if not self._write(lambda: self._live().delete(leaf)):
+            return False
+        self._write(lambda: prune(self._live(), self._tables[table], branches))
+        return True
+
     # ---------------------------------------------------------------- rows in pieces
+
+    def _put_values(self, db: _Database | None, rows: list[tuple[bytes, bytes]], sizes: list[int]) -> None:
+        """Put rows in place of older ones and their pieces. `sizes` has the size of each value."""
+        if self._has_notes:
+            self._delete_pieces(db, [key for key, _value in rows])
+        if NOTE_BYTES in sizes or max(sizes, default=0) > self._room.piece_bytes:
+            rows = self._split_long_rows(rows)
+        self._put(db, rows)
 
     def _split_long_rows(self, rows: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
         """Split the rows that do not fit, and replace them by notes: see `pieces`."""
@@ -300,7 +343,7 @@ class LmdbWrite(_Scanned, WriteTransaction):
         self._put(None, rows)
         return note
 
-    def _delete_pieces(self, db: _Database, keys: list[bytes]) -> None:
+    def _delete_pieces(self, db: _Database | None, keys: list[bytes]) -> None:
         for key in keys:
             value = self._live().get(key, None, db)
             if value is not None and is_note(value):
@@ -308,17 +351,22 @@ class LmdbWrite(_Scanned, WriteTransaction):
 
     # ---------------------------------------------------------------- admission
 
-    def _admit(self, table: str, rows: list[tuple[bytes, bytes]]) -> list[int]:
-        """Refuse rows that exceed the format's limits, or would use the reserve. Returns the sizes of the values."""
+    def _admit(self, table: str, rows: list[tuple[bytes, bytes]]) -> tuple[int, list[int]]:
+        """Refuse rows that exceed the format's limits, or would use the reserve. Returns the size of the longest key,
+        and the sizes of the values."""
         if not rows:
-            return []
+            return 0, []
         key_sizes, value_sizes = ([*map(len, column)] for column in zip(*rows, strict=True))
-        if not 1 <= min(key_sizes) <= max(key_sizes) <= TABLE_KEY_BYTES_MAX:
+        if not 1 <= min(key_sizes) <= (longest_key := max(key_sizes)) <= LONG_TABLE_KEY_BYTES_MAX:
             raise self._break(
-                StorageError(f"lmdb: a key for table {table} is empty or longer than {TABLE_KEY_BYTES_MAX} bytes")
+                StorageError(
+                    f"lmdb: a key for table {table} is empty or longer than {LONG_TABLE_KEY_BYTES_MAX} bytes"
+                )
             )
-        if max(value_sizes) > ROW_BYTES_MAX:
-            raise self._break(StorageError(f"lmdb: a row for table {table} is longer than {ROW_BYTES_MAX} bytes"))
+        if max(value_sizes) > LARGE_ROW_BYTES_MAX:
+            raise self._break(
+                StorageError(f"lmdb: a row for table {table} is longer than {LARGE_ROW_BYTES_MAX} bytes")
+            )
         if self._room.put_bytes is not None:
             self._room.put_bytes -= sum(key_sizes) + sum(value_sizes) + _ROW_COST_BYTES * len(rows)
             if self._room.put_bytes < 0:
@@ -328,36 +376,8 @@ class LmdbWrite(_Scanned, WriteTransaction):
                         " [storage.lmdb] size_max if it is set"
                     )
                 )
-        return value_sizes
+        return longest_key, value_sizes
 
     def _break(self, error: StorageError) -> StorageError:
         self._broken = error
         return error
-
-
-def _walk(txn: Transaction[bytes], db: _Database, start: bytes, end: bytes | None, reverse: bool) -> _Rows:
-    if end is None:
-        end = _ABOVE_ALL_KEYS
-    with txn.cursor(db) as cursor:
-        for row in _steps(cursor, start, end, reverse):
-            if not start <= row[0] < end:
-                return
-            yield row if len(row[1]) != NOTE_BYTES else (row[0], whole(txn, row[1]))
-
-
-def _steps(cursor: Cursor[bytes], start: bytes, end: bytes, reverse: bool) -> _Rows:
-    """Iterate from one bound to the end of the table."""
-    if not reverse:
-        return cursor.iternext() if _seek(cursor, start) else iter(())
-    there = cursor.prev() if _seek(cursor, end) else cursor.last()
-    return cursor.iterprev() if there else iter(())
-
-
-def _seek(cursor: Cursor[bytes], bound: bytes) -> bool:
-    """Move to the first key >= bound, if there is one. LMDB cannot search for a bound longer than a key."""
-    if len(bound) <= TABLE_KEY_BYTES_MAX:
-        return cursor.set_range(bound)
-    longest = bound[:TABLE_KEY_BYTES_MAX]
-    if not cursor.set_range(longest):
-        return False
-    return cursor.next() if cursor.key() == longest else True

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import ReadTransaction, Restore, Space, Storage, WriteTransaction
-from raftkv_core.limits import ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
+from raftkv_core.limits import LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
 from raftkv_storage_memory.tables import Lifetime, MemoryTables, Pin
 
 __all__ = ["MemoryStorage"]
@@ -32,6 +32,9 @@ _MEMINFO: Final = Path("/proc/meminfo")
 class MemoryStorage(Storage):
     """A storage in memory, without the capabilities `durable` and `shared_readers`. It has no settings and writes no
     files."""
+
+    key_bytes_max = LONG_TABLE_KEY_BYTES_MAX
+    value_bytes_max = LARGE_ROW_BYTES_MAX
 
     def __init__(self, directory: Path, settings: Any) -> None:
         del directory, settings  # no files and no settings
@@ -192,8 +195,10 @@ class _MemoryWrite(WriteTransaction):
     def put_many(self, table: str, rows: Iterable[tuple[bytes, bytes]]) -> None:
         added = dict(rows)
         _check_keys(added)
-        if added and max(map(len, added.values())) > ROW_BYTES_MAX:
-            raise StorageError(f"memory: a row of table {table} is longer than {ROW_BYTES_MAX} bytes: store less")
+        if added and max(map(len, added.values())) > LARGE_ROW_BYTES_MAX:
+            raise StorageError(
+                f"memory: a row of table {table} is longer than {LARGE_ROW_BYTES_MAX} bytes: store less"
+            )
         self._rows_of(table).update(added)
 
     def delete(self, table: str, key: bytes) -> bool:
@@ -238,12 +243,12 @@ class _MemoryWrite(WriteTransaction):
 
 
 def _check_key(key: bytes) -> None:
-    if not 1 <= len(key) <= TABLE_KEY_BYTES_MAX:
-        raise StorageError(f"memory: a table key must have 1 to {TABLE_KEY_BYTES_MAX} bytes, not {len(key)}")
+    if not 1 <= len(key) <= LONG_TABLE_KEY_BYTES_MAX:
+        raise StorageError(f"memory: a table key must have 1 to {LONG_TABLE_KEY_BYTES_MAX} bytes, not {len(key)}")
 
 
 def _check_keys(keys: Collection[bytes]) -> None:
-    if keys and not 1 <= min(map(len, keys)) <= max(map(len, keys)) <= TABLE_KEY_BYTES_MAX:
+    if keys and not 1 <= min(map(len, keys)) <= max(map(len, keys)) <= LONG_TABLE_KEY_BYTES_MAX:
         for key in keys:
             _check_key(key)
 

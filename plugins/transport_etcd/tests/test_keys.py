@@ -9,11 +9,11 @@ from raftkv_transport_etcd.services.rows import span_of
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
-from raftkv_core.limits import KEY_BYTES_MAX
+from raftkv_core.limits import LONG_KEY_BYTES_MAX
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 FIELDS = ("key", "version", "create_revision", "mod_revision", "value")
-LONGEST = b"k" * KEY_BYTES_MAX
+LONGEST = b"k" * LONG_KEY_BYTES_MAX
 
 
 def keys(found):
@@ -90,8 +90,8 @@ def test_large_values_are_read_in_small_pages(server, etcd, monkeypatch):
 
 
 def test_bounds_of_any_length_select_the_right_keys():
-    """No key is longer than 480 bytes, so a longer bound is replaced by one that the store takes."""
-    stored = [b"k", LONGEST, LONGEST[:-1] + b"l", b"l", b"\xff" * KEY_BYTES_MAX]
+    """No key is longer than 4,096 bytes, so a longer bound is replaced by one that the store takes."""
+    stored = [b"k", LONGEST, LONGEST[:-1] + b"l", b"l", b"\xff" * LONG_KEY_BYTES_MAX]
     bounds = [*stored, *(key + tail for key in stored for tail in (b"\0", b"zz"))]
     for key, range_end in product(bounds, [*bounds, b"", b"\0"]):
         start, end = span_of(key, range_end)
@@ -101,7 +101,7 @@ def test_bounds_of_any_length_select_the_right_keys():
             if (key <= each and (range_end == b"\0" or each < range_end)) or (each == key and not range_end)
         ]
         assert [each for each in stored if start <= each and (end is None or each < end)] == wanted
-        assert max(len(start), len(end or b"")) <= KEY_BYTES_MAX
+        assert max(len(start), len(end or b"")) <= LONG_KEY_BYTES_MAX
 
 
 @pytest.mark.parametrize(
@@ -210,5 +210,5 @@ def test_errors_have_etcds_status_and_text(server, etcd):
 
 def test_our_own_limit_is_named(etcd):
     """A key that is too long gets an error with our limit, because etcd has no such error."""
-    with pytest.raises(Failed, match=r"3: raftkv: .*481 bytes.* 480"):
+    with pytest.raises(Failed, match=r"3: raftkv: .*4097 bytes.* 4096"):
         etcd("KV/Put", key=LONGEST + b"k")

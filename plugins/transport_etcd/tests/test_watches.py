@@ -136,8 +136,8 @@ def test_the_number_of_watches_is_limited(serve):
 
 def test_the_longest_key_can_be_watched(server, stream):
     """The end of its range would be longer than a key."""
-    server.put(b"k" * 480, b"k" * 479 + b"l", b"k" * 480)
-    create(stream, key=b"k" * 480, start_revision=1)
+    server.put(b"k" * 4_096, b"k" * 4_095 + b"l", b"k" * 4_096)
+    create(stream, key=b"k" * 4_096, start_revision=1)
     assert revisions(gather(stream, 2)[0]) == [2, 4]
 
 

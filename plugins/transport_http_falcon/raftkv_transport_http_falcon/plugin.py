@@ -47,7 +47,7 @@ class HttpSettings(ListenerSettings, kw_only=True):
         Meta(
             description="maximum size of request line and headers; larger ones get status 431", ge=4_096, le=1 << 20
         ),
-    ] = 16_384
+    ] = 64 << 10  # a page of a list names three keys, each of up to 12 KiB when percent-encoded
     headers_max: Annotated[
         int, Meta(description="maximum number of header lines; more get status 431", ge=16, le=1_000)
     ] = 100

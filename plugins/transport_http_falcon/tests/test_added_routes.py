@@ -108,7 +108,7 @@ def test_added_routes_have_the_same_gate_and_errors(served: Any, install: Any, e
     install(example)
     served.request("POST", "/visits/a", b"", {"Origin": "http://evil"}).assert_problem(403, "cross_origin")
     served.request("PUT", "/visits/a", b"").assert_problem(405, "method_not_allowed")
-    served.get("/visits/" + "a" * 500).assert_problem(400, "key_too_long")
+    served.get("/visits/" + "a" * 5_000).assert_problem(400, "key_too_long")
 
 
 class Secrets:

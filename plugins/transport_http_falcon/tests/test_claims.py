@@ -92,7 +92,7 @@ def test_a_semaphore_has_places_and_no_tokens(served: Any) -> None:
     [
         ("POST", "/v1/locks/", "empty_name"),
         ("POST", "/v1/locks/%FF", "bad_name"),
-        ("POST", f"/v1/locks/{'x' * 480}", "name_too_long"),
+        ("POST", f"/v1/locks/{'x' * 4_096}", "name_too_long"),
         ("POST", "/v1/locks/a?holders=2", "unknown_parameter"),
         ("POST", f"/v1/locks/a?holder={'x' * 300}", "bad_parameter"),
         ("DELETE", "/v1/locks/a", "bad_parameter"),

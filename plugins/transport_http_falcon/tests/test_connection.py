@@ -191,16 +191,16 @@ class TestHeaders:
     def test_too_many_bytes(self, served: Any) -> None:
         """One huge header, a huge target or many small headers are refused with 431, and the connection closes."""
         for head in (
-            b"GET /livez HTTP/1.1\r\n" + HOST + b"X: " + b"x" * 17_000 + b"\r\n\r\n",
-            b"GET /" + b"x" * 17_000 + b" HTTP/1.1\r\n" + HOST + b"\r\n",
-            b"GET /livez HTTP/1.1\r\n" + HOST + (b"X: " + b"x" * 500 + b"\r\n") * 40 + b"\r\n",
+            b"GET /livez HTTP/1.1\r\n" + HOST + b"X: " + b"x" * 66_000 + b"\r\n\r\n",
+            b"GET /" + b"x" * 66_000 + b" HTTP/1.1\r\n" + HOST + b"\r\n",
+            b"GET /livez HTTP/1.1\r\n" + HOST + (b"X: " + b"x" * 2_000 + b"\r\n") * 40 + b"\r\n",
         ):
             assert_refused(served.raw(head), 431, "header_too_large")
         assert_goes_on(served)
 
     def test_as_many_bytes_as_allowed(self, served: Any) -> None:
         """A request just below the limit is served, whatever else arrives with it."""
-        head = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"X: " + b"x" * 15_000 + b"\r\nContent-Length: 200000\r\n\r\n"
+        head = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"X: " + b"x" * 64_000 + b"\r\nContent-Length: 200000\r\n\r\n"
         assert answers(served.raw(head + b"v" * 200_000))[0][0] == 204
 
     def test_too_many_headers(self, served: Any) -> None:

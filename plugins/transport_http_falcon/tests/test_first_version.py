@@ -108,7 +108,7 @@ def test_media_type_parameters_do_not_matter(served: Any) -> None:
     assert answer.body == b"ok"
 
 
-@pytest.mark.parametrize("query", ["", "?", "?key", "?key=", "?other=a", "?key=" + "k" * 481])
+@pytest.mark.parametrize("query", ["", "?", "?key", "?key=", "?other=a", "?key=" + "k" * 4_097])
 def test_keys_that_cannot_exist_are_not_found(served: Any, query: str) -> None:
     """This covers missing, empty and too long keys."""
     answer = served.get(f"/get-val{query}")

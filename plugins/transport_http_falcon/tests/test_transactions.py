@@ -133,7 +133,7 @@ def test_what_is_wrong_among_many_puts_is_named(served: Any) -> None:
         answer = send(served, {"then": [*puts[:7], {**puts[7], **wrong}, *puts[8:]]})
         answer.assert_problem(400, "malformed_body")
         assert f"then[7]: {next(iter(wrong))} must be" in answer.json()["detail"]
-    send(served, {"then": [*puts, {**puts[0], "key": "k" * 481}]}).assert_problem(400, "key_too_long")
+    send(served, {"then": [*puts, {**puts[0], "key": "k" * 4_097}]}).assert_problem(400, "key_too_long")
 
 
 @pytest.mark.parametrize(("document", "status", "code"), TRANSACTIONS_BEYOND_LIMITS)

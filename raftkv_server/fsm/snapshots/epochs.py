@@ -79,6 +79,8 @@ def begin_new_epoch(txn: WriteTransaction, min_revision: int = 0, *, short: bool
         state.local_digest = (state.local_digest - row_hash(key, row)) % (1 << 64)
     state.index = state.term = state.sealed_index = state.sealed_term = 0
     state.compacted = state.revision = max(state.revision, min_revision)
+    if not state.revision:  # members may then begin with a new store instead of this one
+        state.sizes = 0
     txn.put("meta", STATE_KEY, state.encode())
     if short:
         txn.put("meta", IDENTITY_KEY, EpochIdentity(base_revision=SHORT_BASE_MAX).encode())

@@ -37,9 +37,10 @@ from raftkv_core.commands.records import (
 )
 from raftkv_core.errors import StorageError, StreamInvalid
 from raftkv_core.interfaces.storage import ReadTransaction, Restore, WriteTransaction
-from raftkv_core.limits import IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
+from raftkv_core.limits import IDEMPOTENCY_KEY_BYTES_MAX, LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
 from raftkv_core.values import Position
 from raftkv_server.fsm.leases import decode_lease
+from raftkv_server.fsm.sizes import ALL_SIZES, check_held, largest
 from raftkv_server.fsm.storage.compaction import total_before
 from raftkv_server.fsm.storage.meta import TIMES_START, Meta, read_meta
 from raftkv_server.fsm.storage.recount import Recount
@@ -162,9 +163,10 @@ def install(
     progress: Callable[[int, int], None] | None = None,
     *,
     with_changes: bool = True,
+    held_sizes: int = ALL_SIZES,
 ) -> Meta:
     """Fill an empty store from a complete snapshot. `SnapshotInstaller` takes one in chunks."""
-    installer = SnapshotInstaller(restore, progress, with_changes=with_changes)
+    installer = SnapshotInstaller(restore, progress, with_changes=with_changes, held_sizes=held_sizes)
     try:
         for chunk in chunks:
             installer.feed(chunk)
@@ -182,14 +184,20 @@ class SnapshotInstaller:
 
     Use it in a single thread, because the store's write transaction requires that. It never waits for data: the
     caller feeds each chunk as it arrives. Raises StorageError, and StreamInvalid for any mismatch. Without changes
-    the store is incomplete, and only usable for `begin_new_epoch`.
+    the store is incomplete, and only usable for `begin_new_epoch`. If it takes more than the storage's
+    `held_sizes`, StorageTooSmall is raised before the first key is written.
     """
 
     def __init__(
-        self, restore: Restore, progress: Callable[[int, int], None] | None = None, *, with_changes: bool = True
+        self,
+        restore: Restore,
+        progress: Callable[[int, int], None] | None = None,
+        *,
+        with_changes: bool = True,
+        held_sizes: int = ALL_SIZES,
     ) -> None:
         self._reader = _Reader()
-        self._writer = _RowWriter(restore, with_changes=with_changes)
+        self._writer = _RowWriter(restore, with_changes=with_changes, held_sizes=held_sizes)
         self._progress = progress
 
     def feed(self, chunk: bytes) -> None:
@@ -252,7 +260,11 @@ class _Reader:
         unpack, head_bytes, size = ROW.unpack_from, ROW.size, len(data)
         while size - at >= head_bytes and data[at] != END_MARK:
             number, key_length, row_length = unpack(data, at)
-            if number >= len(_TABLES) or not 1 <= key_length <= TABLE_KEY_BYTES_MAX or row_length > ROW_BYTES_MAX:
+            if (
+                number >= len(_TABLES)
+                or not 1 <= key_length <= LONG_TABLE_KEY_BYTES_MAX
+                or row_length > LARGE_ROW_BYTES_MAX
+            ):
                 raise self._damaged(at, "no row looks like that")
             middle = at + head_bytes + key_length
             end = middle + row_length
@@ -304,8 +316,9 @@ class _Reader:
 class _RowWriter:
     """Writes and counts rows, and rebuilds those that follow from them."""
 
-    def __init__(self, restore: Restore, *, with_changes: bool) -> None:
+    def __init__(self, restore: Restore, *, with_changes: bool, held_sizes: int) -> None:
         self._restore = restore
+        self._held_sizes = held_sizes
         self._with_changes = with_changes
         self._txn: WriteTransaction = restore.write()
         self._batch_bytes = 0
@@ -338,7 +351,7 @@ class _RowWriter:
     def _add_changes(self, rows: _Rows) -> None:
         """Write changes. Also rebuild `next`, and the tombstones of keys whose last change is a deletion."""
         assert self._meta is not None
-        compacted = self._meta.state.compacted
+        compacted, key_bytes_max = self._meta.state.compacted, largest(self._meta.state.sizes)["key_bytes"]
         deletions: dict[bytes, bytes | None] = {}
         following: _Rows = []
         for key, row in rows:
@@ -347,7 +360,7 @@ class _RowWriter:
                 this = encode_pointer(*CHANGE_KEY.unpack(key))
             except (StorageError, StructError) as error:
                 raise _unreadable("changes") from error
-            if not 1 <= len(change.key) <= KEY_BYTES_MAX:
+            if not 1 <= len(change.key) <= key_bytes_max:
                 raise _unreadable("changes")
             deletions[table_key(change.key)] = this if change.op == CHANGE_DELETE else None
             if change.prev[0] > compacted:
@@ -363,9 +376,11 @@ class _RowWriter:
 
     def _read_meta(self) -> Meta:
         try:
-            return read_meta(self._txn)
+            meta = read_meta(self._txn)
         except (StorageError, StructError, ValueError, TypeError, IndexError) as error:
             raise _unreadable("meta") from error
+        check_held(meta.state.sizes, self._held_sizes)
+        return meta
 
     def close(self) -> None:
         self._txn.close()

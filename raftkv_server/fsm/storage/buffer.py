@@ -18,8 +18,11 @@ from heapq import merge
 from itertools import groupby
 from typing import Any, Final, Protocol
 
+from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import TABLES, ReadTransaction
+from raftkv_core.limits import TABLE_KEY_BYTES_MAX
 from raftkv_core.values import Status
+from raftkv_server.fsm.sizes import cannot_exist
 from raftkv_server.fsm.storage.empty_range_cache import EmptyRangeCache
 from raftkv_server.fsm.storage.meta import State
 
@@ -126,7 +129,12 @@ class WriteBuffer:
         if row is MISSING and self._committing is not None:
             row = self._committing.tables[table].get(key, MISSING)
         if row is MISSING:
-            row = self._txn.get(table, key)
+            try:
+                row = self._txn.get(table, key)
+            except StorageError:
+                if len(key) <= TABLE_KEY_BYTES_MAX or not cannot_exist(self._txn, key):
+                    raise
+                return None  # a query may ask any store for a long key
         return row  # type: ignore[no-any-return]
 
     def put(self, table: str, key: bytes, row: bytes | None) -> None:

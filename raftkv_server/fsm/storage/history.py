@@ -18,6 +18,7 @@ from raftkv_core.commands.records import (
 from raftkv_core.errors import Compacted, Refused, StorageError
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.values import History, Version
+from raftkv_server.fsm.sizes import cannot_exist
 from raftkv_server.fsm.storage.compaction import total_before
 from raftkv_server.fsm.storage.meta import read_meta, read_state
 from raftkv_server.fsm.times import TIMES_FORM, last_revision_until, time_of
@@ -31,6 +32,8 @@ _PAGE_BYTES: Final = 4 << 20
 def read_history(txn: ReadTransaction, key: bytes, before: int | None, limit: int) -> History:
     """Implement `Store.history`."""
     compacted = read_state(txn).compacted
+    if cannot_exist(txn, key):
+        return History([], False, compacted)
     versions: list[Version] = []
     size = 0
     for revision, row, deleter in _walk_back(txn, key, before, compacted):

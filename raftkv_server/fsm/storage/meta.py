@@ -16,7 +16,7 @@ import msgpack
 import xxhash
 
 from raftkv_core.commands.cluster_settings import DEFAULTS, SETTINGS_ADDED
-from raftkv_core.commands.operations import Base
+from raftkv_core.commands.operations import Base, Op, format_of
 from raftkv_core.commands.records import ROW_OVERHEAD, check_head
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import ReadTransaction
@@ -39,6 +39,8 @@ TIMES_END: Final = b"timf"
 """The range of the rows with the times of changes: see `fsm/times.py`. They sort after all others."""
 
 DIGEST_MASK: Final = (1 << 64) - 1
+_SIZES_FORM: Final = format_of(Op.RAISE_LIMITS)
+_SIZES_MAX: Final = 3
 
 
 @dataclass(slots=True)
@@ -79,6 +81,8 @@ class State:
     """The highest format of any executed command, at least 2. A release that does not know this format refuses to
     open the store, because it could not execute later commands. From 5 on, it also selects the rules of some older
     operations."""
+    sizes: int = 0
+    """Whether the store takes long keys and large values (`fsm/sizes.py`). These are the flags of the row."""
 
     @property
     def position(self) -> Position:
@@ -104,7 +108,7 @@ class State:
 
     def encode(self) -> bytes:
         row, names = _ROWS[self.form]
-        return row.pack(self.form, 0, *(getattr(self, name) for name in names))
+        return row.pack(self.form, self.sizes, *(getattr(self, name) for name in names))
 
 
 _NAMES: Final = [field.name for field in fields(State)]
@@ -112,7 +116,7 @@ _values: Final = attrgetter(*_NAMES)
 
 
 def _row(missing: set[str]) -> tuple[Struct, list[str]]:
-    names = [name for name in _NAMES if name not in missing]
+    names = [name for name in _NAMES if name not in {*missing, "sizes"}]
     return Struct(">BB" + "Q" * len(names)), names
 
 
@@ -203,7 +207,7 @@ def read_state(txn: ReadTransaction) -> State:
     form = row[0]
     if form == FORMAT and len(row) == _FORMAT_1_STATE.size:
         return _read_format_1_state(row, txn)
-    if form not in _ROWS or row[1]:
+    if form not in _ROWS or row[1] > (_SIZES_MAX if form >= _SIZES_FORM else 0):
         raise StorageError(
             f"the store's state has format {form}, flags {row[1]:#x}, unknown to this release: upgrade raftkv"
         )
@@ -214,7 +218,7 @@ def read_state(txn: ReadTransaction) -> State:
             "wrote it; begin with an empty data directory"
         )
     state = State(*packed.unpack(row)[2:])
-    state.form = form
+    state.form, state.sizes = form, row[1]
     return state
 
 

@@ -33,9 +33,10 @@ from raftkv_core.commands.records import (
 )
 from raftkv_core.errors import Compacted, InvalidRequest, StorageError
 from raftkv_core.interfaces.storage import ReadTransaction
-from raftkv_core.limits import COMMAND_KEYS_MAX, FORMAT
+from raftkv_core.limits import COMMAND_KEYS_MAX, FORMAT, KEY_BYTES_MAX
 from raftkv_core.values import Change, ChangesPage, Lease, Record, new
 from raftkv_server.fsm.leases import ID_BYTES, decode_lease, lease_key
+from raftkv_server.fsm.sizes import cannot_exist
 from raftkv_server.fsm.storage.compaction import Get
 from raftkv_server.fsm.storage.counts import RangeCounter, keys_added
 from raftkv_server.fsm.storage.meta import State, read_meta, read_state
@@ -53,6 +54,10 @@ _MOD_REVISION: Final = slice(10, 18)
 def get(txn: ReadTransaction, key: bytes, revision: int | None = None) -> Record | None:
     """Return the record of `key`, the newest or that at `revision`. Raises Compacted, or InvalidRequest for a future
     revision."""
+    if len(key) > KEY_BYTES_MAX and cannot_exist(txn, key):
+        if revision is not None:
+            _check_revision(txn, revision)
+        return None
     tkey = KEY_PREFIX + key
     row = txn.get("kv", tkey)
     if revision is not None:
@@ -83,7 +88,7 @@ def newest_rows(txn: ReadTransaction, keys: Iterable[bytes], bytes_max: int) -> 
     rows: list[bytes | None] = []
     size = 0
     for key in keys:
-        row = txn.get("kv", table_key(key))
+        row = None if cannot_exist(txn, key) else txn.get("kv", table_key(key))
         rows.append(row)
         size += len(row or b"")
         if size >= bytes_max:

@@ -21,6 +21,7 @@ from raftkv_core._util.files import sync
 from raftkv_core.config import Config
 from raftkv_core.errors import DataDirectoryError, StreamInvalid
 from raftkv_core.registry import Registry
+from raftkv_server.fsm.sizes import held_by
 from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
 from raftkv_server.fsm.snapshots.labels import LABEL_BYTES_MAX, Label, read_label
 from raftkv_server.fsm.snapshots.snapshot import SnapshotHeader, install, keys_of_table, read_header
@@ -150,8 +151,8 @@ def restore(
     clock; a clock that is behind the backup's is refused with ConfigError. `short` keeps them below 10^14.
 
     A directory that holds data is refused. A member that was started before it was restored holds none: it keeps its
-    log and its identity, by which the other members know it. After any error (StreamInvalid, StorageError, OSError)
-    the directory is as it was before.
+    log and its identity, by which the other members know it. After any error (StreamInvalid, StorageError, OSError,
+    or StorageTooSmall before any key is written) the directory is as it was before.
     """
     layout = Layout(config.node.data_dir)
     was_empty = not layout.holds_data()
@@ -186,7 +187,7 @@ def _fill(
                 raise _holds_data(data)
         target = storage.begin_restore()
         try:
-            meta = install(_snapshot_in(source), target, progress, with_changes=False)
+            meta = install(_snapshot_in(source), target, progress, with_changes=False, held_sizes=held_by(storage))
             with target.write() as txn:
                 begin_new_epoch(txn, min_revision, short=short)
                 txn.commit()

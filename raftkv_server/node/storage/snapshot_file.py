@@ -20,6 +20,7 @@ from raftkv_core.errors import StorageDamaged, StorageFull, StreamInvalid
 from raftkv_core.interfaces.consensus import Position
 from raftkv_core.interfaces.storage import Storage
 from raftkv_core.registry import Registry
+from raftkv_server.fsm.sizes import held_by
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
 from raftkv_server.node.faults import Blame
 from raftkv_server.process.datadir import DataDirectory
@@ -69,7 +70,7 @@ class SnapshotFile:
             return Position(0, 0)
         restore = self._storage.begin_restore()
         try:
-            meta = install(chunks_of(self._path), restore)
+            meta = install(chunks_of(self._path), restore, held_sizes=held_by(self._storage))
         except StreamInvalid as error:
             restore.discard()
             raise StorageDamaged(

@@ -6,8 +6,8 @@ that grow the store. Deletes and `compact` are still accepted. The leader then c
 deletes would fill the remaining space with the deleted records, kept as history.
 
 A member that is away cannot withdraw its report of low space, so the leader does that after a while. The same report
-lists the formats that a member reads; the leader leaves those unchanged. A member that returns reports its current
-state.
+lists the formats that a member reads and the sizes that it holds; the leader leaves those unchanged. A member that
+returns reports its current state.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from raftkv_core.commands import Outcome
 from raftkv_core.config import LimitSettings
 from raftkv_core.interfaces.storage import Storage
 from raftkv_core.limits import COMMAND_BYTES_MAX, FORMATS_REPORTED
+from raftkv_server.fsm.sizes import held_by, to_report
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.storage.committer import Committer
 from raftkv_server.node.storage.snapshot_file import SnapshotFile
@@ -261,7 +262,8 @@ class SpaceMonitor:
         if not self._machine.accepts_commands:
             return
         reported = self._machine.members.get(self._node_id)
-        if self._reporting or (reported is not None and reported[:2] == (FORMATS_REPORTED, self.low)):
+        formats = FORMATS_REPORTED + to_report(held_by(self._storage))
+        if self._reporting or (reported is not None and reported[:2] == (formats, self.low)):
             return
         self._reporting = True
 
@@ -269,7 +271,7 @@ class SpaceMonitor:
             self._reporting = False
             _succeeded(outcome)
 
-        command = commands.report(self._node_id, FORMATS_REPORTED, low_space=self.low)
+        command = commands.report(self._node_id, formats, low_space=self.low)
         self._propose(command, TIMEOUT_S).add_done_callback(ended)
 
     def _report_away(self) -> None:

@@ -22,6 +22,7 @@ from raftkv_core.commands.principal import split_principal
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError
 from raftkv_server.fsm.apply import SEALED
+from raftkv_server.fsm.sizes import LONG_KEYS, needed_by
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.locks.layout import is_claim
 from raftkv_server.node.storage.digest_check import DigestCheck
@@ -30,6 +31,7 @@ from raftkv_server.node.writes.batches import Batch, Sink
 from raftkv_server.node.writes.costly import cost_of
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.revokes import RevokeGate
+from raftkv_server.node.writes.size_gate import SizeGate, has_short_key
 
 __all__ = ["Admission"]
 
@@ -81,6 +83,7 @@ class Admission:
         digest_check: DigestCheck,
         revokes: RevokeGate,
         *,
+        size_gate: SizeGate,
         value_bytes: int,
         check_format: Callable[[int], None],
     ) -> None:
@@ -91,6 +94,8 @@ class Admission:
         self._space = space
         self._digest_check = digest_check
         self._value_bytes = value_bytes
+        self._plain_bytes_max = min(value_bytes, limits.VALUE_BYTES_MAX)
+        self._size_gate = size_gate
         self._check_format = check_format
         self._revokes = revokes
         self._checked_parts = 0
@@ -111,7 +116,7 @@ class Admission:
                         command[INNER_OFFSET:] if command[1] == _SEQUENCED else command for command in commands
                     ]
                 operations = [command[_INNER_OPERATION if command[1] == _SEQUENCED else 1] for command in commands]
-            puts = operations.count(Op.PUT) == len(commands) and max(map(len, commands)) <= self._value_bytes
+            puts = operations.count(Op.PUT) == len(commands) and self._are_within_limits(commands)
         except IndexError:
             puts = False
         if puts and not self._machine.is_sealed and not (self._space.may_refuse and self._space.growth_refused()):
@@ -123,6 +128,15 @@ class Admission:
         """Raise Refused if the store is sealed."""
         if self._machine.is_sealed:
             raise Refused(SEALED, code="sealed")
+
+    def _are_within_limits(self, puts: Sequence[bytes]) -> bool:
+        """Return whether the store certainly takes the keys and values of these puts."""
+        longest = max(map(len, puts))
+        return longest <= self._plain_bytes_max and (
+            longest <= limits.KEY_BYTES_MAX
+            or bool(self._machine.state.sizes & LONG_KEYS)
+            or all(map(has_short_key, puts))
+        )
 
     def _supports_sequences(self) -> bool:
         """Return whether every member knows IN_TURN. Without it, the inner commands are proposed as they are."""
@@ -149,14 +163,14 @@ class Admission:
                 self._defer(partial(self._one_by_one, sink, number, commands[number - token :], deadline))
                 return
             try:
-                principal_id, decoded = self._check(command)
+                principal_id, decoded, lacking = self._check(command)
             except RequestError as error:
                 end_run(number)
                 sink.failed(Batch(sink, number, [command], deadline), error)
                 continue
             weight, cost = command_weight(decoded), cost_of(decoded, self._machine.state)
             is_revoke = decoded[0] == Op.LEASE_REVOKE
-            if not cost and not is_revoke:
+            if not (cost or is_revoke or lacking):
                 run.append(command)
                 weights.append(weight)
                 continue
@@ -165,6 +179,8 @@ class Admission:
             alone.cost = cost
             if is_revoke:
                 self._revokes.add(alone, decoded[2], principal_id)
+            elif lacking:
+                self._size_gate.add(alone, lacking)
             else:
                 self._proposer.add(alone)
         end_run(token + len(commands))
@@ -183,9 +199,9 @@ class Admission:
         if self._unchecked:
             asyncio.get_running_loop().call_soon(self._check_more)
 
-    def _check(self, command: bytes) -> tuple[bytes, list[Any]]:
-        """Return the principal and the decoded form of a command that may be proposed now; raise the client's error
-        otherwise."""
+    def _check(self, command: bytes) -> tuple[bytes, list[Any], int]:
+        """Return the principal and the decoded form of a command that may be proposed, and the sizes that the store
+        must take first; raise the client's error otherwise."""
         principal_id, command = split_principal(command)
         if len(command) > limits.COMMAND_BYTES_MAX:
             raise InvalidRequest(
@@ -227,7 +243,10 @@ class Admission:
             and (self._machine.state.revision or not _leaves_nothing(decoded))
         ):
             raise NoSpace(f"{reason}, then retry")
-        return principal_id, decoded
+        if lacking := needed_by(decoded, len(command)) & ~self._machine.state.sizes:
+            self.refuse_if_sealed()
+            self._size_gate.check(lacking)
+        return principal_id, decoded, lacking
 
 
 def _leaves_nothing(decoded: Any) -> bool:

@@ -18,14 +18,18 @@ from collections.abc import Callable, Sequence
 from raftkv_core.errors import Refused, RequestError, Unavailable
 from raftkv_server.fsm.state import StateMachine
 
-__all__ = ["can_raise_format", "check_format"]
+__all__ = ["can_raise_format", "check_format", "check_reports"]
 
 
 def check_format(machine: StateMachine, members: Callable[[], Sequence[str]], form: int) -> None:
     """Raise Refused or Unavailable, naming the members concerned, unless all `members` read entries of this format.
     Members that cannot be reached count too."""
-    if machine.state.form >= form:
-        return
+    if machine.state.form < form:
+        check_reports(machine, members, form)
+
+
+def check_reports(machine: StateMachine, members: Callable[[], Sequence[str]], form: int) -> None:
+    """Like `check_format`, but ask for every member's report even if the store has that format already."""
     known, reports = members(), machine.members
     if not known:  # the engine has not started; commands queued now will go to all members later
         raise Unavailable("the node does not know the cluster's members yet; retry", code="release_unknown")

@@ -116,7 +116,7 @@ def test_a_dry_run_shows_what_prune_then_does(run: Run, db: Client) -> None:
         (("import", "--prefix", "app"), b"a=1\n", "as in 'app/'"),
         (("import",), b"a=1\nb=2\na=3\n", "line 3: 'a' already has another value on line 1"),
         (("import",), b"key,value\na,1\n,2\n", "line 3: a value has an empty key"),
-        (("import",), variables(2_000) + b"z" * 481 + b"=1", "line 2001: the key"),
+        (("import",), variables(2_000) + b"z" * 4_097 + b"=1", "line 2001: the key"),
         (PRUNE, b"{}", "no keys"),
         (PRUNE, b'{"end":true,"rows":0}', "no keys"),
         (PRUNE, b"a: 1\nb: 12", "may have broken off"),
@@ -155,7 +155,7 @@ def test_prune_asks_and_does_only_what_it_showed(
 
 def test_a_file_is_one_transaction_as_long_as_it_fits(run: Run) -> None:
     """Beyond the store's limit, the import says that it writes in parts."""
-    for name in ("KEY_BYTES_MAX", "VALUE_BYTES_MAX", "TXN_OPERATIONS_MAX", "COMMAND_BYTES_MAX"):
+    for name in ("LONG_KEY_BYTES_MAX", "LARGE_VALUE_BYTES_MAX", "TXN_OPERATIONS_MAX", "COMMAND_BYTES_MAX"):
         assert getattr(syncing, name) == getattr(limits, name)
     assert run(*PRUNE, "--yes", stdin=variables(1_024)).stdout.endswith(b" unchanged, revision 1\n")
     larger = run("import", stdin=variables(1_025))

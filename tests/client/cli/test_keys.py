@@ -131,7 +131,7 @@ def test_a_value_that_is_too_large_is_refused_by_name(run: Run) -> None:
     for _ in range(5):
         result = run("put", "large", "-", stdin=b"v" * 10_000_000)
         assert (result.returncode, result.stdout) == (ExitCode.CONFIGURATION, b"")
-        assert b"1048576" in result.stderr
+        assert b"1572864" in result.stderr
 
 
 def test_a_missing_key(run: Run) -> None:

@@ -22,8 +22,8 @@ from tests.server.fsm.strategies import GARBAGE, examples
 from tests.support.texts import text
 
 U63 = (1 << 63) - 1
-VALUE = b"v" * limits.VALUE_BYTES_MAX
-KEY = b"k" * limits.KEY_BYTES_MAX
+VALUE = b"v" * limits.LARGE_VALUE_BYTES_MAX
+KEY = b"k" * limits.LONG_KEY_BYTES_MAX
 keys = st.binary(min_size=1, max_size=12)
 ends = st.one_of(st.none(), st.just(b""))
 values = st.binary(max_size=20)
@@ -341,7 +341,7 @@ class Numeral(int):
 odd = st.one_of(
     scalars,
     st.sampled_from([-1, 1 << 63, (1 << 64) - 1, 1 << 64, -(1 << 64), 10**5_000, float("nan"), 1j]),
-    st.sampled_from([b"k" * 481, b"i" * 129, VALUE + b"v", "k" * 481, "\ud800", "n" * 65, "é" * 33]),
+    st.sampled_from([b"k" * 4_097, b"i" * 129, VALUE + b"v", "k" * 4_097, "\ud800", "n" * 65, "é" * 33]),
     st.sampled_from([bytearray(b"a"), memoryview(b"a"), Numeral(1), object()]),
     st.builds(lambda: memoryview(b"ab").cast("H")),
     st.builds(nested, st.just(5_000)),
@@ -530,7 +530,9 @@ GOOD = {
     "most operations": lambda: commands.txn([], [commands.op_put(b"a", b"")] * 1_024),
     "most else operations": lambda: commands.txn([], [], [commands.op_put(b"a", b"")] * 1_024),
     "largest revision": lambda: commands.compact(U63),
-    "largest command": lambda: commands.txn([], [commands.op_put(b"a", VALUE), commands.op_put(b"b", VALUE[:-64])]),
+    "largest command": lambda: commands.txn(
+        [], [commands.op_put(b"a", VALUE), commands.op_put(b"b", bytes(limits.COMMAND_BYTES_MAX - len(VALUE) - 64))]
+    ),
 }
 BAD: dict[str, tuple[Any, str]] = {
     "empty key": (lambda: commands.put(b"", b""), "empty_key"),
@@ -570,6 +572,7 @@ def test_the_largest_allowed_is_built_and_applied(begun: Node, name: str) -> Non
     data = GOOD[name]()
     assert len(data) <= limits.COMMAND_BYTES_MAX
     decode_command(data)
+    begun.do(commands.raise_limits(3))
     (outcome,) = begun.do(data)
     assert outcome.status in (Status.OK, Status.FUTURE_REVISION)
     (outcome,) = begun.do(data)  # now with something to replace

@@ -63,7 +63,7 @@ def test_client_urls_wait_for_older_members_and_end_with_their_transport(
             with monkeypatch.context() as older:
                 older.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", (1, 3))
                 node.parts.space.poll()
-                await eventually(lambda: "node1" in machine.members and machine.members["node1"].formats == (1, 3))
+                await eventually(lambda: "node1" in machine.members and 4 not in machine.members["node1"].formats)
                 await node.store.advertise("etcd", URLS)
                 await node.store.propose(commands.put(b"a", b""))
                 assert machine.state.form == 2
@@ -96,13 +96,13 @@ def test_the_longest_key_can_be_watched_from_the_past(run: Run, connected: Any) 
 
     async def work() -> None:
         async with connected() as (_node, store):
-            key = b"k" * 480
+            key = b"k" * 4_096
             await store.propose(commands.put(key, b""))
             await store.get(key)
             pages = store.watch(0, start=key, end=key + b"\0")
             assert [change.key for change in (await anext(pages)).changes] == [key]
             await pages.aclose()
-            with pytest.raises(InvalidRequest, match="481 bytes"):
+            with pytest.raises(InvalidRequest, match="4097 bytes"):
                 await store.changes(0, start=key, end=key + b"k")
 
     run(work())

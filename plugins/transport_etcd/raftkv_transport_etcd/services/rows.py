@@ -9,7 +9,7 @@ from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
 from raftkv_core.commands import decode_record
 from raftkv_core.errors import InvalidRequest
-from raftkv_core.limits import KEY_BYTES_MAX
+from raftkv_core.limits import LONG_KEY_BYTES_MAX
 from raftkv_core.values import Record
 from raftkv_server.frontend.requests import Range, above_prefix
 from raftkv_transport_etcd.generated.etcd_pb2 import KeyValue, RangeRequest, RangeResponse
@@ -48,13 +48,13 @@ def span_of(key: bytes, range_end: bytes) -> Range:
     start = b"" if key == b"\0" and range_end else _storable(key)
     end = None if range_end == b"\0" else _storable(range_end or key + b"\0")
     if start is None:
-        return key[:KEY_BYTES_MAX], key[:KEY_BYTES_MAX]
+        return key[:LONG_KEY_BYTES_MAX], key[:LONG_KEY_BYTES_MAX]
     return (start, start) if end is not None and end <= start else (start, end)
 
 
 def _storable(bound: bytes) -> bytes | None:
     """Return a bound that is no longer than a key and has the same keys before it; None if all keys are before it."""
-    return bound if len(bound) <= KEY_BYTES_MAX else above_prefix(bound[:KEY_BYTES_MAX])
+    return bound if len(bound) <= LONG_KEY_BYTES_MAX else above_prefix(bound[:LONG_KEY_BYTES_MAX])
 
 
 def check_range(request: RangeRequest) -> None:

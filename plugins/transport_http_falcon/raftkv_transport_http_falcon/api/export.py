@@ -17,7 +17,7 @@ import msgspec
 from falcon.asgi import Response
 
 from raftkv_core.errors import RequestError, StorageError
-from raftkv_core.interfaces.transport import Range
+from raftkv_core.interfaces.transport import Range, Record
 from raftkv_transport_http_falcon.api.answers import NDJSON, read_headers, row_of
 from raftkv_transport_http_falcon.api.description import READ_HEADERS, Answer, reads
 from raftkv_transport_http_falcon.api.large import in_parts
@@ -32,6 +32,9 @@ from raftkv_transport_http_falcon.problems import Problem, from_error
 __all__ = ["ExportResource"]
 
 _PAGE_ROWS: Final = 1_000
+_TEXT_BYTES_MAX: Final = 3 << 20
+"""A longer line has its value in base64, or an import would refuse it: JSON takes six bytes for a control
+character."""
 
 
 class ExportResource(Resource):
@@ -71,7 +74,7 @@ async def _lines(
     """The body, page by page. The next page is read when the client has received the previous one."""
     count = 0
     while page.rows:
-        lines = (msgspec.json.encode(row_of(key, record, binary=False)) + b"\n" for key, record in page.rows)
+        lines = (_line(key, record) for key, record in page.rows)
         async for part in in_parts(lines):
             yield part
         count += len(page.rows)
@@ -86,6 +89,15 @@ async def _lines(
             yield b'{"error":%b}\n' % problem.body()
             raise problem from error
     yield msgspec.json.encode({"end": True, "revision": revision, "rows": count}) + b"\n"
+
+
+def _line(key: bytes, record: Record) -> bytes:
+    row = row_of(key, record, binary=False)
+    line = msgspec.json.encode(row)
+    if len(line) > _TEXT_BYTES_MAX:
+        del row["value"]
+        line = msgspec.json.encode({**row, "value_base64": record.value})
+    return line + b"\n"
 
 
 def _problem(error: RequestError | StorageError) -> Problem:

@@ -9,7 +9,7 @@ from falcon.asgi import Response
 
 from raftkv_core import commands
 from raftkv_core.errors import Refused
-from raftkv_core.limits import COMMAND_KEYS_MAX
+from raftkv_core.limits import COMMAND_KEYS_MAX, KEY_BYTES_MAX
 from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import key_row, put_bytes, read_headers, respond, row_of, wants_msgpack
 from raftkv_transport_http_falcon.api.description import READ_HEADERS, document, reads, writes
@@ -115,7 +115,7 @@ class RangeResource(Resource):
                 resp.set_header("raftkv-revision", str(page.info.revision))
                 respond(req, resp, {"revision": page.info.revision, "deleted": 0, **part})
                 return
-            end = above(page.rows[-1][0])
+            end = await _end_of_part(req, page.rows[-1][0], end, timeout_s)
         command = commands.delete(start, end or b"", idempotency_key=idempotency_key)
         try:
             outcome = await req.propose(command, timeout_s=timeout_s)
@@ -142,3 +142,12 @@ def _next_link(query: Query, last: bytes, revision: int) -> str:
     if parameters.get("level") == b"stale":  # the next node may not have that revision yet
         parameters["min_revision"] = parameters["revision"]
     return "/v1/kv?" + urlencode(parameters, quote_via=quote)
+
+
+async def _end_of_part(req: Request, last: bytes, end: bytes | None, timeout_s: float | None) -> bytes | None:
+    """Return a bound between `last` and the next key of the range. The nearest one is a byte longer than `last`,
+    which a store without long keys may not take."""
+    if len(last) != KEY_BYTES_MAX:
+        return above(last)
+    rest = await req.store.range(last + b"\0", end, limit=1, keys_only=True, timeout_s=timeout_s)
+    return rest.rows[0][0] if rest.rows else end

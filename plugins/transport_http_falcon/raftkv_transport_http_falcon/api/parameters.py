@@ -25,7 +25,7 @@ LeaseSeconds = Annotated[float, Meta(gt=0, le=float(TTL_S_MAX))]
 Port = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:%-]+:[0-9]+$")]
 
 PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
-    "key": (Annotated[str, Meta(min_length=1)], "1 to 480 bytes, percent-encoded; it may contain slashes"),
+    "key": (Annotated[str, Meta(min_length=1)], "1 to 4,096 bytes, percent-encoded; it may contain slashes"),
     "level": (schemas.Level, "how fresh the read must be"),
     "revision": (Number, "read as of this older revision"),
     "min_revision": (Number, "wait until this node has seen that revision"),

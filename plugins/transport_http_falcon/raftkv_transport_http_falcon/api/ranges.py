@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkv_core import commands
 from raftkv_core.errors import InvalidRequest
-from raftkv_core.limits import KEY_BYTES_MAX
+from raftkv_core.limits import LONG_KEY_BYTES_MAX
 from raftkv_server.frontend.requests import above_prefix
 from raftkv_transport_http_falcon.api.requests import Query
 from raftkv_transport_http_falcon.problems import Problem
@@ -33,7 +33,7 @@ def _check_bounds(start: bytes, end: bytes | None) -> None:
 
 def above(key: bytes) -> bytes | None:
     """The smallest key greater than `key`, as a bound; None if there is none."""
-    return key + b"\x00" if len(key) < KEY_BYTES_MAX else above_prefix(key)
+    return key + b"\x00" if len(key) < LONG_KEY_BYTES_MAX else above_prefix(key)
 
 
 def continued(start: bytes, end: bytes | None, after: bytes, *, reverse: bool) -> tuple[bytes, bytes | None] | None:

@@ -47,6 +47,8 @@ _REPLACING_BYTES: Final = 110
 _HISTORY_STEP_BYTES: Final = 4 << 10
 """Amounts of history are rounded to this, or the room would show the sizes of other users' changes."""
 _WRITTEN_BYTES_MAX: Final = COMMAND_BYTES_MAX - (_GUARDS_MAX + 4) * (KEY_BYTES_MAX + _ENCODING_BYTES)
+"""Leaves room for the compares of single keys. A store with long keys or large values needs none of them, because it
+has strict transactions, so one large value fits although it exceeds this."""
 _REPLACED_BYTES_MAX: Final = 8 << 20
 _EXAMINED_KEYS_MAX: Final = 20_000
 _EXAMINED_BYTES_MAX: Final = 128 << 20
@@ -221,7 +223,7 @@ async def _compare(part: _Part, current: _Rows, older: _Rows) -> None:
             replaced_bytes += _size(now)
         if (
             len(part.changes) + is_changed > _GUARDS_MAX
-            or written_bytes > _WRITTEN_BYTES_MAX
+            or (is_changed and part.changes and written_bytes > _WRITTEN_BYTES_MAX)
             or replaced_bytes > _REPLACED_BYTES_MAX
             or examined > _EXAMINED_KEYS_MAX
             or examined_bytes > _EXAMINED_BYTES_MAX

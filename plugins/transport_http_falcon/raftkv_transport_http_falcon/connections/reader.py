@@ -25,7 +25,7 @@ from urllib.parse import quote, unquote
 
 import httptools
 
-from raftkv_core.limits import VALUE_BYTES_MAX
+from raftkv_core.limits import LARGE_VALUE_BYTES_MAX
 from raftkv_server.frontend.connections import head_without_upgrade, node_stopping
 from raftkv_transport_http_falcon.connections.exchange import Scope
 from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY, Source, StreamedBody
@@ -423,9 +423,9 @@ class Reader:
     def _body_too_large(self) -> Problem:
         is_value = self._scope["method"] == "PUT" and self._scope["raw_path"].startswith(KEY_PATH)
         if (
-            is_value and max(self._content_length, len(self._body)) > VALUE_BYTES_MAX
+            is_value and max(self._content_length, len(self._body)) > LARGE_VALUE_BYTES_MAX
         ):  # otherwise the excess is overhead
-            return Problem(413, "value_too_large", f"a value must have at most {VALUE_BYTES_MAX} bytes")
+            return Problem(413, "value_too_large", f"a value must have at most {LARGE_VALUE_BYTES_MAX} bytes")
         return Problem(413, "body_too_large", f"a request body must have at most {self._limits.body_bytes_max} bytes")
 
 

@@ -11,6 +11,7 @@ from falcon.asgi import Response
 from raftkv_core.errors import InvalidRequest, RequestError
 from raftkv_core.interfaces.consensus import Member
 from raftkv_core.interfaces.transport import Store
+from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import JSON, TEXT
 from raftkv_transport_http_falcon.api.cluster import ADD_S, CHANGE_S, add_member, check_member, remove_member
@@ -41,7 +42,7 @@ class _ChangeResource(Resource):
         query = Query(parameters, None)
         resp.content_type = TEXT
         try:
-            await self._change(req.store, query, resp)
+            await self._change(req, query, resp)
         except InvalidRequest as error:
             resp.status = HTTP_400
             resp.text = str(error)
@@ -49,7 +50,7 @@ class _ChangeResource(Resource):
             resp.status = HTTP_500
             resp.text = str(error)
 
-    async def _change(self, store: Store, query: Query, resp: Response) -> None:
+    async def _change(self, req: Request, query: Query, resp: Response) -> None:
         raise NotImplementedError
 
 
@@ -57,7 +58,7 @@ class JoinResource(_ChangeResource):
     """Add the member with the id `peerID` at `peerAddress`.
 
     A node that already belongs to a cluster sends its id in `clusterID`. The answer has this cluster's id in
-    `Raftkv-Cluster-Id`.
+    `Raftkv-Cluster-Id`. `Raftkv-Key-Bytes` and `Raftkv-Value-Bytes` say what its storage can hold.
     """
 
     on_get = on_post = with_description(
@@ -67,13 +68,15 @@ class JoinResource(_ChangeResource):
         parameters=("peerID", "peerAddress", "clusterID"),
     )
 
-    async def _change(self, store: Store, query: Query, resp: Response) -> None:
+    async def _change(self, req: Request, query: Query, resp: Response) -> None:
         node_id, address = query.text("peerID"), query.text("peerAddress")
         if not node_id or not address:
             raise InvalidRequest("Missing peerAddress or peerID")
         check_member("peerID", node_id, "peerAddress", address)
-        cluster_id = await self._check_cluster(store, query.text("clusterID"))
-        await add_member(store, Member(node_id, address), timeout_s=ADD_S)
+        cluster_id = await self._check_cluster(req.store, query.text("clusterID"))
+        if "clusterID" in query:  # a node always sends it; a script that asks for one cannot know its storage
+            await _check_sizes(req, node_id)
+        await add_member(req.store, Member(node_id, address), timeout_s=ADD_S)
         resp.data = b"Joined successfully"
         resp.set_header(CLUSTER_ID, cluster_id)
 
@@ -88,6 +91,22 @@ class JoinResource(_ChangeResource):
         return mine
 
 
+async def _check_sizes(req: Request, node_id: str) -> None:
+    """Raise InvalidRequest unless the new node can hold the store's keys and values. Older nodes send no header."""
+    sizes = (await req.store.status())["sizes"]
+    for what, usual_bytes in (("key", KEY_BYTES_MAX), ("value", VALUE_BYTES_MAX)):
+        said = req.fields.get(f"raftkv-{what}-bytes".encode(), b"")
+        held_bytes, needed_bytes = (
+            int(said) if said.isdigit() and len(said) < 20 else usual_bytes,
+            sizes[f"{what}_bytes"],
+        )
+        if held_bytes < needed_bytes:
+            raise InvalidRequest(
+                f"this cluster takes {what}s of {needed_bytes} bytes, but {node_id} holds at most {held_bytes}: "
+                "upgrade it and its storage plugin, or give it the storage lmdb"
+            )
+
+
 class RemoveResource(_ChangeResource):
     """Remove the member `peerID`; with `force`, even if the others cannot form a majority."""
 
@@ -98,11 +117,11 @@ class RemoveResource(_ChangeResource):
         parameters=("peerID", "force"),
     )
 
-    async def _change(self, store: Store, query: Query, resp: Response) -> None:
+    async def _change(self, req: Request, query: Query, resp: Response) -> None:
         node_id = query.text("peerID")
         if not node_id:
             raise InvalidRequest("Missing peerID")
-        await remove_member(store, node_id, force=query.flag("force"), timeout_s=CHANGE_S)
+        await remove_member(req.store, node_id, force=query.flag("force"), timeout_s=CHANGE_S)
         resp.data = b"Removed successfully"
 
 

@@ -67,6 +67,7 @@ class Bench:
             ),
             self.check,
             SimpleNamespace(add=lambda batch, _lease, _author: self.queue.add(batch)),
+            size_gate=SimpleNamespace(),
             value_bytes=value_bytes,
             check_format=self._check_format,
         )

@@ -1,0 +1,89 @@
+"""Stores keys that are too long for LMDB, in order, as a tree of their parts.
+
+A key shorter than `BRANCH_BYTES` is stored as it is. Of a longer one, the table holds a *branch*: the key's first
+`BRANCH_BYTES` bytes, with a *head* as its value. The rest of the key follows that head in a row of LMDB's unnamed
+table, and is split in the same way if it is still too long. So LMDB itself sorts each level, and a scan finds its
+start in a few steps, however many keys share a branch.
+
+A head is a hash of all that precedes it, so reading one key needs no walk through the branches. It is as long as a
+note (`pieces.py`), so a scan of short keys needs no further test to tell that a row is plain.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final
+
+from raftkv_storage_lmdb.pieces import NOTE_BYTES, whole
+
+if TYPE_CHECKING:
+    from lmdb import Cursor, Transaction, _Database
+
+__all__ = ["BRANCH_BYTES", "prune", "split", "walk"]
+
+BRANCH_BYTES: Final = 511
+"""The longest key that every version of LMDB takes. Exactly the stored keys of this length are branches."""
+_HEADS: Final = b"\x01"
+"""Heads begin with this, as neither a piece nor a table's name does."""
+_ABOVE_ALL_KEYS: Final = b"\xff" * (BRANCH_BYTES + 1)
+
+_Row = tuple[bytes, bytes]
+
+
+def split(table: str, key: bytes) -> tuple[list[_Row], bytes]:
+    """Return the branches that lead to a long key, and the key of its own row. The first branch is in its table, and
+    everything else in the unnamed one."""
+    branches = []
+    above = table.encode() + b"\0"
+    while len(key) >= BRANCH_BYTES:
+        branch = key[:BRANCH_BYTES]
+        head = _HEADS + blake2b(above + branch, digest_size=NOTE_BYTES - len(_HEADS)).digest()
+        branches.append((branch, head))
+        above, key = b"", head + key[BRANCH_BYTES:]
+    return branches, key
+
+
+def prune(txn: Transaction[bytes], db: _Database, branches: list[_Row]) -> None:
+    """Remove those of a deleted key's branches that lead to no other key."""
+    for depth, (branch, head) in reversed([*enumerate(branches)]):
+        with txn.cursor() as cursor:
+            if cursor.set_range(head) and cursor.key().startswith(head):
+                return
+        txn.delete(branch, b"", None if depth else db)
+
+
+def walk(
+    txn: Transaction[bytes], db: _Database | None, start: bytes, end: bytes | None, reverse: bool
+) -> Iterator[_Row]:
+    """Iterate over the rows with start <= key < end, with their whole keys and values."""
+    first = start[:BRANCH_BYTES]
+    stop = _ABOVE_ALL_KEYS if end is None else end
+    with txn.cursor(db) as cursor:
+        for row in _steps(cursor, first, stop, reverse):
+            if not first <= row[0] < stop:
+                return
+            if len(row[1]) != NOTE_BYTES:
+                yield row
+            elif len(row[0]) < BRANCH_BYTES:
+                yield row[0], whole(txn, row[1])
+            else:
+                branch, head = row
+                low = start[BRANCH_BYTES:] if branch == first else b""
+                high = end[BRANCH_BYTES:] if end is not None and end.startswith(branch) else None
+                above_head = head.rstrip(b"\xff")
+                above_head = above_head[:-1] + bytes((above_head[-1] + 1,))
+                for key, value in walk(txn, None, head + low, above_head if high is None else head + high, reverse):
+                    yield branch + key[NOTE_BYTES:], value
+
+
+def _steps(cursor: Cursor[bytes], start: bytes, end: bytes, reverse: bool) -> Iterator[_Row]:
+    """Iterate from one bound to the end of the table."""
+    if not reverse:
+        return cursor.iternext() if cursor.set_range(start) else iter(())
+    there = cursor.set_range(end[:BRANCH_BYTES])
+    if not there:
+        there = cursor.last()
+    elif cursor.key() >= end:  # otherwise it is the branch that `end` is in
+        there = cursor.prev()
+    return cursor.iterprev() if there else iter(())
