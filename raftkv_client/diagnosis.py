@@ -12,6 +12,11 @@ __all__ = ["diagnose", "speaks_tls"]
 
 LISTENERS: Final = "Clients connect to the node's [transport.http] bind; node.raft_bind is for other nodes"
 _PROBE_S: Final = 2.0
+_BY_DATE: Final = {
+    9: "or of its CA is not valid yet; check the clocks of this machine and of the one that issued it",
+    10: "or of its CA has expired; renew it on the node, where `raftkv config check` says which one",
+}
+"""Explanations by OpenSSL's code of a failed verification."""
 
 
 def speaks_tls(node: Node, timeout: float) -> bool:
@@ -49,9 +54,10 @@ def _refusal(node: Node, error: BaseException | None) -> str:
 
     reason = getattr(error, "reason", None) or ""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return (
-            f"the certificate of {node.url} is not trusted ({error.verify_message}); pass the certificate of its CA "
-            "with --ca-file (ca_file), as PEM, or connect with a host name that the certificate contains"
+        return f"the certificate of {node.url} " + _BY_DATE.get(
+            error.verify_code,
+            f"is not trusted ({error.verify_message}); pass the certificate of its CA "
+            "with --ca-file (ca_file), as PEM, or connect with a host name that the certificate contains",
         )
     if not isinstance(error, ssl.SSLError) or isinstance(error, ssl.SSLEOFError) or "EOF" in reason:
         return ""

@@ -80,6 +80,9 @@ class ClusterSettings(Struct, forbid_unknown_fields=True, kw_only=True):
             "every node needs a copy. Empty: peers need no secret."
         ),
     ] = ""
+    previous_secret_file: Annotated[
+        str, Meta(description="File with the old secret, which is accepted too while the secret is being replaced.")
+    ] = ""
     settings: Annotated[
         dict[str, int],
         Meta(

@@ -84,6 +84,10 @@ def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
     `prepare`: first let the consensus engine install or build missing programs, which may take minutes.
     """
     read_secret(config.cluster.secret_file)
+    if read_secret(config.cluster.previous_secret_file, "previous_secret_file") and not config.cluster.secret_file:
+        raise ConfigError(
+            "cluster.previous_secret_file is set without cluster.secret_file; name the new secret there"
+        )
     for selected in config.transports:
         transport = registry.transport(selected.name)
         try:

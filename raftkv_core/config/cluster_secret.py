@@ -36,7 +36,7 @@ def make_secret(path: Path) -> bool:
     return True
 
 
-def read_secret(file: str) -> bytes:
+def read_secret(file: str, key: str = "secret_file") -> bytes:
     """Return the secret in a file, or b"" if `file` is empty. Raises ConfigError if it is missing or too short."""
     if not file:
         return b""
@@ -44,9 +44,9 @@ def read_secret(file: str) -> bytes:
     try:
         secret = read_text(Path(file)).strip().encode()
     except ConfigError as error:
-        raise ConfigError(f"cluster.secret_file: {error}; {remedy}") from error
+        raise ConfigError(f"cluster.{key}: {error}; {remedy}") from error
     if len(secret) < _BYTES_MIN:
         raise ConfigError(
-            f"cluster.secret_file {file} has {len(secret)} bytes; at least {_BYTES_MIN} are required: {remedy}"
+            f"cluster.{key} {file} has {len(secret)} bytes; at least {_BYTES_MIN} are required: {remedy}"
         )
     return secret

@@ -254,6 +254,8 @@ class ConsensusContext:
     """The configuration allows peers from beyond loopback without a credential. The core has checked it."""
     describe: Callable[[], bytes] = bytes
     """Returns this node's answer to another member's `Consensus.ask_description`: a few KiB."""
+    previous_secret: bytes = field(default=b"", repr=False)
+    """The secret that is being replaced, or b"". Accept it too, and prove it to peers that refuse `secret`."""
 
 
 @dataclass(frozen=True)

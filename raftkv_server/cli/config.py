@@ -19,6 +19,7 @@ from raftkv_server.cli.lazy import installed_plugins, names_of
 from raftkv_server.cli.up.layout import SECRET_FILE, consensus_engines
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.join_credentials import check_join_files
+from raftkv_server.tls.monitor import TlsMonitor
 
 __all__ = ["app"]
 
@@ -96,7 +97,7 @@ def check(
     """Check a configuration file as `raftkv serve` would, together with the environment variables.
 
     This loads the selected plugins, so it finds missing libraries. It also finds unusable token, secret and
-    certificate files. It starts, writes and builds nothing.
+    certificate files, and expired certificates. It starts, writes and builds nothing.
     """
     registry = Registry.discover()
     resolution = load_config(path, registry=registry)
@@ -104,7 +105,10 @@ def check(
     load_selected(config, registry)
     check_join_files(config.node, Layout(config.node.data_dir))
     check_machine(config, registry, prepare=False)
-    for warning in resolution.warnings:
+    tls = TlsMonitor(config, registry)
+    if expired := tls.expired():
+        raise ConfigError(". ".join(expired))
+    for warning in (*resolution.warnings, *tls.alarms(), *tls.warnings()):
         typer.echo(f"warning: {warning}", err=True)
     transports = ", ".join(transport.name for transport in config.transports) or "none"
     typer.echo(

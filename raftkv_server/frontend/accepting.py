@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Sequence, Sized
 from contextlib import suppress
 from functools import partial
-from ssl import SSLError
+from ssl import SSLContext, SSLError
 from typing import Any, Final
 
 from raftkv_server._util.pause_detector import PAUSE_MIN_S
@@ -21,6 +21,7 @@ from raftkv_server.frontend.listener_settings import ListenerSettings
 from raftkv_server.frontend.sockets import allow_files
 from raftkv_server.frontend.tcp import silent_s
 from raftkv_server.frontend.tls_failures import FailureLog, ReportingContext
+from raftkv_server.tls import Reloading
 
 __all__ = ["DISCONNECT_DELAY_S", "Acceptor"]
 
@@ -37,6 +38,14 @@ _PROBES: Final = {socket.TCP_KEEPIDLE: 60, socket.TCP_KEEPINTVL: 10, socket.TCP_
 """Find a client whose machine is gone: its quiet watch or waiting lock would otherwise stay for ever."""
 
 _logger = logging.getLogger("raftkv.transport")
+
+
+def _load(settings: ListenerSettings, alpn: Sequence[str]) -> SSLContext:
+    context = settings.tls()
+    assert context is not None
+    if alpn:
+        context.set_alpn_protocols(alpn)
+    return context
 
 
 class Acceptor:
@@ -69,12 +78,10 @@ class Acceptor:
         self._handshake_timeout_s = handshake_timeout_s
         self._listening: list[asyncio.Task[None]] = []
         self._failures = FailureLog()
-        self._tls = settings.tls()
+        self._tls = Reloading(settings.tls_files, partial(_load, settings, alpn)) if settings.tls_cert_file else None
         self._open_max = self.connections_max
         if protocol_refuses:
             self._open_max = sys.maxsize if self._tls is None else self.connections_max + SPARE_HANDSHAKES
-        if self._tls is not None and alpn:
-            self._tls.set_alpn_protocols(alpn)
 
     def start(self, listener: socket.socket) -> None:
         """Accept from a socket, and close it in the end."""
@@ -128,7 +135,7 @@ class Acceptor:
         if self._tls is None:
             await self._loop.connect_accepted_socket(partial(self._connect, silent_s(client) > PAUSE_MIN_S), client)
             return
-        context = ReportingContext(self._tls, partial(self._report, client, client.getpeername()))
+        context = ReportingContext(self._tls.current(), partial(self._report, client, client.getpeername()))
         try:
             await self._loop.connect_accepted_socket(
                 partial(self._connect, False),  # no request can precede our part of the handshake

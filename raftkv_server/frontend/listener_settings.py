@@ -16,6 +16,7 @@ from msgspec import Meta
 from raftkv_core._util.text_files import read_tokens
 from raftkv_core.addresses import Address
 from raftkv_core.errors import ConfigError
+from raftkv_server.tls.files import LISTENER_KEYS, TlsFiles, load_into
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -83,6 +84,10 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
         self._check_tokens("token_file")
         self.tls()
 
+    @property
+    def tls_files(self) -> TlsFiles:
+        return TlsFiles(self.tls_cert_file, self.tls_key_file, self.tls_client_ca_file)
+
     def tls(self) -> SSLContext | None:
         """Return the TLS context, or None without a certificate. Raises ConfigError for unusable files."""
         if not self.tls_cert_file:
@@ -90,18 +95,7 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
         import ssl  # noqa: PLC0415  (slow to import, and rarely needed)
 
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-        try:
-            for path in filter(None, (self.tls_cert_file, self.tls_key_file, self.tls_client_ca_file)):
-                Path(path).open().close()  # this error names the file, unlike ssl's
-            context.load_cert_chain(self.tls_cert_file, self.tls_key_file)
-            if self.tls_client_ca_file:
-                context.load_verify_locations(self.tls_client_ca_file)
-                context.verify_mode = ssl.CERT_REQUIRED
-        except (OSError, ssl.SSLError) as error:
-            raise ConfigError(
-                f"tls_cert_file, tls_key_file or tls_client_ca_file is unusable: {error}; "
-                "expected PEM files that this user may read"
-            ) from error
+        load_into(context, self.tls_files, LISTENER_KEYS)
         return context
 
     def _check_tokens(self, field: str) -> None:

@@ -80,6 +80,7 @@ from raftkv_server.node.writes.token_expiry import TokenExpirer
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.reads.leader import LeaderTimer
 from raftkv_server.reads.revision_notifier import RevisionNotifier
+from raftkv_server.tls.monitor import TlsMonitor
 from raftkv_server.wal import Disk, DurableLog, RealDisk, SyncExecutor, ThreadExecutor
 
 __all__ = ["Assembly", "NodeEnvironment"]
@@ -325,6 +326,7 @@ class Assembly:
             cut_off_s=config.security.cut_off_s,
         )
         self.node_machine.on_applied.append(self.users.poll)
+        self.tls = TlsMonitor(config, self.env.registry, self.env.now_s)
         self.status = NodeStatus(
             config=config,
             machine=machine,
@@ -342,9 +344,11 @@ class Assembly:
                 "reads": self.barrier.metrics,
                 "digests": self.digest_check.metrics,
                 "audit": self.audit.metrics,
+                "tls": self.tls.metrics,
             },
             replaying=lambda: not self.started,
             lag_monitor=self.lag_monitor,
+            tls=self.tls,
         )
         self.sealing = Sealing(machine, self.proposer.propose, partial(self.env.random_bytes, 16))
         self.pause_detector = PauseDetector(self.env.clock.boottime)
@@ -417,6 +421,7 @@ class Assembly:
             secret=read_secret(config.cluster.secret_file),
             insecure=config.node.raft_insecure,
             describe=lambda: describe(self.status, env.logger),
+            previous_secret=read_secret(config.cluster.previous_secret_file, "previous_secret_file"),
         )
 
     def configured_members(self) -> list[Member]:

@@ -128,6 +128,7 @@ class Joiner:
         lines += [f"Raftkv-Key-Bytes: {self._held['key_bytes']}", f"Raftkv-Value-Bytes: {self._held['value_bytes']}"]
         if token := join_token(self._node):  # read each time, because the token file may have been replaced
             lines.append(f"Authorization: Bearer {token}")
+        self._tls = join_tls(self._node)  # and so may the certificates
         reader, writer = await asyncio.wait_for(asyncio.open_connection(host, port, ssl=self._tls), CONNECT_S)
         try:
             if writer.is_closing():  # writing would make uvloop raise an error that looks like a bug

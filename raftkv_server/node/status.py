@@ -26,6 +26,7 @@ from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.storage.sync_times import RecentSyncs
 from raftkv_server.process.build_info import installed_commit
 from raftkv_server.process.python_build import this_python
+from raftkv_server.tls.monitor import TlsMonitor
 
 __all__ = ["NodeStatus", "exposed_listeners"]
 
@@ -71,6 +72,7 @@ class NodeStatus:
     replaying: Callable[[], bool]
     """Whether the engine is still starting."""
     lag_monitor: LagMonitor
+    tls: TlsMonitor
     why_not_joined: Callable[[], str] = lambda: ""
     """Returns why a member refuses to let this node join, or ""."""
 
@@ -134,7 +136,7 @@ class NodeStatus:
             alarms.append(SEALED)
         elif why := self.space.growth_refused():
             alarms.append(f"only deletes and locks are accepted: {why}")
-        return alarms
+        return alarms + self.tls.alarms()
 
     def __call__(self) -> dict[str, Any]:
         machine, status, config = self.machine, self.engine.status(), self.config
@@ -170,7 +172,7 @@ class NodeStatus:
             "reasons": reasons,
             "sealed": self._sealed(),
             "alarms": self._alarms(),
-            "warnings": list(self.warnings),
+            "warnings": [*self.warnings, *self.tls.warnings()],
             "members": msgspec.to_builtins(self.engine.member_statuses()),
             "configured_members": [
                 {"node_id": node_id, "address": address} for node_id, address in config.cluster.members.items()
@@ -186,6 +188,7 @@ class NodeStatus:
             "settings": dict(sorted(machine.settings.items())),
             "insecure_listeners": list(self.insecure_listeners),
             "exposed_listeners": list(self.exposed_listeners),
+            "tls": self.tls.status(),
             "uptime_s": round(time.monotonic() - self._began, 3),
             "figures": {
                 "consensus": status.figures,

@@ -61,7 +61,7 @@ def bind_error(address: Address) -> OSError | None:
 def wait_for_addresses(config: Config, registry: Registry, log: LogFunction) -> bool:
     """Wait until this machine has all addresses. Return False if a signal asked to stop first."""
     log_at = 0.0
-    with Signals() as signals:
+    with Signals(reloads=True) as signals:
         while (missing := next(_missing(config, registry), None)) and not signals.stops:
             now = time.monotonic()
             if now >= log_at:

@@ -27,16 +27,21 @@ class Signals:
     """Counts SIGTERM, SIGINT and SIGHUP; SIGCHLD only wakes `wait`. Main thread only. Restores the old handlers at
     exit."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, reloads: bool = False) -> None:
+        """With `reloads`, SIGHUP is a stop only if this process's terminal was closed."""
         self.stops = 0
         """How many stop signals have arrived."""
+        self.reloads = 0
+        """How many SIGHUPs have arrived that are no stops."""
+        self._can_reload = reloads
+        self._terminals = [descriptor for descriptor in range(3) if os.isatty(descriptor)]
 
     def __enter__(self) -> Signals:
         self._wake, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._old_wakeup = signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)
         self._old = {number: signal.signal(number, self._on_stop) for number in (signal.SIGTERM, signal.SIGINT)}
         if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # respect nohup
-            self._old[signal.SIGHUP] = signal.signal(signal.SIGHUP, self._on_stop)
+            self._old[signal.SIGHUP] = signal.signal(signal.SIGHUP, self._on_hangup)
         # Python writes to the wake-up descriptor only for signals with a handler
         self._old[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
         return self
@@ -64,3 +69,9 @@ class Signals:
 
     def _on_stop(self, _number: int, _frame: FrameType | None) -> None:
         self.stops += 1
+
+    def _on_hangup(self, _number: int, _frame: FrameType | None) -> None:
+        if self._can_reload and all(map(os.isatty, self._terminals)):  # a closed terminal is none any more
+            self.reloads += 1
+        else:
+            self.stops += 1

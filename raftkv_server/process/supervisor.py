@@ -376,9 +376,10 @@ def _ending(code: int) -> str:
 def run(supervisor: NodeSupervisor) -> int:
     """Run one node until everything has ended, as `raftkv serve` does; return the exit status.
 
-    The first SIGTERM or SIGINT stops in order, the second one at once.
+    The first SIGTERM or SIGINT stops in order, the second one at once. SIGHUP needs no action: listeners compare
+    their TLS files at every new connection.
     """
-    with Signals() as signals:
+    with Signals(reloads=True) as signals:
         supervisor.start()
         handled = 0
         while supervisor.state is not Phase.ENDED:
@@ -391,6 +392,9 @@ def run(supervisor: NodeSupervisor) -> int:
                     supervisor.log("warning", "stopping at once")
                     supervisor.force()
                 handled = signals.stops
+            if signals.reloads:
+                signals.reloads = 0
+                supervisor.log("info", "SIGHUP: new connections use the present TLS files; settings need a restart")
             supervisor.step()
             _reap_adopted(supervisor.pids)
     return supervisor.exit_code

@@ -5,7 +5,7 @@
     welcome ->     proof for the second nonce, or the reason for a refusal
 
 Each of the three is a few hundred bytes, and nothing else is read before they are complete. The hello also says
-whether the connection is for a snapshot.
+whether the connection is for a snapshot. With TLS, all three are sent inside it.
 """
 
 from __future__ import annotations
@@ -21,12 +21,13 @@ import msgspec
 from raftkv_consensus_pysyncobj.peer_connection import PeerConnection, WireError
 from raftkv_core.interfaces.consensus import ConsensusContext
 
-__all__ = ["Greeting", "Hello", "Kind", "OtherDirectory", "lost_disk_message"]
+__all__ = ["Greeting", "Hello", "Kind", "OtherDirectory", "OtherSecret", "lost_disk_message"]
 
 PROTOCOL: Final = 1
 PROTOCOL_NAME: Final = "raftkv-pysyncobj"
 NONCE_BYTES: Final = 16
 HANDSHAKE_BYTES_MAX: Final = 1_024
+SECRETS_DIFFER: Final = "the secrets differ"
 
 Kind = Literal["messages", "stream", "ask"]
 """Purpose of a connection. "ask" asks whether the node belongs to a cluster; nodes answer that before they start."""
@@ -35,6 +36,10 @@ Kind = Literal["messages", "stream", "ask"]
 class OtherDirectory(WireError):
     """The other end has a member's id but another data directory: its disk was lost, and with it the votes and
     acknowledgements that the member had given."""
+
+
+class OtherSecret(WireError):
+    """The other end does not know the secret that this node proved."""
 
 
 def lost_disk_message(node_id: str) -> str:
@@ -88,6 +93,8 @@ class Greeting:
     history_id: Callable[[], bytes] = lambda: b""
     is_alone: Callable[[], bool] = lambda: False
     """Whether this node is the only member."""
+    previous_secret: bytes = b""
+    """If set, callers may prove this secret instead, and are answered with it."""
     closed: str = ""
     """If set, the reason for refusing every connection except those of kind "ask"."""
     missed_by: str = ""
@@ -95,25 +102,29 @@ class Greeting:
     refusal: str = ""
     """Why the latest caller was refused; empty if it was admitted, or only called before this node had started."""
 
-    def proof(self, *parts: bytes | str) -> bytes:
-        """Sign `parts` with the secret. They are encoded as a list, so that adjacent parts cannot be shifted into
-        each other."""
-        return hmac.digest(self.secret, _encode([PROTOCOL_NAME, PROTOCOL, *parts]), hashlib.sha256)
+    def proof(self, *parts: bytes | str, previous: bool = False) -> bytes:
+        """Sign `parts` with the secret, or the `previous` one. They are encoded as a list, so that adjacent parts
+        cannot be shifted into each other."""
+        secret = self.previous_secret if previous else self.secret
+        return hmac.digest(secret, _encode([PROTOCOL_NAME, PROTOCOL, *parts]), hashlib.sha256)
 
-    async def greet(self, connection: PeerConnection, node_id: str, kind: Kind) -> str:
+    async def greet(self, connection: PeerConnection, node_id: str, kind: Kind, *, previous: bool = False) -> str:
         """Run the handshake as the connecting side; return the other end's data directory id. Raises WireError."""
         me = self.context.identity
         challenge = _NONCE.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
         nonce = self.context.random.randbytes(NONCE_BYTES)
         epoch = self.history_id()
-        proof = self.proof("hello", challenge, nonce, me.node_id, node_id, kind, me.directory_id, epoch)
+        proof = self.proof(
+            "hello", challenge, nonce, me.node_id, node_id, kind, me.directory_id, epoch, previous=previous
+        )
         mine = PROTOCOL, me.cluster_name, me.cluster_id, me.node_id, self.context.advertise
         connection.send_bytes(_encode(Hello(*mine, node_id, kind, me.directory_id, epoch, nonce, proof)))
         welcome = _WELCOME.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
         if welcome.refused:
-            raise WireError(f"{node_id} refused: {welcome.refused}")
+            error = OtherSecret if welcome.refused.startswith(SECRETS_DIFFER) else WireError
+            raise error(f"{node_id} refused: {welcome.refused}")
         directory = welcome.directory_id
-        proof = self.proof("welcome", nonce, challenge, node_id, me.node_id, directory)
+        proof = self.proof("welcome", nonce, challenge, node_id, me.node_id, directory, previous=previous)
         if not hmac.compare_digest(welcome.proof, proof):
             raise WireError(f"{node_id} does not know the cluster's secret")
         if kind != "ask" and self.is_other(node_id, directory):
@@ -140,10 +151,12 @@ class Greeting:
         connection.send_bytes(_encode(challenge))
         hello = _HELLO.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
         said = hello.nonce, hello.node_id, hello.to, hello.kind, hello.directory_id, hello.history_id
-        proof = self.proof("hello", challenge, *said)
+        previous = bool(self.previous_secret) and hmac.compare_digest(
+            hello.proof, self.proof("hello", challenge, *said, previous=True)
+        )
         refused = ""
-        if not hmac.compare_digest(hello.proof, proof):
-            refused = "the secrets differ: use the same secret_file on every node"
+        if not (previous or hmac.compare_digest(hello.proof, self.proof("hello", challenge, *said))):
+            refused = f"{SECRETS_DIFFER}: use the same secret_file on every node"
         elif hello.protocol != PROTOCOL:
             refused = f"the protocol is {PROTOCOL}, yours {hello.protocol}: run one release on every node"
         elif hello.cluster != me.cluster_name:
@@ -156,9 +169,8 @@ class Greeting:
             refused = self._refusal_reason(hello)
         self.refusal = "" if refused == self.closed else refused
         parts = hello.nonce, challenge, me.node_id, hello.node_id, me.directory_id
-        connection.send_bytes(
-            _encode(Welcome(refused, me.directory_id, b"" if refused else self.proof("welcome", *parts)))
-        )
+        proof = b"" if refused else self.proof("welcome", *parts, previous=previous)
+        connection.send_bytes(_encode(Welcome(refused, me.directory_id, proof)))
         if refused:
             raise WireError(f"{hello.node_id or 'somebody'} was refused: {refused}")
         return hello

@@ -50,6 +50,7 @@ class RaftNode(ABC):
             context.secret,
             silence_s=self.silence_s,
             queue_bytes_max=QUEUE_FACTOR_MAX * settings.send_buffer_bytes + FRAME_BYTES_MAX,
+            tls=settings,
         )
         self.send = self.wire.send
         self.handing_over = False

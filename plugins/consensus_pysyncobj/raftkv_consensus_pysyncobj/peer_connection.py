@@ -1,20 +1,28 @@
-"""Framing of the streams between two members: a length of four bytes, then that many bytes of msgpack."""
+"""Framing of the streams between two members: a length of four bytes, then that many bytes of msgpack; in clear
+text, or inside TLS."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
+from ssl import SSLContext
 from typing import Any, Final
 
+from raftkv_consensus_pysyncobj.tls import DecryptingProtocol, TlsError, TlsSession
 from raftkv_core.limits import ENTRY_BYTES_MAX
+from raftkv_server.ipc.frames import FrameProtocol
 
-__all__ = ["BROKEN", "FRAME_BYTES_MAX", "LENGTH_BYTES", "PeerConnection", "WireError"]
+__all__ = ["BROKEN", "CLEAR_TEXT_HINT", "FRAME_BYTES_MAX", "LENGTH_BYTES", "PeerConnection", "SpeaksTls", "WireError"]
 
 LENGTH_BYTES: Final = 4
 READ_BYTES: Final = 1 << 20
 FRAME_BYTES_MAX: Final = ENTRY_BYTES_MAX + (2 << 20)
 KEEPALIVE_S: Final = 1
 """Seconds between keepalive probes on an idle connection."""
+TLS_BEGIN: Final = b"\x16\x03"
+"""The first bytes of a TLS handshake. No frame is that long."""
+CHALLENGE_BYTES_MAX: Final = 64
+CLEAR_TEXT_HINT: Final = "if only some members have tls_certificate_file, set tls_accept_clear_text on those"
 
 BROKEN: Final = (OSError, asyncio.TimeoutError, asyncio.IncompleteReadError)
 """Errors that a lost connection raises."""
@@ -24,12 +32,18 @@ class WireError(Exception):
     """The other end is not a RaftKV member, or broke the protocol."""
 
 
+class SpeaksTls(WireError):
+    """The other end began a TLS handshake in the place of a frame."""
+
+
 def _take_frame(unread: bytearray, bytes_max: int) -> bytes | None:
     """Take one frame off the buffer; None if it is not complete yet. Raises WireError if it is too large."""
     if len(unread) < LENGTH_BYTES:
         return None
     size = int.from_bytes(unread[:LENGTH_BYTES], "big")
     if size > bytes_max:
+        if unread.startswith(TLS_BEGIN):
+            raise SpeaksTls("the other end speaks TLS, and this node has no tls_certificate_file")
         raise WireError(f"a frame has {size} bytes; the limit is {bytes_max}")
     end = LENGTH_BYTES + size
     if len(unread) < end:
@@ -46,6 +60,7 @@ class PeerConnection:
         self._reader = reader
         self._writer = writer
         self._unread = bytearray()
+        self._tls: TlsSession | None = None
         self.directory_id = ""
         """Data directory id of the other end, if this node opened the connection."""
 
@@ -62,41 +77,80 @@ class PeerConnection:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_S)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1_000 * seconds))
 
+    async def start_tls(self, context: SSLContext, host: str | None) -> None:
+        """Run a TLS handshake: with the `host` that was called, or as the listening side. Raises TlsError."""
+        session = TlsSession(context, host)
+        try:
+            if host is not None:
+                self._advance(session)
+                await self._skip_challenge()
+            while not self._advance(session):
+                await self._read_more(READ_BYTES)
+        except TlsError:
+            raise
+        except (*BROKEN, WireError) as error:
+            raise TlsError(f"the other end does not speak TLS, or has left; {CLEAR_TEXT_HINT}") from error
+        self._tls = session
+        self._unread += session.decrypt(b"")
+
+    def _advance(self, session: TlsSession) -> bool:
+        received, self._unread = bytes(self._unread), bytearray()
+        try:
+            return session.advance_handshake(received)
+        finally:
+            if (unsent := session.unsent()) and not self.closing:
+                self._writer.write(unsent)
+
+    async def _skip_challenge(self) -> None:
+        """A listener that accepts clear text sends a challenge before it knows that the caller speaks TLS."""
+        await self._read_more(READ_BYTES)
+        if not self._unread[0]:
+            await self.receive_bytes(CHALLENGE_BYTES_MAX)
+
+    async def _read_more(self, bytes_max: int) -> None:
+        more = await self._reader.read(bytes_max)
+        if not more:
+            raise asyncio.IncompleteReadError(bytes(self._unread), None)
+        self._unread += more if self._tls is None else self._tls.decrypt(more)
+
     async def receive_bytes(self, bytes_max: int) -> bytes:
         """Return the next frame's content. Raises WireError, OSError or asyncio.IncompleteReadError."""
         while (frame := _take_frame(self._unread, bytes_max)) is None:
             # Read whatever has arrived: waiting for the length and then for the rest took twice as long per frame.
-            more = await self._reader.read(min(READ_BYTES, bytes_max))
-            if not more:
-                raise asyncio.IncompleteReadError(bytes(self._unread), None)
-            self._unread += more
+            await self._read_more(min(READ_BYTES, bytes_max))
         return frame
 
-    async def give_to(self, protocol: asyncio.Protocol) -> None:
-        """Hand the connection over to `protocol`, with the bytes that have arrived already."""
+    async def give_to(self, protocol: FrameProtocol[Any, Any]) -> None:
+        """Hand the connection over to `protocol`, which only reads, with the bytes that have arrived already."""
         protocol.connection_made(self.transport)
         protocol.data_received(bytes(self._unread))
+        outer = protocol if self._tls is None else DecryptingProtocol(self._tls, protocol)
         size = READ_BYTES
         while size == READ_BYTES:  # a short read means that the reader's buffer is empty
             more = await self._reader.read(READ_BYTES)
-            protocol.data_received(more)
+            outer.data_received(more)
             size = len(more)
-        self.transport.set_protocol(protocol)
+        self.transport.set_protocol(outer)
         if self._reader.at_eof() or self.closing:
             protocol.eof_received()
+
+    def write(self, data: bytes) -> None:
+        """Send bytes on a connection that is not closing."""
+        self._writer.write(data if self._tls is None else self._tls.encrypt(data))
 
     def send_bytes(self, data: bytes) -> None:
         """Send one frame. Raises OSError if the connection is gone, where uvloop would raise an error that looks like
         a bug."""
         if self.closing:
             raise ConnectionResetError("the connection is closed")
-        self._writer.write(len(data).to_bytes(LENGTH_BYTES, "big") + data)
+        self.write(len(data).to_bytes(LENGTH_BYTES, "big") + data)
 
     async def drain(self) -> None:
         await self._writer.drain()
 
     async def read_some(self) -> bool:
-        """Wait for any data, as sent by `send_keepalive`; False at the end of the stream."""
+        """Wait for any data, as sent by `send_keepalive`; False at the end of the stream. The data is discarded,
+        with TLS unread, so no frame can follow."""
         if self._unread:
             self._unread.clear()
             return True
@@ -109,7 +163,7 @@ class PeerConnection:
 
     def send_keepalive(self) -> None:
         """Send a byte to a peer that waits in `read_some`."""
-        self._writer.write(b".")
+        self.write(b".")
 
     @property
     def transport(self) -> Any:

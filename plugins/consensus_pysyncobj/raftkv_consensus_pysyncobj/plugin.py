@@ -13,10 +13,11 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from raftkv_core.hookspecs import ConsensusPlugin, Register, hookimpl
 from raftkv_core.interfaces.consensus import ConsensusCapability
+from raftkv_server.tls import MemberTlsSettings
 
 __all__ = ["PYSYNCOBJ", "PySyncObjSettings"]
 
@@ -24,8 +25,8 @@ _HEARTBEATS_MISSED_MIN: Final = 3
 """With fewer heartbeats than this per election timeout, normal jitter would trigger elections."""
 
 
-class PySyncObjSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """`[consensus.pysyncobj]`; the same on every node."""
+class PySyncObjSettings(MemberTlsSettings, frozen=True, kw_only=True):
+    """`[consensus.pysyncobj]`; the same on every node, except for file paths."""
 
     heartbeat_ms: Annotated[
         int, Meta(description="milliseconds between two heartbeats of the leader", ge=5, le=10_000)
@@ -64,6 +65,7 @@ class PySyncObjSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only
     ] = 8 << 20
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         if self.election_min_ms <= _HEARTBEATS_MISSED_MIN * self.heartbeat_ms:
             raise ValueError(f"election_min_ms must be above {_HEARTBEATS_MISSED_MIN} x heartbeat_ms")
         if self.election_max_ms <= self.election_min_ms:
@@ -79,6 +81,8 @@ PYSYNCOBJ: Final = ConsensusPlugin(
     load="raftkv_consensus_pysyncobj.pysyncobj_consensus:PySyncObjConsensus",
     capabilities=_capabilities,
     settings=PySyncObjSettings,
+    protected=lambda settings: settings.requires_tls,
+    check=lambda settings: settings.check_tls_files("pysyncobj"),
     summary="RaftKV's own Raft in the node process, with PySyncObj's leader election",
 )
 

@@ -1,6 +1,6 @@
 """Connections between members: they reconnect when they break, and their queues are bounded.
 
-Each member connects to every other one, and messages flow only from the side that connected. See greeting.py for the
+Each member connects to every other one, and messages flow only from the side that connected. See handshake.py for the
 handshake and messages.py for the messages.
 """
 
@@ -13,18 +13,23 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from raftkv_consensus_pysyncobj.handshake import Greeting, Hello, Kind, OtherDirectory, lost_disk_message
+from raftkv_consensus_pysyncobj.handshake import Greeting, Hello, Kind, OtherDirectory, OtherSecret, lost_disk_message
 from raftkv_consensus_pysyncobj.messages import DECODER, Message
 from raftkv_consensus_pysyncobj.peer_connection import (
     BROKEN,
+    CLEAR_TEXT_HINT,
     FRAME_BYTES_MAX,
     LENGTH_BYTES,
     PeerConnection,
+    SpeaksTls,
     WireError,
 )
+from raftkv_consensus_pysyncobj.tls import TlsError
+from raftkv_core.addresses import Address
 from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import ConsensusContext
 from raftkv_server.ipc.frames import FrameProtocol
+from raftkv_server.tls import MemberTlsSettings, Reloading
 
 __all__ = ["Link", "Wire"]
 
@@ -37,6 +42,7 @@ LOG_INTERVAL_S: Final = 10.0
 ACCEPTED_MAX: Final = 256
 
 _encode: Final = msgspec.msgpack.Encoder().encode
+_NO_TLS: Final = MemberTlsSettings()
 
 T = TypeVar("T")
 
@@ -60,6 +66,8 @@ class Link:
         self._wire = wire
         self.transport: Any = None
         """Set while the link is connected."""
+        self.write: Callable[[bytes], None]
+        """Sends bytes, while the link is connected."""
         self._closed = False
         self.task = wire.context.spawn(self._keep(), f"link to {node_id}")
 
@@ -100,7 +108,7 @@ class Link:
             self.refusal = ""
             self.lost_disk = False
             self.directory_id = connection.directory_id
-            self.transport = connection.transport
+            self.transport, self.write = connection.transport, connection.write
             self._wire.on_connected(self.node_id, True)
             with suppress(OSError):
                 await connection.until_closed()
@@ -166,7 +174,15 @@ class _Inbox(FrameProtocol[list[Message], Message]):
 class Wire:
     """All connections between this node and the other members."""
 
-    def __init__(self, context: ConsensusContext, secret: bytes, *, silence_s: float, queue_bytes_max: int) -> None:
+    def __init__(
+        self,
+        context: ConsensusContext,
+        secret: bytes,
+        *,
+        silence_s: float,
+        queue_bytes_max: int,
+        tls: MemberTlsSettings = _NO_TLS,
+    ) -> None:
         """Reconnect when a peer's machine has answered nothing for `silence_s`, or when more than `queue_bytes_max`
         wait to be sent."""
         self.context = context
@@ -182,7 +198,9 @@ class Wire:
         self.is_wanted: Callable[[str], bool] = lambda _node_id: True
         """Whether to keep trying to connect to a peer."""
         self.links: dict[str, Link] = {}
-        self.greeting = Greeting(context, secret)
+        self.greeting = Greeting(context, secret, previous_secret=context.previous_secret)
+        self._tls = Reloading(tls.tls_files, tls.tls_contexts) if tls.tls_certificate_file else None
+        self._requires_tls = tls.requires_tls
         self._server: Any = None
         self._accepted: dict[PeerConnection, asyncio.Task[Any] | None] = {}
         self._inboxes: list[_Inbox] = []
@@ -228,11 +246,10 @@ class Wire:
     def send(self, node_id: str, message: Message) -> bool:
         """Send a message; False if it certainly was not sent."""
         link = self.links.get(node_id)
-        transport = None if link is None else link.transport
-        if transport is None or transport.is_closing():
+        if link is None or (transport := link.transport) is None or transport.is_closing():
             return False
         data = _encode([message])
-        transport.write(len(data).to_bytes(LENGTH_BYTES, "big") + data)
+        link.write(len(data).to_bytes(LENGTH_BYTES, "big") + data)
         if transport.get_write_buffer_size() > self.queue_bytes_max:
             transport.abort()  # the peer reads nothing any more, or far too slowly
         return True
@@ -251,6 +268,33 @@ class Wire:
     async def connect(self, node_id: str, address: str, kind: Kind) -> PeerConnection:
         """Open a connection and run the handshake. Raises WireError or an error in BROKEN."""
         try:
+            return await self._connect_with_either_secret(node_id, address, kind, encrypt=True)
+        except TlsError as error:
+            if self._requires_tls:
+                raise
+            connection = await self._connect_with_either_secret(node_id, address, kind, encrypt=False)
+            self.context.logger.warning("a connection to a peer is in clear text", peer=node_id, reason=str(error))
+            return connection
+
+    async def _connect_with_either_secret(
+        self, node_id: str, address: str, kind: Kind, *, encrypt: bool
+    ) -> PeerConnection:
+        try:
+            return await self._connect(node_id, address, kind, encrypt=encrypt, previous=False)
+        except OtherSecret:
+            if not self.greeting.previous_secret:
+                raise
+            return await self._connect(node_id, address, kind, encrypt=encrypt, previous=True)
+
+    async def _connect(
+        self, node_id: str, address: str, kind: Kind, *, encrypt: bool, previous: bool
+    ) -> PeerConnection:
+        async def greet() -> str:
+            if encrypt and self._tls is not None:
+                await connection.start_tls(self._tls.current().client, Address.parse(address).host)
+            return await self.greeting.greet(connection, node_id, kind, previous=previous)
+
+        try:
             reader, writer = await self.context.network.connect(address, CONNECT_TIMEOUT_S)
         except (ValueError, ConfigError) as error:  # the name cannot be looked up
             raise WireError(f"{address!r} is not a valid address ({error}); correct it") from error
@@ -258,9 +302,7 @@ class Wire:
         if kind == "messages":  # with a snapshot, both ends send keepalives themselves
             connection.end_when_silent(self._silence_s)
         try:
-            connection.directory_id = await self.with_timeout(
-                self.greeting.greet(connection, node_id, kind), HANDSHAKE_TIMEOUT_S
-            )
+            connection.directory_id = await self.with_timeout(greet(), HANDSHAKE_TIMEOUT_S, f"; {CLEAR_TEXT_HINT}")
         except msgspec.MsgspecError as error:
             connection.close()
             raise WireError(f"the server at {address} is not a RaftKV member: {error}") from error
@@ -269,13 +311,28 @@ class Wire:
             raise
         return connection
 
+    async def _receive_greeting(self, connection: PeerConnection) -> Hello:
+        """Run the handshakes as the listening side. A caller without TLS waits for the challenge, so a node that
+        accepts both sends it first, and sees from the answer which kind of caller it has."""
+        if not self._requires_tls:
+            try:
+                return await self.greeting.receive(connection)
+            except SpeaksTls:
+                if self._tls is None:
+                    raise
+        assert self._tls is not None
+        await connection.start_tls(self._tls.current().server, None)
+        return await self.greeting.receive(connection)
+
     async def _accept(self, reader: Any, writer: Any) -> None:
         connection = PeerConnection(reader, writer)
         self._accepted[connection] = asyncio.current_task()
         try:
             if len(self._accepted) > ACCEPTED_MAX:
                 raise WireError("too many connections")
-            hello = await self.with_timeout(self.greeting.receive(connection), HANDSHAKE_TIMEOUT_S)
+            hello = await self.with_timeout(
+                self._receive_greeting(connection), HANDSHAKE_TIMEOUT_S, f"; {CLEAR_TEXT_HINT}"
+            )
             if hello.kind == "ask":
                 connection.send_bytes(self.standing())
                 await connection.drain()
@@ -287,6 +344,8 @@ class Wire:
             else:
                 connection.end_when_silent(self._silence_s)
                 await self._receive(connection, hello)
+        except TlsError as error:
+            self._log_ended(str(error))
         except BROKEN:
             pass  # the peer connects again
         except asyncio.CancelledError:
@@ -314,14 +373,14 @@ class Wire:
             self._logged_at[reason] = now
             self.context.logger.warning("a peer connection was ended", reason=reason)
 
-    async def with_timeout(self, work: Coroutine[Any, Any, T], seconds: float) -> T:
+    async def with_timeout(self, work: Coroutine[Any, Any, T], seconds: float, hint: str = "") -> T:
         """Wait for `work` by the node's own clock. Raises WireError after `seconds`."""
         task = asyncio.ensure_future(work)
         timer = asyncio.ensure_future(self.context.clock.sleep(seconds))
         try:
             await asyncio.wait((task, timer), return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
-                raise WireError(f"the other end was silent for {seconds:g} s")
+                raise WireError(f"the other end was silent for {seconds:g} s{hint}")
             return task.result()
         finally:
             task.cancel()

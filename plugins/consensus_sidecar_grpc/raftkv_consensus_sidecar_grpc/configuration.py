@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftkv_consensus_sidecar_grpc.plugin import TLS_FILES, SidecarSettings
+from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
 from raftkv_core.interfaces.consensus import ConsensusContext
 
 __all__ = ["PROTOCOL", "Configuration"]
@@ -33,11 +33,11 @@ class Configuration:
             "bind": context.bind,
             "advertise": context.advertise,
             "secret": base64.b64encode(context.secret).decode(),
+            "previous_secret": base64.b64encode(context.previous_secret).decode(),
             "insecure": context.insecure,
             "members": {member.node_id: member.address for member in context.members},
-            "tls": {name: getattr(settings, f"tls_{name}_file") for name in TLS_FILES}
-            if settings.tls_certificate_file
-            else None,
+            "tls": settings.tls_files._asdict() if settings.tls_certificate_file else None,
+            "accept_clear_text": settings.tls_accept_clear_text,
             **{
                 name: value
                 for name, value in msgspec.structs.asdict(settings).items()

@@ -14,7 +14,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from raftkv_consensus_sidecar_grpc.program import find_program, provide_program
 from raftkv_core.addresses import Address
@@ -22,15 +22,14 @@ from raftkv_core.config import read_tokens
 from raftkv_core.errors import ConfigError
 from raftkv_core.hookspecs import ConsensusPlugin, Listener, Register, hookimpl
 from raftkv_core.interfaces.consensus import ConsensusCapability
+from raftkv_server.tls import MemberTlsSettings
 
-__all__ = ["SIDECAR", "TLS_FILES", "SidecarSettings"]
+__all__ = ["SIDECAR", "SidecarSettings"]
 
 _MINUTE_MS: Final = 60_000
-TLS_FILES: Final = ("certificate", "key", "authority")
-"""The middle parts of the settings `tls_…_file`."""
 
 
-class SidecarSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
+class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     """`[consensus.sidecar]`; the same on every node, except for file paths and ports."""
 
     heartbeat_timeout_ms: Annotated[
@@ -116,14 +115,6 @@ class SidecarSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=T
         int,
         Meta(description="memory for the newest entries, which followers and the node read", ge=1 << 20, le=4 << 30),
     ] = 32 << 20
-    tls_certificate_file: Annotated[
-        str,
-        Meta(description="PEM file with this node's certificate, for connections to and from peers; empty: no TLS"),
-    ] = ""
-    tls_key_file: Annotated[str, Meta(description="PEM file with the certificate's private key")] = ""
-    tls_authority_file: Annotated[
-        str, Meta(description="PEM file with the CA that must have signed the peers' certificates")
-    ] = ""
     tcp: Annotated[
         bool,
         Meta(description="serve gRPC between node and sidecar at the two TCP addresses below, not on UNIX sockets"),
@@ -162,9 +153,7 @@ class SidecarSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=T
             raise ValueError(
                 f"peer_timeout_ms must be at least election_timeout_ms: set it to {self.election_timeout_ms} or more"
             )
-        given = (self.tls_certificate_file, self.tls_key_file, self.tls_authority_file)
-        if any(given) and not all(given):
-            raise ValueError("tls_certificate_file, tls_key_file and tls_authority_file go together: set all or none")
+        super().__post_init__()
         if self.tcp:
             self._check_ports()
 
@@ -188,12 +177,7 @@ def _listeners(settings: SidecarSettings) -> list[Listener]:
 
 
 def _check(settings: SidecarSettings) -> None:
-    if settings.tls_certificate_file:
-        for name in TLS_FILES:
-            try:
-                Path(getattr(settings, f"tls_{name}_file")).read_bytes()
-            except OSError as error:
-                raise ConfigError(f"[consensus.sidecar] tls_{name}_file cannot be read: {error}") from error
+    settings.check_tls_files("sidecar")
     if settings.token_file:
         try:
             read_tokens(Path(settings.token_file))
@@ -211,7 +195,7 @@ SIDECAR: Final = ConsensusPlugin(
     load="raftkv_consensus_sidecar_grpc.sidecar_consensus:SidecarConsensus",
     capabilities=_capabilities,
     settings=SidecarSettings,
-    protected=lambda settings: bool(settings.tls_certificate_file),
+    protected=lambda settings: settings.requires_tls,
     check=_check,
     prepare=_prepare,
     listeners=_listeners,

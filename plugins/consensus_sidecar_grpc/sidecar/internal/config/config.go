@@ -38,6 +38,10 @@ type Config struct {
 	TLS            *TLS   `json:"tls"`
 	Insecure       bool   `json:"insecure"`
 
+	// These two are set while a cluster changes to another secret, or to TLS.
+	PreviousSecret  string `json:"previous_secret"`
+	AcceptClearText bool   `json:"accept_clear_text"`
+
 	// Members has addresses by node id, as in this node's current configuration.
 	Members map[string]string `json:"members"`
 
@@ -174,7 +178,10 @@ func (c *Config) checkAddresses() []error {
 	if err != nil {
 		found = append(found, err)
 	}
-	if len(secret) == 0 && c.TLS == nil && !c.Insecure && !isLoopback(c.Bind) {
+	if _, err := c.PreviousSecretBytes(); err != nil {
+		found = append(found, err)
+	}
+	if len(secret) == 0 && !c.RequiresTLS() && !c.Insecure && !isLoopback(c.Bind) {
 		found = append(found, errors.New(
 			"bind is beyond loopback, where anybody could join: set a secret, TLS or insecure = true"))
 	}
@@ -196,14 +203,24 @@ func isLoopback(address string) bool {
 	return err == nil && ip.IsLoopback()
 }
 
+// RequiresTLS reports whether every peer must show a certificate.
+func (c *Config) RequiresTLS() bool { return c.TLS != nil && !c.AcceptClearText }
+
 // SecretBytes decodes the cluster's secret; empty if there is none.
-func (c *Config) SecretBytes() ([]byte, error) {
-	secret, err := base64.StdEncoding.DecodeString(c.Secret)
+func (c *Config) SecretBytes() ([]byte, error) { return decodeSecret("secret", c.Secret) }
+
+// PreviousSecretBytes decodes the secret that is being replaced; empty if there is none.
+func (c *Config) PreviousSecretBytes() ([]byte, error) {
+	return decodeSecret("previous_secret", c.PreviousSecret)
+}
+
+func decodeSecret(name, text string) ([]byte, error) {
+	secret, err := base64.StdEncoding.DecodeString(text)
 	if err != nil {
-		return nil, fmt.Errorf("secret must be base64: %w", err)
+		return nil, fmt.Errorf("%s must be base64: %w", name, err)
 	}
 	if len(secret) > 0 && len(secret) < 16 {
-		return nil, fmt.Errorf("secret must have at least 16 bytes, not %d", len(secret))
+		return nil, fmt.Errorf("%s must have at least 16 bytes, not %d", name, len(secret))
 	}
 	return secret, nil
 }

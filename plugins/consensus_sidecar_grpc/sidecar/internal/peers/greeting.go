@@ -1,6 +1,7 @@
 package peers
 
 import (
+	"cmp"
 	"crypto/hmac"
 	"crypto/rand"
 	"crypto/sha256"
@@ -10,6 +11,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -22,6 +24,7 @@ import (
 const (
 	nonceBytes      = 16
 	messageBytesMax = 1 << 10
+	secretsDiffer   = "the secrets differ"
 )
 
 // Known gives access to the sidecar's current state.
@@ -42,6 +45,8 @@ type Greeter struct {
 	config *config.Config
 	secret []byte // empty: anyone can make a valid proof, which is meant for loopback
 	known  Known
+	// previous greets with the secret that is being replaced; nil if there is none.
+	previous *Greeter
 	// missedBy is a node with a history that called while this node was closed, and so takes it for a member.
 	missedBy atomic.Pointer[string]
 }
@@ -49,11 +54,19 @@ type Greeter struct {
 // NewGreeter returns the greeter of this node.
 func NewGreeter(c *config.Config, known Known) (*Greeter, error) {
 	secret, err := c.SecretBytes()
-	return &Greeter{config: c, secret: secret, known: known}, err
+	previous, previousErr := c.PreviousSecretBytes()
+	g := &Greeter{config: c, secret: secret, known: known}
+	if len(previous) > 0 {
+		g.previous = &Greeter{config: c, secret: previous, known: known}
+	}
+	return g, errors.Join(err, previousErr)
 }
 
 // ErrRefused: the other end has answered the greeting with a refusal.
 var ErrRefused = errors.New("refused")
+
+// errOtherSecret is the ErrRefused of a peer that does not know the secret that this node proved.
+var errOtherSecret = fmt.Errorf("%w", ErrRefused)
 
 // ErrOtherDirectory: a node has a member's id but another data directory. Its disk was lost, and with it the votes
 // and acknowledgements that the member had given.
@@ -85,16 +98,22 @@ func (g *Greeter) send(connection net.Conn, what string, message proto.Message, 
 	return write(connection, &peerpb.Sealed{Body: body, Proof: g.seal(what, body, nonces...)})
 }
 
-// receive reads a sealed message. An invalid proof is no error, so that the caller can send a reason.
-func (g *Greeter) receive(connection net.Conn, what string, message proto.Message, nonces ...[]byte) (bool, error) {
+// receive reads a sealed message, and returns the greeter with the secret that it proves. An invalid proof gives nil
+// and is no error, so that the caller can send a reason.
+func (g *Greeter) receive(connection net.Conn, what string, message proto.Message, nonces ...[]byte) (*Greeter, error) {
 	var sealed peerpb.Sealed
 	if err := read(connection, &sealed); err != nil {
-		return false, err
+		return nil, err
 	}
 	if err := proto.Unmarshal(sealed.GetBody(), message); err != nil {
-		return false, fmt.Errorf("received an invalid %s: %w", what, err)
+		return nil, fmt.Errorf("received an invalid %s: %w", what, err)
 	}
-	return hmac.Equal(sealed.GetProof(), g.seal(what, sealed.GetBody(), nonces...)), nil
+	for each := g; each != nil; each = each.previous {
+		if hmac.Equal(sealed.GetProof(), each.seal(what, sealed.GetBody(), nonces...)) {
+			return each, nil
+		}
+	}
+	return nil, nil
 }
 
 func write(connection net.Conn, message proto.Message) error {
@@ -110,6 +129,9 @@ func read(connection net.Conn, message proto.Message) error {
 	var length [2]byte
 	if _, err := io.ReadFull(connection, length[:]); err != nil {
 		return err
+	}
+	if length == tlsBegin {
+		return errSpeaksTLS
 	}
 	size := binary.BigEndian.Uint16(length[:])
 	if size > messageBytesMax {
@@ -160,9 +182,11 @@ func (g *Greeter) Greet(connection net.Conn, to string, kind peerpb.Kind, deadli
 	switch {
 	case err != nil:
 		return fmt.Errorf("%s did not answer the greeting: %w", to, err)
+	case strings.HasPrefix(welcome.GetRefused(), secretsDiffer):
+		return fmt.Errorf("%s %w: %s", to, errOtherSecret, welcome.GetRefused())
 	case welcome.GetRefused() != "":
 		return fmt.Errorf("%s %w: %s", to, ErrRefused, welcome.GetRefused())
-	case !proved:
+	case proved == nil:
 		return fmt.Errorf("%s does not know the cluster's secret", to)
 	case kind != peerpb.Kind_KIND_ASK && g.isOther(to, welcome.GetDirectoryId()):
 		return Replacement(to)
@@ -184,12 +208,12 @@ func (g *Greeter) Receive(connection net.Conn, deadline time.Time) (*peerpb.Gree
 	if err != nil {
 		return nil, err
 	}
-	refused := g.whyNot(&greeting, proved)
+	refused := g.whyNot(&greeting, proved != nil)
 	welcome := &peerpb.Welcome{Refused: refused}
 	if refused == "" {
 		welcome.DirectoryId = g.config.DirectoryID
 	}
-	if err := g.send(connection, "welcome", welcome, challenge, greeting.GetNonce()); err != nil {
+	if err := cmp.Or(proved, g).send(connection, "welcome", welcome, challenge, greeting.GetNonce()); err != nil {
 		return nil, err
 	}
 	if refused != "" {
@@ -202,7 +226,7 @@ func (g *Greeter) whyNot(greeting *peerpb.Greeting, proved bool) string {
 	_, clusterID := g.known.History()
 	switch {
 	case !proved:
-		return "the secrets differ: use the same secret_file on every node"
+		return secretsDiffer + ": use the same secret_file on every node"
 	case greeting.GetProtocol() != config.Protocol:
 		return fmt.Sprintf("the protocol is %d, yours %d: run one release on every node",
 			config.Protocol, greeting.GetProtocol())

@@ -5,9 +5,11 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"net/netip"
+	"os"
 	"slices"
 	"sync"
 	"syscall"
@@ -144,25 +146,20 @@ func (p *Port) accept() {
 
 func (p *Port) receive(connection net.Conn) {
 	tune(connection)
-	if p.tls != nil {
-		secured, _ := p.tls.current()
-		connection = tls.Server(connection, secured)
-	}
 	tracked, ok := p.track(connection)
 	if !ok {
 		<-p.greeting
 		return
 	}
-	greeting, err := p.greeter.Receive(tracked, time.Now().Add(p.timeout))
+	accepted, greeting, err := p.receiveGreeting(tracked)
 	<-p.greeting
 	if err != nil {
 		_ = tracked.Close()
-		p.sayRefused(connection.RemoteAddr(), err)
+		p.sayRefused(connection.RemoteAddr(), p.hinted(err))
 		return
 	}
-	accepted := net.Conn(tracked)
 	if greeting.GetKind() == peerpb.Kind_KIND_RAFT {
-		accepted = &raftConnection{Conn: tracked, patience: p.timeout}
+		accepted = &raftConnection{Conn: accepted, patience: p.timeout}
 	}
 	waiting := p.lines[greeting.GetKind()]
 	if waiting == nil {
@@ -174,6 +171,31 @@ func (p *Port) receive(connection net.Conn) {
 	case <-waiting.ended:
 		_ = tracked.Close()
 	}
+}
+
+// receiveGreeting runs the handshakes as the listening side, and returns the connection to use from then on.
+func (p *Port) receiveGreeting(connection net.Conn) (net.Conn, *peerpb.Greeting, error) {
+	deadline := time.Now().Add(p.timeout)
+	if !p.config.RequiresTLS() {
+		greeting, err := p.greeter.Receive(connection, deadline)
+		if p.tls == nil || !errors.Is(err, errSpeaksTLS) {
+			return connection, greeting, err
+		}
+		connection = replay(connection, tlsBegin)
+	}
+	secured, _ := p.tls.current()
+	connection = tls.Server(connection, secured)
+	greeting, err := p.greeter.Receive(connection, deadline)
+	return connection, greeting, err
+}
+
+// hinted adds the remedy to an error of a handshake that may come from TLS at only one end.
+func (p *Port) hinted(err error) error {
+	hungUp := errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET)
+	if errors.Is(err, os.ErrDeadlineExceeded) || hungUp && p.tls != nil {
+		return fmt.Errorf("%w; %s", err, clearTextHint)
+	}
+	return err
 }
 
 func (p *Port) sayRefused(from net.Addr, err error) {
@@ -269,28 +291,50 @@ func (p *Port) DialAt(ctx context.Context, address Address, kind peerpb.Kind) (n
 	ctx, cancel := context.WithTimeout(ctx, p.timeout)
 	defer cancel()
 	defer context.AfterFunc(p.ctx, cancel)()
+	connection, err := p.dialWithEitherSecret(ctx, address, kind, p.tls != nil)
+	if err == nil || p.tls == nil || p.config.RequiresTLS() || ctx.Err() != nil ||
+		errors.Is(err, ErrRefused) || errors.Is(err, ErrOtherDirectory) {
+		return connection, err
+	}
+	connection, clearErr := p.dialWithEitherSecret(ctx, address, kind, false)
+	if clearErr != nil {
+		return nil, errors.Join(err, clearErr)
+	}
+	p.logger.Warn("a connection to a peer is in clear text", "peer", address.NodeID, "reason", err.Error())
+	return connection, nil
+}
+
+func (p *Port) dialWithEitherSecret(ctx context.Context, address Address, kind peerpb.Kind, encrypt bool) (net.Conn, error) {
+	connection, err := p.dial(ctx, address, kind, encrypt, p.greeter)
+	if errors.Is(err, errOtherSecret) && p.greeter.previous != nil {
+		return p.dial(ctx, address, kind, encrypt, p.greeter.previous)
+	}
+	return connection, err
+}
+
+func (p *Port) dial(ctx context.Context, address Address, kind peerpb.Kind, encrypt bool, greeter *Greeter) (net.Conn, error) {
 	connection, err := (&net.Dialer{KeepAliveConfig: keepAlive}).DialContext(ctx, "tcp", address.HostPort)
 	if err != nil {
 		return nil, err
 	}
 	tune(connection)
-	if p.tls != nil {
+	connection, ok := p.track(connection)
+	if !ok {
+		return nil, net.ErrClosed
+	}
+	if encrypt {
 		host, _, _ := net.SplitHostPort(address.HostPort)
 		shared, _ := p.tls.current()
 		secured := shared.Clone()
 		secured.ServerName = host
-		connection = tls.Client(connection, secured)
-	}
-	tracked, ok := p.track(connection)
-	if !ok {
-		return nil, net.ErrClosed
+		connection = tls.Client(&skipping{Conn: connection}, secured)
 	}
 	deadline, _ := ctx.Deadline()
-	if err := p.greeter.Greet(tracked, address.NodeID, kind, deadline); err != nil {
-		_ = tracked.Close()
-		return nil, err
+	if err := greeter.Greet(connection, address.NodeID, kind, deadline); err != nil {
+		_ = connection.Close()
+		return nil, p.hinted(err)
 	}
-	return tracked, nil
+	return connection, nil
 }
 
 // tune makes unacknowledged data end a connection sooner; by default that takes a quarter of an hour.

@@ -1,0 +1,102 @@
+"""TLS on the bytes of one connection between members. DESIGN.md says why it is not the event loop's TLS."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from typing import Any, Final
+
+from raftkv_server.ipc.frames import FrameProtocol
+
+__all__ = ["DecryptingProtocol", "TlsError", "TlsSession"]
+
+RECORD_BYTES_MAX: Final = 16_384
+
+
+class TlsError(ConnectionError):
+    """TLS with the other end failed; the message says why."""
+
+
+class TlsSession:
+    """Encrypts and decrypts; the caller moves the bytes."""
+
+    def __init__(self, context: ssl.SSLContext, host: str | None) -> None:
+        """`host`: the name that the other end's certificate must have; None for the listening side. Raises
+        TlsError."""
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        try:
+            self._tls = context.wrap_bio(self._incoming, self._outgoing, host is None, host)
+        except ValueError as error:
+            raise TlsError(f"TLS: {host!r} is no name for a certificate; correct the member's address") from error
+
+    def advance_handshake(self, received: bytes) -> bool:
+        """Return whether the handshake is complete. Raises TlsError. Send `unsent()` afterwards, also after an error,
+        when it tells the other end the reason."""
+        self._incoming.write(received)
+        try:
+            self._tls.do_handshake()
+        except ssl.SSLWantReadError:
+            return False
+        except ssl.SSLError as error:
+            raise TlsError(_explain(error)) from error
+        return True
+
+    def unsent(self) -> bytes:
+        return self._outgoing.read()
+
+    def encrypt(self, data: bytes) -> bytes:
+        """Raises TlsError if `decrypt` has failed before."""
+        try:
+            self._tls.write(data)
+        except ssl.SSLError as error:
+            raise TlsError(_explain(error)) from error
+        return self._outgoing.read()
+
+    def decrypt(self, received: bytes) -> bytes:
+        """Return the content of all records that are complete now. Raises TlsError."""
+        self._incoming.write(received)
+        parts = []
+        try:
+            while self._incoming.pending:
+                if not (part := self._tls.read(RECORD_BYTES_MAX)):
+                    raise TlsError("the other end has ended TLS")
+                parts.append(part)
+        except ssl.SSLWantReadError:
+            pass  # the session keeps the beginning of the next record
+        except ssl.SSLError as error:
+            raise TlsError(_explain(error)) from error
+        return b"".join(parts)
+
+
+class DecryptingProtocol(asyncio.Protocol):
+    """Stands between a transport and a protocol that only reads."""
+
+    def __init__(self, session: TlsSession, protocol: FrameProtocol[Any, Any]) -> None:
+        self._session = session
+        self._protocol = protocol
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            content = self._session.decrypt(data)
+        except TlsError as error:
+            self._protocol.refuse(str(error))
+        else:
+            self._protocol.data_received(content)
+
+    def eof_received(self) -> None:
+        self._protocol.eof_received()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._protocol.connection_lost(error)
+
+
+def _explain(error: ssl.SSLError) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return (
+            f"TLS: the other end's certificate was refused ({error.verify_message}); run `raftkv config check` there"
+        )
+    reason = (error.reason or "unknown reason").lower().replace("_", " ")
+    _, is_alert, alert = reason.partition("alert ")
+    if is_alert:
+        return f"TLS: the other end refused this node ({alert}); run `raftkv config check` here"
+    return f"TLS failed ({reason}); members need TLS 1.3 and a certificate from tls_authority_file"

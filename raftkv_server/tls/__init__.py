@@ -1,0 +1,16 @@
+"""What a consensus engine needs for TLS between members: the settings, and files that may be replaced while it runs.
+
+    class MySettings(MemberTlsSettings, frozen=True, kw_only=True):    # tls_certificate_file, tls_key_file, …
+        ...
+
+    contexts = Reloading(settings.tls_files, settings.tls_contexts)
+    contexts.current().server                                          # for each new connection
+
+The node then reports the engine's certificates in its status, alarms and metrics. The modules of this package are
+private.
+"""
+
+from raftkv_server.tls.reloading import Reloading
+from raftkv_server.tls.settings import MemberContexts, MemberTlsSettings
+
+__all__ = ["MemberContexts", "MemberTlsSettings", "Reloading"]

@@ -1,0 +1,66 @@
+"""Reads what `ssl` does not tell about a certificate: when it ends, and for which names and uses it was issued."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Sequence
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+__all__ = ["authority_end", "has_name", "is_for_both_ends", "read_certificates"]
+
+
+def read_certificates(file: str) -> list[x509.Certificate]:
+    """Return the certificates of a PEM file, at least one. Raises OSError or ValueError."""
+    try:
+        found = x509.load_pem_x509_certificates(Path(file).read_bytes())
+        _ = found[0].extensions  # they are parsed at first use
+    except (x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
+        raise ValueError(str(error)) from error
+    return found
+
+
+def authority_end(certificate: x509.Certificate, authorities: Sequence[x509.Certificate]) -> float | None:
+    """Return when the chain of authorities above `certificate` ends, in seconds since 1970; None if none of them has
+    signed it. Of several chains, as during a change of the authority, the longest-lived one counts."""
+    ends = []
+    for issuer in authorities:
+        if _has_signed(issuer, certificate):
+            end = issuer.not_valid_after_utc.timestamp()
+            others = [each for each in authorities if each.subject != issuer.subject]
+            ends.append(min(end, authority_end(issuer, others) or end))
+    return max(ends, default=None)
+
+
+def _has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
+
+
+def has_name(certificate: x509.Certificate, host: str) -> bool:
+    """Whether a client that connects to `host` accepts the certificate's names. The common name does not count."""
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return False
+    try:
+        return ipaddress.ip_address(host) in names.get_values_for_type(x509.IPAddress)
+    except ValueError:
+        host = host.lower().removesuffix(".")
+        accepted = (host, f"*.{host.partition('.')[2]}")
+        return any(name.lower() in accepted for name in names.get_values_for_type(x509.DNSName))
+
+
+def is_for_both_ends(certificate: x509.Certificate) -> bool:
+    """Whether its owner may use it as a server and as a client."""
+    try:
+        uses = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    except x509.ExtensionNotFound:
+        return True
+    return {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH} <= set(uses)

@@ -1,0 +1,190 @@
+"""Watches all TLS files of a node, for `raftkv config check` and for the node's log, status, alarms and metrics.
+
+A certificate is checked only when a connection begins. A cluster therefore runs on after its certificates have
+expired, until a member reconnects, and the end has to be announced.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from raftkv_core.addresses import Address
+from raftkv_core.config import Config
+from raftkv_core.config.checks import capabilities, listeners
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_server.tls.files import LISTENER_KEYS, MEMBER_KEYS, TlsFiles
+from raftkv_server.tls.reloading import Reloading
+
+if TYPE_CHECKING:
+    from raftkv_server.tls.inspection import Inspection
+
+__all__ = ["TlsMonitor"]
+
+NOTICE_S: Final = 14 * 86_400
+LOG_INTERVAL_S: Final = 3_600.0
+
+
+class TlsMonitor:
+    """Finds TLS files by the keys of `ListenerSettings` and `MemberTlsSettings`, in any plugin's table."""
+
+    def __init__(self, config: Config, registry: Registry, now_s: Callable[[], float] = time.time) -> None:
+        self._config = config
+        self._now_s = now_s
+        self._files: dict[str, Reloading[Inspection | str]] = {}
+        self._errors: dict[str, str] = {}
+        """Why the present files are unusable, by table."""
+        self._found: dict[str, Inspection] = {}
+        """What is in use, by table."""
+        self._logged_at: dict[str, float] = {}
+        node, engine = config.node, config.consensus.settings
+        own = _hosts([config.cluster.members.get(node.id) or node.raft_advertise or node.raft_bind])
+        self._members = "none"
+        if "replicated" in capabilities(config, registry):
+            has_tls = self._follow(f"consensus.{config.consensus.name}", engine, MEMBER_KEYS, own)
+            self._members = "both" if engine.get("tls_accept_clear_text") else "tls" if has_tls else "clear"
+        self._listeners: list[dict[str, Any]] = []
+        bound = listeners(config, registry)
+        for transport in config.transports:
+            its = [listener for name, listener in bound if name == transport.name]
+            hosts = _hosts(each.advertise for each in its) or _client_hosts([each.bind for each in its], own)
+            has_tls = self._follow(f"transport.{transport.name}", transport.settings, LISTENER_KEYS, hosts)
+            self._listeners += [
+                {"name": f"{transport.name}.{each.name}", "bind": each.bind, "tls": has_tls} for each in its
+            ]
+
+    def _follow(self, table: str, settings: Mapping[str, Any], keys: TlsFiles, hosts: list[str]) -> bool:
+        """Follow the files of a table; False if it names none."""
+        files = TlsFiles(*(settings.get(key) or "" for key in keys))
+        if not (files.certificate and files.key):
+            return False
+        self._files[table] = Reloading(files, partial(_inspect, files, keys, hosts))
+        self._look_at(table)
+        return True
+
+    def _look_at(self, table: str) -> bool:
+        """Return whether the table has new files that are usable."""
+        found = self._files[table].current()
+        if isinstance(found, str):
+            self._errors[table] = found
+            return False
+        self._errors.pop(table, None)
+        before, self._found[table] = self._found.get(table), found
+        return found is not before
+
+    def poll(self, logger: Any) -> None:
+        """Look at the files. Log new ones, and each alarm and fault once in `LOG_INTERVAL_S`."""
+        for table in self._files:
+            if self._look_at(table):
+                ends = map(_date, self._found[table].ends.values())
+                logger.info("new TLS files are in use", table=table, expires=min(ends, default=""))
+        now = self._now_s()
+        errors = [f"[{table}] {error}" for table, error in self._errors.items()]
+        self._logged_at = {text: at for text, at in self._logged_at.items() if now - at < LOG_INTERVAL_S}
+        for text in (*self.alarms(), *errors, *self.warnings()):
+            if text not in self._logged_at:
+                self._logged_at[text] = now
+                logger.warning(text)
+
+    def _ends(self) -> Iterator[tuple[str, float]]:
+        return ((f"{table}.{key}", end) for table, found in self._found.items() for key, end in found.ends.items())
+
+    def expired(self) -> list[str]:
+        """Describe each certificate and authority that has expired."""
+        return [
+            f"TLS: {setting} expired on {_date(end)}, so new connections fail; replace it, no restart is needed"
+            for setting, end in self._ends()
+            if end <= self._now_s()
+        ]
+
+    def alarms(self) -> list[str]:
+        """Describe what has expired, expires soon or cannot be loaded. Anybody may read alarms, so they name no
+        paths."""
+        soon = [
+            f"TLS: {setting} expires on {_date(end)}; replace it, no restart is needed"
+            for setting, end in self._ends()
+            if 0 < end - self._now_s() < NOTICE_S
+        ]
+        unusable = [
+            f"TLS: the files of {table} are unusable, so the previous ones stay in use until the node restarts; "
+            "`raftkv config check` says why"
+            for table in self._errors
+        ]
+        return [*self.expired(), *soon, *unusable]
+
+    def warnings(self) -> list[str]:
+        """Describe faults of the certificates, and settings that leave the members' traffic open."""
+        found = [f"TLS: {table}.{fault}" for table, each in self._found.items() for fault in each.faults]
+        found += [
+            f"TLS: the certificate of {table} is not valid before {_date(each.begins)}; check this machine's clock"
+            for table, each in self._found.items()
+            if each.begins > self._now_s()
+        ]
+        engine = f"consensus.{self._config.consensus.name}"
+        if self._members == "both":
+            found.append(
+                f"TLS: {engine}.tls_accept_clear_text lets members talk in clear text; once all of them have "
+                "certificates, remove it and restart them one by one"
+            )
+        elif self._members == "clear" and any(listener["tls"] for listener in self._listeners):
+            can = MEMBER_KEYS.certificate in self._config.consensus.settings
+            remedy = f"set {', '.join(MEMBER_KEYS)} in [{engine}]" if can else "keep them on a private network"
+            found.append(
+                f"TLS: clients use it, but members send keys and values to each other in clear text; {remedy}"
+            )
+        if self._config.cluster.previous_secret_file:
+            found.append(
+                "cluster.previous_secret_file still admits members with the old secret; once all of them have the "
+                "new one, remove it and restart them one by one"
+            )
+        return found
+
+    def metrics(self) -> dict[str, int | float]:
+        """Return the time until the first end; nothing without TLS."""
+        ends = [end for _, end in self._ends()]
+        return {"certificate_left_seconds": int(min(ends) - self._now_s())} if ends else {}
+
+    def status(self) -> dict[str, Any]:
+        """Return `tls` of the node's status."""
+        return {
+            "members": self._members,
+            "members_bind": self._config.node.raft_bind,
+            "previous_secret": bool(self._config.cluster.previous_secret_file),
+            "listeners": self._listeners,
+            "certificates": [
+                {"setting": setting, "expires": int(end), "left_s": int(end - self._now_s())}
+                for setting, end in self._ends()
+            ],
+        }
+
+
+def _inspect(files: TlsFiles, keys: TlsFiles, hosts: list[str]) -> Inspection | str:
+    """Return why the files are unusable, if they are. That must not stop the node, whose listeners go on."""
+    from raftkv_server.tls.inspection import inspect_files  # noqa: PLC0415 - large, and only needed with TLS
+
+    try:
+        return inspect_files(files, keys, hosts)
+    except ConfigError as error:
+        return str(error)
+
+
+def _hosts(addresses: Iterable[str]) -> list[str]:
+    """Return the different hosts of those addresses that name one."""
+    parsed = [Address.parse(address) for address in addresses if address]
+    return list(dict.fromkeys(each.host for each in parsed if each.port != -1 and not each.is_wildcard))
+
+
+def _client_hosts(binds: list[str], own: list[str]) -> list[str]:
+    """Return the names by which clients may know a transport that advertises none; `own` is the one that members use.
+    Empty if the configuration does not tell."""
+    hosts = [*_hosts(binds), *own]
+    remote = [host for host in hosts if not Address(host, 0).is_loopback]
+    is_local = all(Address.parse(bind).is_loopback for bind in binds)
+    return list(dict.fromkeys([*hosts, "localhost"] if is_local else remote))
+
+
+def _date(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds))

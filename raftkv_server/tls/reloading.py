@@ -1,0 +1,45 @@
+"""Follows files that are replaced while a node runs, such as a certificate and its key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Generic, TypeVar
+
+from raftkv_core.errors import ConfigError
+
+__all__ = ["Reloading"]
+
+T = TypeVar("T")
+
+
+class Reloading(Generic[T]):
+    """The result of `load`, which is made again whenever the content of one of the files has changed."""
+
+    def __init__(self, files: Iterable[str], load: Callable[[], T]) -> None:
+        """`load` raises ConfigError for unusable files, and so does this constructor. Empty names are ignored."""
+        self._files = [Path(file) for file in files if file]
+        self._load = load
+        self._contents = self._read()
+        self._loaded = load()
+
+    def current(self) -> T:
+        """Return the result for the present files. While they are unusable, for example half replaced, return the
+        last usable one. Reads the files, which takes far less time than a TLS handshake."""
+        contents = self._read()
+        if contents != self._contents:
+            self._contents = contents  # read before the load, so that a change during it is seen next time
+            with suppress(ConfigError):  # the node's `TlsMonitor` reports it, once for all processes
+                self._loaded = self._load()
+        return self._loaded
+
+    def _read(self) -> list[bytes | None]:
+        return [_content(file) for file in self._files]
+
+
+def _content(file: Path) -> bytes | None:
+    try:
+        return file.read_bytes()
+    except OSError:  # `load` names the file and the cause
+        return None

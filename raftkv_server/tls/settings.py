@@ -1,0 +1,75 @@
+"""The settings for TLS between members, which are the same for every engine."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, NamedTuple
+
+from msgspec import Meta, Struct
+
+from raftkv_core.errors import ConfigError
+from raftkv_server.tls.files import MEMBER_KEYS, TlsFiles, load_into
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
+
+__all__ = ["MemberContexts", "MemberTlsSettings"]
+
+
+class MemberContexts(NamedTuple):
+    """Mutual TLS 1.3, for connections that a member accepts and for those that it opens."""
+
+    server: SSLContext
+    client: SSLContext
+
+
+class MemberTlsSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
+    """Keys of `[consensus.<name>]`. A subclass with a `__post_init__` must call this one."""
+
+    tls_certificate_file: Annotated[
+        str,
+        Meta(description="PEM file with this node's certificate, for connections to and from peers; empty: no TLS"),
+    ] = ""
+    tls_key_file: Annotated[str, Meta(description="PEM file with the certificate's private key")] = ""
+    tls_authority_file: Annotated[
+        str, Meta(description="PEM file with the CA that must have signed the peers' certificates")
+    ] = ""
+    tls_accept_clear_text: Annotated[
+        bool, Meta(description="also talk to peers without TLS; only while a running cluster changes to TLS")
+    ] = False
+
+    def __post_init__(self) -> None:
+        if any(self.tls_files) and not all(self.tls_files):
+            raise ValueError("tls_certificate_file, tls_key_file and tls_authority_file go together: set all or none")
+        if self.tls_accept_clear_text and not self.tls_certificate_file:
+            raise ValueError("tls_accept_clear_text needs tls_certificate_file, tls_key_file and tls_authority_file")
+
+    @property
+    def tls_files(self) -> TlsFiles:
+        """The paths of certificate, key and authority; empty strings without TLS."""
+        return TlsFiles(self.tls_certificate_file, self.tls_key_file, self.tls_authority_file)
+
+    @property
+    def requires_tls(self) -> bool:
+        """Whether every peer must show a certificate."""
+        return bool(self.tls_certificate_file) and not self.tls_accept_clear_text
+
+    def check_tls_files(self, engine: str) -> None:
+        """Raise ConfigError, which names the engine's table and the key, for unusable files."""
+        try:
+            if self.tls_certificate_file:
+                self.tls_contexts()
+        except ConfigError as error:
+            raise ConfigError(f"[consensus.{engine}] {error}") from error
+
+    def tls_contexts(self) -> MemberContexts:
+        """Load the files, which must be set. Raises ConfigError, which names the key."""
+        import ssl  # noqa: PLC0415  (slow to import, and rarely needed)
+
+        contexts = MemberContexts(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+        for context in contexts:
+            context.minimum_version = ssl.TLSVersion.TLSv1_3
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in Go, an authority need not be a root
+            load_into(context, self.tls_files, MEMBER_KEYS)
+        contexts.server.num_tickets = 0  # a resumed session would skip the check of the certificate
+        contexts.client.hostname_checks_common_name = False
+        return contexts
