@@ -143,7 +143,7 @@ def test_who_listens_beyond_the_machine_is_told_what_to_set(tmp_path: Path) -> N
 
 def test_unusable_certificates_are_refused(tmp_path: Path) -> None:
     """The error names the options."""
-    with pytest.raises(ConfigError, match=r"tls_cert_file, .* expected PEM files"):
+    with pytest.raises(ConfigError, match=r"tls_cert_file cannot be read: .* expected a PEM file"):
         ReferenceSettings(tls_cert_file=str(tmp_path / "none"), tls_key_file=str(tmp_path / "none")).check_files()
 
 

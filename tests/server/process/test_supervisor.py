@@ -515,14 +515,34 @@ def main(fakes: Fakes) -> Iterator[Callable[..., subprocess.Popen[str]]]:
         process.communicate()
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_stops_in_order(
     fakes: Fakes, main: Callable[..., subprocess.Popen[str]], number: signal.Signals
 ) -> None:
-    """SIGTERM, Ctrl-C and a closed terminal all end in a clean stop with status 0."""
+    """SIGTERM and Ctrl-C end in a clean stop with status 0."""
     process = main("good", "good")
     fakes.until(lambda: len(fakes.notes("start")) == 2)
     process.send_signal(number)
+    _, said = process.communicate(timeout=60)
+    assert process.returncode == 0, said
+    assert fakes.notes("term") == ["t0 term", "node term"]
+
+
+def test_sighup_stops_only_when_the_terminal_was_closed(
+    fakes: Fakes, main: Callable[..., subprocess.Popen[str]]
+) -> None:
+    """A tool that has renewed a certificate sends SIGHUP, and so does a shell whose window is closed."""
+    window, terminal = os.openpty()
+    first = f"import os; os.dup2(os.open({os.ttyname(terminal)!r}, os.O_RDWR | os.O_NOCTTY), 0)"
+    process = main("good", "good", first=first)
+    fakes.until(lambda: len(fakes.notes("start")) == 2)
+    process.send_signal(signal.SIGHUP)
+    assert process.stderr is not None
+    assert any("SIGHUP: new connections" in line for line in process.stderr)
+    assert fakes.notes("term") == []
+    os.close(terminal)
+    os.close(window)
+    process.send_signal(signal.SIGHUP)
     _, said = process.communicate(timeout=60)
     assert process.returncode == 0, said
     assert fakes.notes("term") == ["t0 term", "node term"]
