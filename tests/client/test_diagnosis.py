@@ -6,6 +6,7 @@ import asyncio
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ import uvloop
 
 from plugins.transport_http_falcon.tests.conftest import CERTIFICATE, CLIENT_CERTIFICATE, EXPIRED_CERTIFICATE
 from raftkv_client import AsyncClient, Client, RequestError
+from tests.support.certificates import Authority
 
 FOR_EVER_S = 1e6
 """A timeout that no test reaches, because these errors must come at once."""
@@ -72,6 +74,17 @@ def test_it_is_named(serve: Any, stranger: str, ask: Callable[[str], None]) -> N
     assert f"try http://localhost:{plain.port}" in said(ask, f"https://localhost:{plain.port}")
     assert "is not trusted" in said(ask, f"https://localhost:{secure.port}")
     assert "does not speak HTTP" in said(ask, stranger)
+
+
+@pytest.mark.parametrize("ask", [ask, ask_from_asyncio, ask_from_uvloop])
+def test_an_expired_certificate_of_the_node_is_named(
+    serve: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, ask: Callable[[str], None]
+) -> None:
+    """The remedy is a renewal, not another CA file."""
+    files = Authority().issue(tmp_path, ["localhost"], days=-1)
+    served = serve(tls_cert_file=files["tls_certificate_file"], tls_key_file=files["tls_key_file"])
+    monkeypatch.setenv("RAFTKV_CA_FILE", files["tls_authority_file"])
+    assert "has expired; renew it on the node" in said(ask, f"https://localhost:{served.port}")
 
 
 @pytest.mark.parametrize("ask", [ask, ask_from_asyncio, ask_from_uvloop])

@@ -87,6 +87,7 @@ def test_certificates_are_as_good_as_a_secret() -> None:
     tls = {f"tls_{name}_file": name for name in ("certificate", "key", "authority")}
     assert SIDECAR.protected(SidecarSettings(**tls))  # type: ignore[arg-type]
     assert not SIDECAR.protected(SidecarSettings())
+    assert not SIDECAR.protected(SidecarSettings(**tls, tls_accept_clear_text=True))  # type: ignore[arg-type]
 
 
 def test_a_missing_certificate_is_named(files: dict[str, str]) -> None:

@@ -91,6 +91,11 @@ func openLogged(t *testing.T, nodeID string, files *config.TLS, timeoutMS int) (
 	t.Helper()
 	one, _ := ends()
 	one.config.NodeID, one.config.TLS, one.config.PeerTimeoutMS = nodeID, files, timeoutMS
+	return listen(t, one)
+}
+
+func listen(t *testing.T, one end) (*peers.Port, *logged) {
+	t.Helper()
 	greeter, err := peers.NewGreeter(&one.config, one.known)
 	must(t, err)
 	log := &logged{}

@@ -1,0 +1,175 @@
+"""What `raftkv config check`, the log, the status and the metrics say about a node's TLS files."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+from structlog.testing import CapturingLogger
+
+from raftkv_core.config import load_config
+from raftkv_core.registry import Registry
+from raftkv_server.cli import main
+from raftkv_server.tls.monitor import LOG_INTERVAL_S, TlsMonitor
+from tests.support.certificates import Authority
+
+pytestmark = [pytest.mark.pysyncobj, pytest.mark.http]
+
+DAY_S = 86_400
+AUTHORITY = Authority()
+LISTENER, MEMBER = "transport.http.tls_cert_file", "consensus.pysyncobj.tls_certificate_file"
+
+
+def configure(
+    folder: Path, listener: Mapping[str, str] | None, member: Mapping[str, str] | None, more: str = ""
+) -> Path:
+    lines = [more, "consensus.use = 'pysyncobj'"]
+    lines += [f"consensus.pysyncobj.{key} = '{path}'" for key, path in (member or {}).items()]
+    if listener:
+        lines += [
+            f"{LISTENER} = '{listener['tls_certificate_file']}'",
+            f"transport.http.tls_key_file = '{listener['tls_key_file']}'",
+        ]
+    (folder / "raftkv.toml").write_text("\n".join(lines))
+    return folder / "raftkv.toml"
+
+
+@pytest.fixture(scope="module")
+def registry() -> Registry:
+    return Registry.discover()
+
+
+@pytest.fixture
+def monitor(tmp_path: Path, registry: Registry) -> Any:
+    def make(listener: Any, member: Any, more: str = "", now_s: Any = time.time) -> TlsMonitor:
+        config = load_config(configure(tmp_path, listener, member, more), registry=registry, environ={}).config
+        return TlsMonitor(config, registry, now_s)
+
+    return make
+
+
+def test_good_files_and_no_files_need_no_action(tmp_path: Path, monitor: Any) -> None:
+    """The status tells the two apart, and only TLS has the metric."""
+    files = AUTHORITY.issue(tmp_path)
+    secure, plain = monitor(files, files), monitor(None, None)
+    assert secure.alarms() == secure.warnings() == plain.alarms() == plain.warnings() == []
+    assert (secure.status()["members"], plain.status()["members"]) == ("tls", "clear")
+    assert [each["tls"] for each in (*secure.status()["listeners"], *plain.status()["listeners"])] == [1, 1, 0, 0]
+    assert secure.metrics() == {"certificate_left_seconds": pytest.approx(90 * DAY_S, abs=3_600)}
+    assert plain.metrics() == {}
+
+
+def test_the_end_is_announced_14_days_ahead_until_the_renewal(tmp_path: Path, monitor: Any) -> None:
+    """The log repeats the alarm once an hour."""
+    now, logger = [time.time()], CapturingLogger()
+    node = monitor(AUTHORITY.issue(tmp_path, days=14.1), AUTHORITY.issue(tmp_path / "member"), now_s=lambda: now[0])
+    node.poll(logger)
+    assert node.alarms() == logger.calls == []
+    for step_s, lines in ((0.2 * DAY_S, 1), (LOG_INTERVAL_S - 1, 1), (2, 2)):
+        now[0] += step_s
+        node.poll(logger)
+        assert [call.args[0] for call in logger.calls] == node.alarms() * lines
+    assert node.alarms()[0].startswith(f"TLS: {LISTENER} expires on")
+    now[0] += 14 * DAY_S
+    assert node.alarms()[0].startswith(f"TLS: {LISTENER} expired on")
+    assert node.metrics()["certificate_left_seconds"] < 0
+    AUTHORITY.issue(tmp_path)
+    node.poll(logger)
+    assert node.alarms() == []
+    assert logger.calls[-1].args == ("new TLS files are in use",)
+
+
+def test_the_end_of_an_authority_counts_only_if_it_is_needed(tmp_path: Path, monitor: Any) -> None:
+    """An old authority may stay in the file; one above the issuer ends the chain."""
+    ending = Authority("ending", days=3)
+    files = AUTHORITY.issue(tmp_path)
+    Path(files["tls_authority_file"]).write_bytes(ending.pem + AUTHORITY.pem)
+    assert monitor(None, files).alarms() == []
+    issuer = Authority("issuer", parent=ending)
+    files = issuer.issue(tmp_path)
+    Path(files["tls_authority_file"]).write_bytes(issuer.pem + ending.pem)
+    (alarm,) = monitor(None, files).alarms()
+    assert "consensus.pysyncobj.tls_authority_file expires on" in alarm
+
+
+def test_half_replaced_files_raise_an_alarm_without_paths(tmp_path: Path, monitor: Any) -> None:
+    """The metric stays with the certificate that listeners still show, and the log has the cause."""
+    node, logger = monitor(None, AUTHORITY.issue(tmp_path, days=20)), CapturingLogger()
+    key = (tmp_path / "key.pem").read_bytes()
+    AUTHORITY.issue(tmp_path)
+    (tmp_path / "key.pem").write_bytes(key)
+    node.poll(logger)
+    (alarm,) = node.alarms()
+    assert "are unusable" in alarm
+    assert str(tmp_path) not in alarm
+    assert "does not match its key" in logger.calls[-1].args[0]
+    assert node.metrics()["certificate_left_seconds"] <= 20 * DAY_S
+
+
+@pytest.mark.parametrize(
+    ("hosts", "settings", "lacks"),
+    [
+        (["localhost"], "", False),
+        (["kv1.example.org"], "", True),
+        (["*.EXAMPLE.org"], "transport.http.advertise = 'kv1.example.org:8080'", False),
+        (["*.org", "127.0.0.1"], "transport.http.advertise = 'kv1.example.org:8080'", True),
+        (["kv1.example.org"], "transport.http.bind = '0.0.0.0:8080'", False),
+        (
+            ["kv1.example.org"],
+            "transport.http.bind = '10.0.0.1:8080'\nnode.raft_advertise = 'kv1.example.org:1'",
+            False,
+        ),
+        (
+            ["kv2.example.org"],
+            "transport.http.bind = '0.0.0.0:8080'\nnode.raft_advertise = 'kv1.example.org:1'",
+            True,
+        ),
+    ],
+)
+def test_a_listeners_certificate_should_have_a_name_of_the_node(
+    tmp_path: Path, monitor: Any, hosts: list[str], settings: str, lacks: bool
+) -> None:
+    """Nothing is said if the configuration does not tell the name."""
+    warnings = monitor(AUTHORITY.issue(tmp_path, hosts), None, settings).warnings()
+    assert any(f"{LISTENER} lacks this node's name" in each for each in warnings) == lacks
+
+
+def test_what_members_will_refuse_is_a_warning(tmp_path: Path, monitor: Any) -> None:
+    """Another name, another authority, a certificate for servers only, and one from the future."""
+    files = Authority("other").issue(tmp_path, ["localhost"], server_only=True)
+    Path(files["tls_authority_file"]).write_bytes(AUTHORITY.pem)
+    warnings = monitor(None, files, now_s=lambda: time.time() - 400 * DAY_S).warnings()
+    expected = ("lacks this node's name, 127.0.0.1", "is not signed by", "clientAuth", "is not valid before")
+    assert all(text in warning for text, warning in zip(expected, warnings, strict=True)), warnings
+
+
+def test_settings_that_leave_members_open_are_warnings(tmp_path: Path, monitor: Any) -> None:
+    """TLS for clients only, and the two settings that are meant for the time of a change."""
+    files = AUTHORITY.issue(tmp_path)
+    (warning,) = monitor(files, None).warnings()
+    assert "members send keys and values to each other in clear text; set tls_certificate_file" in warning
+    changing = "consensus.pysyncobj.tls_accept_clear_text = true\ncluster.previous_secret_file = 'old'"
+    node = monitor(files, files, changing)
+    both, secret = node.warnings()
+    assert ("tls_accept_clear_text" in both, "previous_secret_file" in secret) == (True, True)
+    assert (node.status()["members"], node.status()["previous_secret"]) == ("both", True)
+
+
+@pytest.mark.parametrize("setting", [LISTENER, MEMBER])
+def test_config_check_refuses_and_warns(tmp_path: Path, capsys: Any, setting: str) -> None:
+    """It refuses an expired certificate and another key, and passes a near end and another name with a warning."""
+
+    def check(files: dict[str, str]) -> tuple[int, str]:
+        path = configure(tmp_path, *((files, None) if setting == LISTENER else (None, files)))
+        return main(["config", "check", str(path)]), " ".join(capsys.readouterr().err.split())
+
+    code, said = check(AUTHORITY.issue(tmp_path, days=-1))
+    assert (code, f"{setting} expired on" in said) == (2, True), said
+    other_key = AUTHORITY.issue(tmp_path / "other")["tls_key_file"]
+    code, said = check({**AUTHORITY.issue(tmp_path), "tls_key_file": other_key})
+    assert (code, "does not match its key" in said) == (2, True), said
+    code, said = check(AUTHORITY.issue(tmp_path, ["kv9.example.org"], days=3))
+    assert (code, f"{setting} expires on" in said, f"{setting} lacks this node's name" in said) == (0, True, True)
