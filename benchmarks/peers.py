@@ -106,6 +106,7 @@ def raftkv(
     source: Path | None = None,
     backup: Path | None = None,
     etcd_port: int = 0,
+    settings: Mapping[str, str] | None = None,
 ) -> Iterator[tuple[list[str], subprocess.Popen[bytes]]]:
     """Run a cluster. Yields the addresses of its nodes, the leader's first, and the process above them all. If the
     folder has data from an earlier call, the cluster continues with it.
@@ -113,6 +114,7 @@ def raftkv(
     `peer` is a storage engine, optionally followed by a change from the defaults (`unsynced`). `engine` is the
     consensus engine; by default the cluster's own. `source` is another copy of this repository, whose code is run.
     `backup` provides the initial data. With `etcd_port`, the nodes also serve etcd's clients, from that port on.
+    `settings` are environment variables for all nodes.
     """
     storage, _, change = peer.partition(" ")
     port = free_http_port(nodes)
@@ -124,6 +126,7 @@ def raftkv(
     argv += ["--restore", str(backup)] if backup else []
     argv += ["--etcd-port", str(etcd_port)] if etcd_port else []
     environ = {"RAFTKV_LOG__SYNC": "false"} if change == "unsynced" else {}
+    environ.update(settings or {})
     if source is not None:
         own = (_metadata(source, folder), source, *sorted((source / "plugins").iterdir()))
         paths = (*os.environ.get("PYTHONPATH", "").split(os.pathsep), *own)

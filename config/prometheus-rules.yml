@@ -2,8 +2,7 @@
 #
 #     rule_files: [/etc/prometheus/raftkv-rules.yml]
 #
-# RaftkvNoLeader is for one cluster: for several, copy it, with job="..." in the braces. No metric shows when the
-# certificate for clients ends; docs/operations.md has a line for cron that warns.
+# RaftkvNoLeader is for one cluster: for several, copy it, with job="..." in the braces.
 groups:
   - name: raftkv
     rules:
@@ -58,9 +57,9 @@ groups:
         annotations: {summary: "{{ $labels.instance }} waits for its disk"}
 
       - alert: RaftkvCertificateEnds
-        expr: raftkv_node_figures_consensus_certificate_left_seconds < 14 * 86400
+        expr: raftkv_node_figures_tls_certificate_left_seconds < 14 * 86400
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }}: its certificate for other members ends within 14 days"}
+        annotations: {summary: "{{ $labels.instance }}: a certificate or its authority ends within 14 days"}
 
       - alert: RaftkvDataDiffers
         expr: raftkv_node_figures_digests_differing > 0

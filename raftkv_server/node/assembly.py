@@ -326,7 +326,6 @@ class Assembly:
             cut_off_s=config.security.cut_off_s,
         )
         self.node_machine.on_applied.append(self.users.poll)
-        self.tls = TlsMonitor(config, self.env.registry, self.env.now_s)
         self.status = NodeStatus(
             config=config,
             machine=machine,
@@ -344,11 +343,10 @@ class Assembly:
                 "reads": self.barrier.metrics,
                 "digests": self.digest_check.metrics,
                 "audit": self.audit.metrics,
-                "tls": self.tls.metrics,
             },
             replaying=lambda: not self.started,
             lag_monitor=self.lag_monitor,
-            tls=self.tls,
+            tls=TlsMonitor(config, self.env.registry, self.env.now_s),
         )
         self.sealing = Sealing(machine, self.proposer.propose, partial(self.env.random_bytes, 16))
         self.pause_detector = PauseDetector(self.env.clock.boottime)

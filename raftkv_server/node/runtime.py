@@ -154,7 +154,7 @@ class NodeRuntime:
     async def _start(self, make_engine: EngineFactory | None) -> None:
         socket = self._env.data.prepare_socket()
         parts = self._parts = Assembly(self._env, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine)
-        parts.tls.poll(self._logger)  # before a bootstrap, which waits for members that may refuse the certificate
+        parts.status.tls.poll(self._logger)  # now, as a bootstrap waits for members that may refuse the certificate
         await self._listen(parts, socket)
         with parts.consensus_blame.refusing("start"):
             await parts.bootstrap_if_configured()
@@ -380,7 +380,7 @@ class NodeRuntime:
             parts.users.poll()
             parts.status.recent_syncs.poll()
             parts.token_expirer.poll()
-            parts.tls.poll(self._logger)
+            parts.status.tls.poll(self._logger)
             if self._read_only and self._has_room(parts):
                 self._fatal("there is space again: starting anew to replay the log")
             if parts.maintenance_due or self._env.clock.monotonic() - maintained >= MAINTAIN_S:

@@ -192,6 +192,7 @@ class NodeStatus:
             "uptime_s": round(time.monotonic() - self._began, 3),
             "figures": {
                 "consensus": status.figures,
+                "tls": self.tls.metrics(),
                 "recent": self.recent_syncs.metrics(),
                 **{part: dict(metrics()) for part, metrics in self.metrics.items()},
             },
