@@ -31,7 +31,9 @@ def put_rate(urls: list[str], members: str, seconds: float, connections: int) ->
     if any(status["tls"]["members"] != members for status in statuses.values()):
         raise SystemExit(f"the members' links should be {members!r}; unset the RAFTKV_CONSENSUS variables")
     leader = max(urls, key=lambda url: statuses[url]["role"] == "leader")
-    measured = wrk(leader, "raftkv.lua", "put", "linearizable", "10000", "1", seconds=seconds, connections=connections)
+    measured = wrk(
+        leader, "raftkv.lua", "put", "linearizable", "10000", "1", seconds=seconds, connections=connections
+    )
     if measured.errors or not measured.rate:
         raise SystemExit(f"{measured.errors} puts failed, at {measured.rate} a second; is the machine busy?")
     return measured.rate

@@ -46,15 +46,13 @@ class TlsMonitor:
         if "replicated" in capabilities(config, registry):
             has_tls = self._follow(f"consensus.{config.consensus.name}", engine, MEMBER_KEYS, own)
             self._members = "both" if engine.get("tls_accept_clear_text") else "tls" if has_tls else "clear"
-        self._listeners: list[dict[str, Any]] = []
+        self._clients_have_tls = False
         bound = listeners(config, registry)
         for transport in config.transports:
             its = [listener for name, listener in bound if name == transport.name]
             hosts = _hosts(each.advertise for each in its) or _client_hosts([each.bind for each in its], own)
-            has_tls = self._follow(f"transport.{transport.name}", transport.settings, LISTENER_KEYS, hosts)
-            self._listeners += [
-                {"name": f"{transport.name}.{each.name}", "bind": each.bind, "tls": has_tls} for each in its
-            ]
+            if self._follow(f"transport.{transport.name}", transport.settings, LISTENER_KEYS, hosts):
+                self._clients_have_tls = True
 
     def _follow(self, table: str, settings: Mapping[str, Any], keys: TlsFiles, hosts: list[str]) -> bool:
         """Follow the files of a table; False if it names none."""
@@ -129,7 +127,7 @@ class TlsMonitor:
                 f"TLS: {engine}.tls_accept_clear_text lets members talk in clear text; once all of them have "
                 "certificates, remove it and restart them one by one"
             )
-        elif self._members == "clear" and any(listener["tls"] for listener in self._listeners):
+        elif self._members == "clear" and self._clients_have_tls:
             can = MEMBER_KEYS.certificate in self._config.consensus.settings
             remedy = f"set {', '.join(MEMBER_KEYS)} in [{engine}]" if can else "keep them on a private network"
             found.append(
@@ -148,12 +146,9 @@ class TlsMonitor:
         return {"certificate_left_seconds": int(min(ends) - self._now_s())} if ends else {}
 
     def status(self) -> dict[str, Any]:
-        """Return `tls` of the node's status."""
+        """Return `tls` of the node's status. `members` is "tls", "both", "clear", or "none" if there can be no peers."""
         return {
             "members": self._members,
-            "members_bind": self._config.node.raft_bind,
-            "previous_secret": bool(self._config.cluster.previous_secret_file),
-            "listeners": self._listeners,
             "certificates": [
                 {"setting": setting, "expires": int(end), "left_s": int(end - self._now_s())}
                 for setting, end in self._ends()

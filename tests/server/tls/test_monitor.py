@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.pysyncobj, pytest.mark.http]
 DAY_S = 86_400
 AUTHORITY = Authority()
 LISTENER, MEMBER = "transport.http.tls_cert_file", "consensus.pysyncobj.tls_certificate_file"
+AUTHORITY_KEY = "consensus.pysyncobj.tls_authority_file"
 
 
 def configure(
@@ -57,7 +58,7 @@ def test_good_files_and_no_files_need_no_action(tmp_path: Path, monitor: Any) ->
     secure, plain = monitor(files, files), monitor(None, None)
     assert secure.alarms() == secure.warnings() == plain.alarms() == plain.warnings() == []
     assert (secure.status()["members"], plain.status()["members"]) == ("tls", "clear")
-    assert [each["tls"] for each in (*secure.status()["listeners"], *plain.status()["listeners"])] == [1, 1, 0, 0]
+    assert [each["setting"] for each in secure.status()["certificates"]] == [MEMBER, AUTHORITY_KEY, LISTENER]
     assert secure.metrics() == {"certificate_left_seconds": pytest.approx(90 * DAY_S, abs=3_600)}
     assert plain.metrics() == {}
 
@@ -155,7 +156,7 @@ def test_settings_that_leave_members_open_are_warnings(tmp_path: Path, monitor: 
     node = monitor(files, files, changing)
     both, secret = node.warnings()
     assert ("tls_accept_clear_text" in both, "previous_secret_file" in secret) == (True, True)
-    assert (node.status()["members"], node.status()["previous_secret"]) == ("both", True)
+    assert node.status()["members"] == "both"
 
 
 @pytest.mark.parametrize("setting", [LISTENER, MEMBER])
