@@ -146,7 +146,7 @@ class TlsMonitor:
         return {"certificate_left_seconds": int(min(ends) - self._now_s())} if ends else {}
 
     def status(self) -> dict[str, Any]:
-        """Return `tls` of the node's status. `members` is "tls", "both", "clear", or "none" if there can be no peers."""
+        """Return the status' `tls`. `members` is "tls", "both", "clear", or "none" without replication."""
         return {
             "members": self._members,
             "certificates": [
