@@ -116,8 +116,9 @@ def test_a_range_that_fits_is_read_once_also_after_others_failed(server, etcd, m
         etcd("KV/Range", **ALL)
     for _ in range(2):
         before = reads(server)
-        assert len(etcd("KV/Range", **ALL, limit=7).kvs) == 7
-        assert reads(server) - before == 7 + 1  # and one count
+        found = etcd("KV/Range", **ALL, limit=7)
+        assert (len(found.kvs), found.count) == (7, len(KEYS))
+        assert reads(server) - before == 7  # the count comes with a page
 
 
 @pytest.mark.parametrize("order", ["ASCEND", "DESCEND"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncIterator
 from typing import Final
 
@@ -51,18 +52,22 @@ class Pages:
         if self._limit == 0:
             self.count = await self._count_rest()
             return
-        size = FIRST_ROWS
+        total = None
         while True:
-            page = await self._read(size if self._limit is None else min(size, self._limit - self.count))
+            in_thread = self._revision is not None  # then a count costs no second trip to a thread
+            size = ROWS_MAX if in_thread else FIRST_ROWS
+            left = sys.maxsize if self._limit is None else self._limit - self.count
+            page = await self._read(min(size, left), count=in_thread and left <= size and total is None)
+            if page.count is not None:
+                total = self.count + page.count
             self.count += len(page.rows)
             yield page.rows
             if not page.more:
                 return
             self._go_past(page.rows[-1][0])
             if self.count == self._limit:
-                self.count += await self._count_rest()
+                self.count = total or self.count + await self._count_rest()
                 return
-            size = ROWS_MAX
 
     async def _count_rest(self) -> int:
         return (await self._read(0, count=True)).count or 0
