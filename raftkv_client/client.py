@@ -28,6 +28,9 @@ __all__ = ["Client", "Flag", "Lease", "Lock", "Stream", "Watch"]
 
 V = TypeVar("V")
 
+_THREAD_LIFE_MIN_S = 0.05
+"""Brief locks in a row share a renewing thread: one for each would take two fifths of the client's time."""
+
 
 class _Stop(Exception):
     """Ends the keep-alive thread after the last `with` block."""
@@ -81,7 +84,7 @@ class Client:
         )
         self._operations = Operations(Nodes(urls, token, token_file, ca_file), timeout)
         self._pool = BlockingPool()
-        self._renewers = Renewers(self._operations, partial(_start, self._pool))
+        self._renewers = Renewers(self._operations, partial(_start, self._pool), _THREAD_LIFE_MIN_S)
 
     def __repr__(self) -> str:
         return f"Client({str(self._operations.nodes)!r})"

@@ -25,14 +25,18 @@ RENEWALS: Final = 3
 
 
 class Renewer:
-    """Renews all holds that have the same time to live. Any thread may add a hold, until the last one has left."""
+    """Renews all holds that have the same time to live. Any thread may add a hold, until it has ended."""
 
-    def __init__(self, operations: Operations, home: object, hold: Hold, lost: LostFlag[Any]) -> None:
+    def __init__(
+        self, operations: Operations, home: object, hold: Hold, lost: LostFlag[Any], life_min_s: float
+    ) -> None:
         self._operations = operations
         self._home = home
         self._holds = {hold: lost}
         self._every = hold.ttl / RENEWALS
         self._next = clock() + self._every
+        self._stay_s = min(life_min_s, self._every / 10)
+        """While this is not 0, it goes on without holds."""
         self._has_ended = False
         self._lock = threading.Lock()
         self.stop: Callable[[], object] = lambda: None
@@ -50,7 +54,7 @@ class Renewer:
     def leave(self, hold: Hold) -> None:
         with self._lock:
             self._holds.pop(hold, None)
-            if not self._holds:
+            if not self._holds and not self._stay_s:
                 self._has_ended = True
                 self.stop()
 
@@ -63,6 +67,9 @@ class Renewer:
 
     def rounds(self) -> Steps[None]:
         """Renew until no holds are left. Failed renewals are retried until the holds expire."""
+        if self._stay_s:
+            yield Pause(self._stay_s)
+            self._stay_s = 0.0
         while holds := self._held():
             first = min(hold.until for hold in holds)
             due = first - holds[0].ttl + self._every
@@ -83,7 +90,11 @@ class Renewer:
 class Renewers:
     """Hands each hold of a client to the `Renewer` for its time to live."""
 
-    def __init__(self, operations: Operations, start: Callable[[Renewer], Callable[[], object]]) -> None:
+    def __init__(
+        self, operations: Operations, start: Callable[[Renewer], Callable[[], object]], life_min_s: float = 0.0
+    ) -> None:
+        """A renewer ends when its last hold leaves, but no sooner than `life_min_s` after its start."""
+        self._life_min_s = life_min_s
         self._operations = operations
         self._start = start
         self._latest: dict[float, Renewer] = {}
@@ -92,7 +103,7 @@ class Renewers:
         """Renew a hold until `Renewer.leave`. Sets `lost` if it is lost."""
         renewer = self._latest.get(hold.ttl)
         if renewer is None or not renewer.accept(home, hold, lost):
-            renewer = Renewer(self._operations, home, hold, lost)
+            renewer = Renewer(self._operations, home, hold, lost, self._life_min_s)
             renewer.stop = self._start(renewer)
             self._latest[hold.ttl] = renewer
         return renewer

@@ -12,6 +12,7 @@ import pytest
 
 from raftkv_client import Client, Conflict, Held, Line, Lost, Unavailable, holding, keeping, sockets
 from raftkv_client import transactions as t
+from raftkv_client.attempts import Pause
 from raftkv_client.nodes import Nodes
 from raftkv_client.operations import Operations
 from raftkv_client.wire import Response
@@ -388,6 +389,34 @@ def test_who_was_long_under_way_waits_for_no_others(monkeypatch: pytest.MonkeyPa
     first = keep(9.0)
     assert keep(9.0) is first
     assert keep(5.0) is not first
+
+
+def test_brief_holds_in_a_row_share_a_renewer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new renewer outlives its first hold and renews the next one; later it ends with its last hold."""
+    monkeypatch.setattr(keeping, "clock", lambda: 0.0)
+    operations = Operations(Nodes("http://a", None, None, None), 30.0)
+    stopped: list[keeping.Renewer] = []
+    renewers = keeping.Renewers(operations, lambda renewer: lambda: stopped.append(renewer), 0.05)
+    hold = holding.Hold(operations, ttl=9.0)
+    hold.until = 9.0
+    monkeypatch.setattr(holding, "clock", lambda: 0.0)
+
+    def keep() -> keeping.Renewer:
+        return renewers.keep("here", hold, holding.LostFlag(hold, threading.Event()))
+
+    first = keep()
+    first.leave(hold)
+    assert keep() is first
+    rounds = first.rounds()
+    assert [next(rounds), next(rounds)] == [Pause(0.05), Pause(3.0)]
+    assert not stopped
+    first.leave(hold)
+    assert stopped == [first]
+
+    unused = keep()
+    unused.leave(hold)
+    assert [*unused.rounds()] == [Pause(0.05)]
+    assert keep() is not unused
 
 
 def test_a_child_process_keeps_its_own(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
