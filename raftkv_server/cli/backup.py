@@ -153,16 +153,16 @@ def restore(
 
 
 def _members_advice(config: Config, former: list[str]) -> str:
-    """Say what to correct if the configuration looks like an outdated one of the backup's cluster, as after a member
-    was replaced. A backup may well be restored on other nodes, so this is no error."""
+    """Say what to check if `cluster.members` lists some of the nodes that the backup's cluster ever had, but not all,
+    as after a member was replaced. The backup does not tell which of them had left."""
     listed = {config.node.id, *config.cluster.members}
-    gone = sorted(listed.difference(former))
-    if not gone or listed.isdisjoint(former):
+    unlisted = [node_id for node_id in former if node_id not in listed]
+    if len(listed) == 1 or len(unlisted) in (0, len(former)):
         return ""
     return (
-        f"warning: the backup's cluster had the members {', '.join(former)}, but cluster.members here names "
-        f"{', '.join(gone)}. The restored cluster does not begin before every node in cluster.members answers. If "
-        "that list is outdated, correct it in every node's file before you start them; you need not restore again."
+        f"The backup's cluster has also had {', '.join(unlisted)}, which cluster.members does not list. The restored "
+        "cluster begins only when every listed node answers: if one was replaced or removed, correct cluster.members "
+        "in every node's file before you start them. You need not restore again."
     )
 
 

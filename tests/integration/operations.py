@@ -51,6 +51,7 @@ class Operations:
         two.start(wait=False)
         one.wait_for_output("a peer belongs to no cluster")
         one.wait_for_output("no cluster is begun before every one of cluster.members answers")
+        one.wait_for_output("if one was replaced or removed, correct cluster.members")
         three.start(wait=False)
         for node in (one, two, three):
             node.wait_ready()
@@ -85,6 +86,7 @@ class Operations:
         for _ in range(2):  # the command can be repeated
             replaced = raftkv("members", "replace", "node1", "node4", four.raft, "--url", url)
             assert replaced.returncode == 0, replaced.stderr
+            assert "correct cluster.members" in replaced.stdout
         four.wait_ready()
         assert four.get("key") == b"value"
         assert four.status()["cluster_id"] == cluster_id

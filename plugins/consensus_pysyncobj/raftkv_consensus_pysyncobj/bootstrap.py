@@ -25,6 +25,9 @@ __all__ = ["STANDING_BYTES_MAX", "BootstrapCheck", "Standing"]
 STANDING_BYTES_MAX: Final = 64 << 10
 RETRY_INTERVAL_S: Final = 0.2
 LOG_INTERVAL_S: Final = 5.0
+_REMEDY: Final = (
+    "start them; if one was replaced or removed, correct cluster.members in every node's file and restart"
+)
 LISTEN_S: Final = 2 * BACKOFF_S[1]
 """Long enough for every member that knows this node to call it."""
 
@@ -95,7 +98,11 @@ class BootstrapCheck:
             if waiting:
                 if clock.monotonic() >= log_at:
                     log_at = clock.monotonic() + LOG_INTERVAL_S
-                    log.info("no cluster is begun before every one of cluster.members answers", waiting_for=waiting)
+                    log.info(
+                        "no cluster is begun before every one of cluster.members answers",
+                        waiting_for=waiting,
+                        remedy=_REMEDY,
+                    )
                 await clock.sleep(RETRY_INTERVAL_S)
         return True
 

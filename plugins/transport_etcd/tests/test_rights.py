@@ -1,5 +1,6 @@
 """Every method, for every kind of caller, over gRPC and as JSON: nobody does more than their rights allow."""
 
+import time
 from functools import partial
 from typing import NamedTuple
 
@@ -271,6 +272,22 @@ def test_a_withdrawn_right_ends_what_depends_on_it(teams):
     teams.server.put(b"other")
     with pytest.raises(Failed, match="invalid auth token"):
         list(kept)
+
+
+def test_an_expired_token_is_refused_by_the_listeners_date(teams, monkeypatch):
+    """No command has removed it. It is no token and no password any more, and its watch ends."""
+    token = teams.tokens["ending"] = teams.add("reader", ttl_s=3_600)
+    watch = teams.client("ending").responses("Watch/Watch", create_request=MINE)
+    assert next(watch).created
+    later = time.time() + 7_200
+    for module in ("callers", "user_cache"):
+        monkeypatch.setattr(f"raftkv_server.auth.{module}.time", lambda: later)
+    row = Row("KV/Range", READER, {"key": b"app/a"})
+    assert [refusal(teams.client(each), row) for each in ("ending", "reader")] == [CALLERS["removed token"][1], None]
+    with pytest.raises(Failed, match="authentication failed"):
+        teams.client("no token")("Auth/Authenticate", name="reader", password=token)
+    with pytest.raises(Failed, match="invalid auth token"):
+        list(watch)
 
 
 def test_a_node_that_is_cut_off_refuses_names(teams):

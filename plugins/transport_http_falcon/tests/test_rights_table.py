@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import http.client
 import json
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -100,6 +101,18 @@ def test_removed(teams: Teams) -> None:
     teams.served.remove_name("former")
     for name, row in rows(*GUARDED):
         assert_refused(teams.ask(name, row, former), 401, about=name)
+
+
+def test_expired(fresh: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every guarded route refuses an admin's token after its end, although no command has removed it."""
+    former = fresh.served.add_name("former", admin=True, ttl_s=3_600)
+    assert fresh.served.get("/v1/members", **former).status == 200
+    later = time.time() + 7_200
+    for module in ("callers", "user_cache"):
+        monkeypatch.setattr(f"raftkv_server.auth.{module}.time", lambda: later)
+    for name, row in rows(*GUARDED):
+        assert_refused(fresh.ask(name, row, former), 401, about=name)
+    assert "the token expired at" in fresh.served.get("/v1/whoami", **former).json()["detail"]
 
 
 def test_unconfirmed(fresh: Teams) -> None:

@@ -117,7 +117,7 @@ def read_backup(source: Path) -> Backup:
 
 
 def read_members(source: Path) -> list[str]:
-    """Return the ids of the members that had reported to the backup's cluster. Raises OSError or StreamInvalid."""
+    """Return the ids of all members that the backup's cluster has had. Raises OSError or StreamInvalid."""
     return [key.decode() for key in keys_of_table(_snapshot_in(source), "members")]
 
 

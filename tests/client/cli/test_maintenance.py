@@ -83,13 +83,13 @@ def test_a_node_without_a_majority_gives_a_backup_only_on_request(
 
 
 @pytest.mark.pysyncobj
-def test_a_restore_says_that_the_list_of_members_is_outdated(cluster: Cluster, tmp_path: Path) -> None:
-    """Here node4 has replaced node3. The current members, and an altogether new cluster, get no warning."""
-    reports = [commands.report(f"node{number}", [1], low_space=False) for number in (1, 2, 4)]
+def test_a_restore_says_that_the_list_of_members_may_be_outdated(cluster: Cluster, tmp_path: Path) -> None:
+    """Here node4 has replaced node3, whose report stays. A list of all, and a new cluster, get no advice."""
+    reports = [commands.report(f"node{number}", [1], low_space=False) for number in (1, 2, 3, 4)]
     cluster.served.call(lambda: [cluster.served.store.apply(report) for report in reports])
     assert cluster.run("backup", str(tmp_path / "backup"))[0] == 0
     said = {}
-    for numbers in ("123", "124", "567"):
+    for numbers in ("123", "1234", "567"):
         members = ", ".join(f'node{each} = "127.0.0.1:700{each}"' for each in numbers)
         (config := tmp_path / f"{numbers}.toml").write_text(
             f'cluster.members = {{ {members} }}\nstorage.use = "memory"\nconsensus.use = "pysyncobj"\n'
@@ -99,8 +99,8 @@ def test_a_restore_says_that_the_list_of_members_is_outdated(cluster: Cluster, t
         restored = said_here("restore", tmp_path / "backup", "--config", config)
         assert restored.returncode == 0, restored.stderr
         said[numbers] = restored.stderr
-    assert "members node1, node2, node4, but cluster.members here names node3." in said["123"]
-    assert said["124"] == said["567"] == ""
+    assert "has also had node4, which cluster.members does not list" in said["123"]
+    assert said["1234"] == said["567"] == ""
 
 
 def test_compact_drops_the_history_after_a_confirmation(cluster: Cluster) -> None:

@@ -94,7 +94,8 @@ func (e *Engine) Ask(ctx context.Context, members []*pb.Member) (bool, error) {
 		}
 		if time.Now().After(sayAt) {
 			sayAt = time.Now().Add(sayEvery)
-			e.logger.Info("no cluster is begun before every one of cluster.members answers", "waiting_for", waiting)
+			e.logger.Info("no cluster is begun before every one of cluster.members answers", "waiting_for", waiting,
+				"remedy", "start them; if one was replaced or removed, correct cluster.members in every node's file and restart")
 		}
 		select {
 		case <-ctx.Done():
