@@ -33,6 +33,7 @@ include_patterns = [
     "**/DESIGN.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
+    "SECURITY.md",
 ]
 exclude_patterns = [".*", "build", "dist", "site", "data", "tests", "tools"]
 templates_path = ["_templates"]

@@ -11,7 +11,10 @@ from tools.docs.check import ROOT, documents
 from tools.docs.examples import RUN, Reader, blocks
 from tools.testing.needs import PLUGINS
 
-ELSEWHERE = {"docs/plugins.md": "tests/packaging/test_outside_plugin.py"}
+ELSEWHERE = {
+    "docs/plugins.md": "tests/packaging/test_outside_plugin.py",
+    "docs/setup.md": "tests/packaging/test_setup_page.py",
+}
 """Pages that install things, and who follows them."""
 
 LONG = (

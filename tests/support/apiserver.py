@@ -44,7 +44,10 @@ class Apiserver:
             *("--bind-address=127.0.0.1", f"--secure-port={self.port}"),
             *("--advertise-address=127.0.0.1", "--endpoint-reconciler-type=none"),  # which would refuse loopback
             *(f"--tls-cert-file={folder / 'apiserver.pem'}", f"--tls-private-key-file={self.key_file}"),
-            *(f"--service-account-key-file={self.key_file}", f"--service-account-signing-key-file={self.key_file}"),
+            *(
+                f"--service-account-key-file={folder / 'apiserver.pem'}",
+                f"--service-account-signing-key-file={self.key_file}",
+            ),
             "--service-account-issuer=https://kubernetes.default.svc",
             "--service-cluster-ip-range=10.96.0.0/16",
             *(f"--token-auth-file={folder / 'tokens.csv'}", "--authorization-mode=RBAC"),

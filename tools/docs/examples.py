@@ -32,7 +32,7 @@ import json
 import re
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple
@@ -157,11 +157,14 @@ def same_document(shown: Any, got: Any) -> bool:
 class Reader:
     """A simulated reader with an empty folder, the project installed, and as many terminals as a page needs."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, enter: Sequence[str] = (), environ: Mapping[str, str] | None = None) -> None:
+        """`enter` is the prefix that runs a command on a machine of the reader's own, where the page's ports are
+        free. `environ` has further variables."""
         self.folder = folder
-        self.ports = Ports.free()
-        self._environ = reader_environ(folder, self.ports)
-        self._shell = Shell(folder, self._environ)
+        self.ports = Ports() if enter else Ports.free()
+        self._enter = enter
+        self._environ = {**reader_environ(folder, self.ports), **(environ or {})}
+        self._shell = Shell(folder, self._environ, enter)
         self._terminals: dict[str, Terminal] = {}
         self._namespace: dict[str, Any] = {"__name__": "example"}
         self._unshown: str | None = None
@@ -227,7 +230,7 @@ class Reader:
             return self._interrupt(self._terminals[name], before)
         if len(typed) != 1 or (name in self._terminals and not self._terminals[name].finished()):
             return f"terminal {name}: a block is one command if none runs there, else what it printed since and ^C"
-        terminal = Terminal(self._typed(typed[0].text), self.folder, self._environ)
+        terminal = Terminal(self._typed(typed[0].text), self.folder, self._environ, self._enter)
         self._terminals[name] = terminal
         got = terminal.wait_for(lambda text: same_text(typed[0].output, self.ports.shown(text)))
         return "" if got is None else _difference(typed[0].text, typed[0].output, self.ports.shown(got))

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,10 +27,10 @@ class Ports(NamedTuple):
     """Ports used in place of the first node's defaults, at the same distances; the ports of other nodes follow
     them."""
 
-    http: int
-    management: int
-    raft: int
-    etcd: int
+    http: int = HTTP
+    management: int = MANAGEMENT
+    raft: int = RAFT
+    etcd: int = ETCD
 
     @classmethod
     def free(cls) -> Ports:
@@ -75,7 +75,7 @@ def reader_environ(folder: Path, ports: Ports) -> Mapping[str, str]:
         "RAFTKV_TRANSPORT__HTTP__HEARTBEAT_S": "600",  # no page shows a watch's heartbeats
         "RAFTKV_URL": f"http://127.0.0.1:{ports.http}",
         "RAFTKV_MANAGEMENT_URL": f"http://127.0.0.1:{ports.management}",
-        **{name: f"127.0.0.1:{port}" for name, port in zip(BINDS, ports, strict=False)},
+        **{name: f"127.0.0.1:{port}" for name, port in zip(BINDS, ports, strict=False) if ports != Ports()},
     }
 
 
@@ -145,8 +145,8 @@ _KILL = """kill() {
 class Shell:
     """One bash for a whole page, so that variables and the current folder persist."""
 
-    def __init__(self, folder: Path, environ: Mapping[str, str]) -> None:
-        self._bash = _Process(["bash", "--noprofile", "--norc"], folder, environ, subprocess.PIPE)
+    def __init__(self, folder: Path, environ: Mapping[str, str], enter: Sequence[str] = ()) -> None:
+        self._bash = _Process([*enter, "bash", "--noprofile", "--norc"], folder, environ, subprocess.PIPE)
         self._token = f"--{os.urandom(8).hex()}--"
         self._write(_KILL)
 
@@ -174,8 +174,8 @@ class Shell:
 class Terminal:
     """A command that keeps running while the reader does other things."""
 
-    def __init__(self, command: str, folder: Path, environ: Mapping[str, str]) -> None:
-        self._process = _Process(["bash", "-c", f"exec {command}"], folder, environ, subprocess.DEVNULL)
+    def __init__(self, command: str, folder: Path, environ: Mapping[str, str], enter: Sequence[str] = ()) -> None:
+        self._process = _Process([*enter, "bash", "-c", f"exec {command}"], folder, environ, subprocess.DEVNULL)
         self._seen = 0
 
     def wait_for(self, shown: Callable[[str], bool]) -> str | None:
