@@ -14,6 +14,7 @@ import pytest
 from raftkv_core.config.cluster_secret import make_secret
 from raftkv_core.registry import Registry
 from raftkv_server.cli.errors import ExitCode
+from raftkv_server.cli.init.cluster import template
 from raftkv_server.cli.plugin import COMMANDS
 from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for
 from raftkv_testing.ports import free_ports
@@ -124,7 +125,7 @@ def test_every_alert_is_explained() -> None:
 @pytest.mark.parametrize("late", ["port", "secret"])
 def test_the_unit_restarts_a_node_that_came_too_early(late: str, tmp_path: Path) -> None:
     """The unit retries indefinitely after the exit status of a start without its port or secret file."""
-    unit = dict(re.findall(r"^(Restart\w*)=(.+)$", OPERATIONS, re.MULTILINE))
+    unit = dict(re.findall(r"^(Restart\w*)=(.+)$", template("raftkv.service"), re.MULTILINE))
     assert unit["Restart"] == "on-failure"
     assert 5 * int(unit["RestartSec"]) > 10, "by default systemd gives up after five starts in ten seconds"
     secret = tmp_path / "secret"

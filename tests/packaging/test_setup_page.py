@@ -24,6 +24,7 @@ from raftkv_testing.deployment import DEADLINE_S, wait_for
 from tests.support.machines import PATIENT, Machine, empty_machines
 from tools.docs.check import ROOT
 from tools.docs.examples import Reader, blocks, commands
+from tools.go.programs import BUILT
 
 PAGE = ROOT / "docs/setup.md"
 HOSTS = [f"kv{number}.example.org" for number in (1, 2, 3, 4)]
@@ -95,8 +96,15 @@ def followed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Mac
         make_clone(admin.home)
         prepare_hosts(folder, machines)
         (folder / "bashrc").write_text(f"{UNHURRIED}unset BASH_ENV\n")
-        environ = {"MACHINES": str(folder), "BASH_ENV": str(folder / "bashrc"), "ETCDCTL_COMMAND_TIMEOUT": "60s"}
-        environ |= {"PATH": f"{folder / 'bin'}:{os.environ['PATH']}", "ETCDCTL_DIAL_TIMEOUT": "60s"}
+        environ = {
+            "PATH": f"{folder / 'bin'}:{os.environ['PATH']}",
+            "MACHINES": str(folder),
+            "BASH_ENV": str(folder / "bashrc"),
+            "XDG_CACHE_HOME": str(BUILT.parent),  # has the Go program
+            **{"GOPROXY": "off", "PIP_NO_INDEX": "1"},
+            **{f"ETCDCTL_{name}_TIMEOUT": "60s" for name in ("DIAL", "COMMAND")},
+            **PATIENT,
+        }
         try:
             with Reader(admin.home, enter=admin.enter, environ=environ) as reader:
                 reader.follow(PAGE)

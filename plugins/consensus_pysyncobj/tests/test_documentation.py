@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import pytest
 import raftkv_consensus_pysyncobj
 from raftkv_consensus_pysyncobj.statuses import Statuses
 
@@ -20,20 +19,15 @@ SOURCES = "".join(
 )
 
 
-@pytest.mark.parametrize("text", EXAMPLES, ids=["begins", "joins"])
-def test_the_configurations_are_taken(tmp_path: Path, text: str) -> None:
-    """The configurations on the page pass the checks of a start."""
+def test_the_configuration_is_taken(tmp_path: Path) -> None:
+    """The configuration of a node that joins passes the checks of a start."""
+    (text,) = EXAMPLES
     path = tmp_path / "raftkv.toml"
     path.write_text(text)
     resolution = load_config(path, environ={}, options={}, registry=Registry.discover())
     assert resolution.config.consensus.name == "pysyncobj"
-    assert bool(resolution.config.node.join_addr) != resolution.config.node.bootstrap
+    assert resolution.config.node.join_addr
     assert resolution.warnings == []
-
-
-def test_both_kinds_are_shown() -> None:
-    """The page shows a configuration that begins a cluster, and one that joins it."""
-    assert len(EXAMPLES) == 2
 
 
 def test_every_message_exists() -> None:

@@ -154,12 +154,12 @@ def _add(cluster: Cluster, text: str, ca: Path | None, ca_key: Path | None) -> N
     cluster.write(target.add(node_id))
     typer.echo(f"Wrote {node_id} on {host} to {cluster.folder}. {_validity(authority)}")
     new = f"{node_id} {shlex.quote(target.raft_address(node_id))}"
+    add, replace = f"raftkv members add {new}", f"raftkv members replace {replaced or 'OLD'} {new}"
     if replaced:
         typer.echo(f"It takes the place of {replaced}, which must not run any more.")
-        admit = f"raftkv members replace {replaced} {new}"
-    else:
-        admit = f"raftkv members add {new}    # or: raftkv members replace OLD {new}"
-    _print_steps([*target.add_steps(node_id), _become_admin(cluster), admit, "raftkv doctor"])
+    admit = f"{replace}    # if {replaced} is no member: {add}" if replaced else f"{add}    # or: {replace}"
+    check = "raftkv doctor    # prints the new cluster.members for the first nodes"
+    _print_steps([*target.add_steps(node_id), _become_admin(cluster), admit, check])
 
 
 def _renew(cluster: Cluster, ca: Path | None, ca_key: Path | None) -> None:

@@ -86,7 +86,7 @@ class Kubernetes:
 
     def create_steps(self) -> list[str]:
         return [
-            f"docker build -t {self._image} . && docker push {self._image}    # in RaftKV's repository",
+            f"docker build -t {self._image} .    # in RaftKV's repository; then push it to your registry",
             self._apply("kubernetes"),
             f"{self._kubectl} rollout status statefulset/{self._name}",
             f"{self._kubectl} port-forward service/{self._name} 8080 6000{' 2379' * self._cluster.choices.etcd} &",
