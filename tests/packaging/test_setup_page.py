@@ -20,7 +20,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from raftkv_testing.deployment import DEADLINE_S, wait_for
+from raftkv_testing.deployment import DEADLINE_S
 from tests.support.machines import PATIENT, Machine, empty_machines
 from tools.docs.check import ROOT
 from tools.docs.examples import Reader, blocks, commands
@@ -52,6 +52,8 @@ def make_clone(folder: Path) -> None:
     for name in ("raftkv_client", "raftkv_core", "raftkv_server", "raftkv_testing", "plugins", "tools"):
         shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("*.egg-info", "tests"))
     (folder / ".venv").mkdir()
+    for name in ("pyvenv.cfg", "lib"):
+        (folder / ".venv" / name).symlink_to(Path(sys.prefix, name))
     (folder / ".venv/.installed").touch()
 
 
@@ -141,7 +143,7 @@ def test_the_renewed_certificate_is_served(followed: dict[str, Machine]) -> None
     admin = followed["admin"]
     ask = f"import ssl; print(ssl.get_server_certificate(({HOSTS[0]!r}, 8080)), end='')"
     renewed = ssl.PEM_cert_to_DER_cert((admin.home / "mycluster/node1/node.pem").read_text())
-    wait_for(lambda: ssl.PEM_cert_to_DER_cert(admin.run(shlex.join([sys.executable, "-c", ask]))) == renewed, "it")
+    assert ssl.PEM_cert_to_DER_cert(admin.run(shlex.join([sys.executable, "-c", ask]))) == renewed
 
 
 def test_an_installed_node_is_not_overwritten(followed: dict[str, Machine]) -> None:

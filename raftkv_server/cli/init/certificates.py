@@ -52,14 +52,21 @@ class Authority:
 
     @classmethod
     def create(cls, cluster_name: str, key_pem: bytes) -> Authority:
-        """Make a root. With the key and name of an earlier one, it also vouches for that one's certificates."""
-        key = _parse_key(key_pem, "the authority's key", None)
+        """Make a root."""
         name = x509.Name(
             [
                 x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster_name),
                 x509.NameAttribute(NameOID.COMMON_NAME, "RaftKV authority"),
             ]
         )
+        return cls._root(name, _parse_key(key_pem, "the authority's key", None))
+
+    def extended(self) -> Authority:
+        """Return a root with a new end. It keeps name and key, so each vouches for the other's certificates."""
+        return self._root(self.chain[0].subject, self.key)
+
+    @classmethod
+    def _root(cls, name: x509.Name, key: Key) -> Authority:
         builder = _builder(name, name, key, _now() + AUTHORITY_LIFETIME)
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         return cls([_sign(builder.add_extension(_usage(signs_certificates=True), critical=True), key)], key)
@@ -75,12 +82,12 @@ class Authority:
         key = _parse_key(_read(key_file), str(key_file), passphrase, remedy)
         if key.public_key() != chain[0].public_key():
             raise ConfigError(f"{key_file} is not the key of the first certificate in {chain_file}{remedy}")
-        if chain[-1].issuer != chain[-1].subject:
-            raise ConfigError(
-                f"{chain_file} does not end with a root; append the certificate of "
-                f"{chain[-1].issuer.rfc4514_string()!r}"
-            )
-        return cls(chain, key)
+        for length, certificate in enumerate(chain, 1):
+            if certificate.issuer == certificate.subject:
+                return cls(chain[:length], key)
+        raise ConfigError(
+            f"{chain_file} has no root; append the certificate of {chain[-1].issuer.rfc4514_string()!r}"
+        )
 
     @property
     def root(self) -> bytes:
@@ -101,12 +108,13 @@ class Authority:
         """The end of a certificate that is signed now."""
         return min(_now() + NODE_LIFETIME, self.expires)
 
-    def continues(self, root: bytes) -> bool:
-        """Return whether those who trust `root` accept this authority's certificates."""
-        return any(
-            (each.subject, each.public_key()) == (self.chain[-1].subject, self.chain[-1].public_key())
-            for each in x509.load_pem_x509_certificates(root)
-        )
+    def updated_in(self, trusted: bytes) -> bytes | None:
+        """Return the trusted roots, with this authority's in place of its earlier ones; None if they lack it."""
+        own, roots = self.chain[-1], x509.load_pem_x509_certificates(trusted)
+        updated = [
+            own if (each.subject, each.public_key()) == (own.subject, own.public_key()) else each for each in roots
+        ]
+        return b"".join(each.public_bytes(_PEM) for each in updated) if own in updated else None
 
     def issue(self, common_name: str, hosts: Sequence[str], key_pem: bytes) -> bytes:
         """Sign a certificate for servers and clients, as a member is both, and return it with the intermediate

@@ -27,6 +27,7 @@ from raftkv_core.config.sources import File
 from raftkv_core.errors import ConfigError
 from raftkv_server.auth.tokens import make_token
 from raftkv_server.cli.config_text import toml_value
+from raftkv_server.cli.init.certificates import new_key
 from raftkv_server.cli.init.hosts import address
 from raftkv_server.cli.up.layout import HTTP_PORT, SECRET_FILE
 
@@ -107,6 +108,10 @@ class Cluster:
         node_id = f"node{max(map(_number, self.hosts), default=0) + 1}"
         self.hosts[node_id] = host
         return node_id
+
+    def key(self, name: str) -> bytes:
+        """Return the key in a file, or a new one if the operator has deleted it."""
+        return path.read_bytes() if (path := self.folder / name).exists() else new_key()
 
     def record(self, *node_ids: str) -> Files:
         return {f"{_HOSTS}/{node_id}": f"{self.hosts[node_id]}\n".encode() for node_id in node_ids}

@@ -146,7 +146,8 @@ def _create(folder: Path, choices: Choices, hosts: Sequence[str], image: str) ->
 
 
 def _add(cluster: Cluster, text: str, ca: Path | None, ca_key: Path | None) -> None:
-    authority = _same_authority(cluster, ca, ca_key)
+    authority = _load_authority(cluster.folder, cluster.choices, ca, ca_key)
+    cluster.shared[ROOT] = _trusted(cluster, authority)
     target = _target(cluster, authority)
     host = target.parse(text)
     replaced = {where: node_id for node_id, where in cluster.hosts.items()}.get(host)
@@ -163,11 +164,10 @@ def _add(cluster: Cluster, text: str, ca: Path | None, ca_key: Path | None) -> N
 
 
 def _renew(cluster: Cluster, ca: Path | None, ca_key: Path | None) -> None:
-    authority, before = _same_authority(cluster, ca, ca_key), cluster.shared[ROOT]
+    authority, before = _load_authority(cluster.folder, cluster.choices, ca, ca_key), cluster.shared[ROOT]
     if authority.ends_soon and not (ca or cluster.choices.ca_file):
-        authority = Authority.create(cluster.choices.name, (cluster.folder / ROOT_KEY).read_bytes())
-    if authority.root not in before:
-        cluster.shared[ROOT] = authority.root
+        authority = authority.extended()
+    cluster.shared[ROOT] = _trusted(cluster, authority)
     target = _target(cluster, authority)
     cluster.write(target.renew() | {ROOT: cluster.shared[ROOT]})
     typer.echo(f"Renewed the certificates in {cluster.folder}; nodes need no restart. {_validity(authority)}")
@@ -208,14 +208,15 @@ def _load_authority(folder: Path, choices: Choices, ca: Path | None, ca_key: Pat
     return Authority.load(chain_file, ca_key or key_file, _ask_passphrase)
 
 
-def _same_authority(cluster: Cluster, ca: Path | None, ca_key: Path | None) -> Authority:
-    authority = _load_authority(cluster.folder, cluster.choices, ca, ca_key)
-    if not authority.continues(cluster.shared[ROOT]):
+def _trusted(cluster: Cluster, authority: Authority) -> bytes:
+    """Return the roots for the nodes to trust. Raises ConfigError if the members do not know the authority."""
+    roots = authority.updated_in(cluster.shared[ROOT])
+    if roots is None:
         raise ConfigError(
             f"the members would refuse this authority's certificates, as its root is not in {cluster.folder / ROOT}. "
             "To change the authority, first append the new root to that file and to its copy on every node"
         )
-    return authority
+    return roots
 
 
 def _ask_passphrase() -> bytes:

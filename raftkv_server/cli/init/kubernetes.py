@@ -121,7 +121,8 @@ class Kubernetes:
         return address(f"{self._cluster.hosts[node_id]}.{self._domain}", self._cluster.choices.ports.raft)
 
     def renew(self) -> Files:
-        return {_TLS: self._certificates((self._cluster.folder / KEY).read_bytes())}
+        key = self._cluster.key(KEY)
+        return {KEY: key, _TLS: self._certificates(key)}
 
     def renew_steps(self) -> list[str]:
         return [self._apply(_TLS)]

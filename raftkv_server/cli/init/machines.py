@@ -56,7 +56,7 @@ class Machines:
         """Sign each node's key again. A single file changes, so a node never sees a pair that does not match."""
         renewed: Files = {}
         for node_id in self._present():
-            key = (self._cluster.folder / node_id / KEY).read_bytes()
+            key = renewed[f"{node_id}/{KEY}"] = self._cluster.key(f"{node_id}/{KEY}")
             renewed[f"{node_id}/{CHAIN}"] = self._authority.issue(node_id, [self._cluster.hosts[node_id]], key)
             renewed[f"{node_id}/{ROOT}"] = self._cluster.shared[ROOT]
         if not renewed:
@@ -64,7 +64,8 @@ class Machines:
         return renewed
 
     def renew_steps(self) -> list[str]:
-        return [] if self._is_trial else self._install(self._present(), wheel="")
+        newest = {self._cluster.hosts[node_id]: node_id for node_id in self._present()}
+        return [] if self._is_trial else self._install(list(newest.values()), wheel="")
 
     def _present(self) -> list[str]:
         """Return the nodes whose folders are here: those of removed members may be deleted."""

@@ -4,7 +4,7 @@
 #     sh install.sh raftkv-*.whl
 #
 # The program goes to /opt/raftkv, this folder's files to /etc/raftkv, and the data to /var/lib/raftkv/NODE.
-# If the node is installed already, only its certificates are replaced; it uses them without a restart.
+# An installed node keeps its options and secrets. Without a wheel, it gets only its certificates, and needs no restart.
 set -eu
 
 fail() {
@@ -49,16 +49,22 @@ fi
 
 id raftkv >/dev/null 2>&1 || useradd --system --user-group --home-dir /var/lib/raftkv --shell /bin/false raftkv
 install -d -o raftkv -g raftkv -m 700 /etc/raftkv
+for name in ca.pem node.key node.pem; do
+    put $name <"$here/$name"
+done
+if [ -e $config ] && [ $# = 0 ]; then
+    # This starts nothing: a node may have been stopped on purpose, or removed.
+    /opt/raftkv/bin/raftkv config check $config
+    echo "$node has its new certificates"
+    exit
+fi
 if [ ! -e $config ]; then
-    for name in node.key cluster.secret admin.token; do
+    for name in cluster.secret admin.token; do
         put $name <"$here/$name"
     done
     install -m 644 "$here/raftkv.service" /etc/systemd/system/raftkv.service
     sed "s|^data_dir = \"data\"|data_dir = \"/var/lib/raftkv/$node\"|" "$here/raftkv.toml" | put raftkv.toml
 fi
-put ca.pem <"$here/ca.pem"
-put node.pem <"$here/node.pem"
-
 /opt/raftkv/bin/raftkv config check $config
 systemctl enable --quiet --now raftkv
 echo "$node is installed; its log: journalctl -u raftkv"

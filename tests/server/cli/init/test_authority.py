@@ -68,6 +68,24 @@ def test_an_old_authority_is_renewed_too(monkeypatch: pytest.MonkeyPatch) -> Non
     assert verified(*new)[0].not_valid_after_utc - verified(*old)[0].not_valid_after_utc > timedelta(days=340)
 
 
+def test_the_authority_changes_in_three_rounds() -> None:
+    """In each, the hosts that have it and those that do not yet accept each other. A deleted key is replaced."""
+    for name in ("c", "other"):
+        said_here("init", name, "--hosts", HOSTS)
+    old, new, key = (Path(name).read_bytes() for name in ("c/ca.pem", "other/ca.pem", "c/node1/node.key"))
+    chosen = f'ca_file = "{Path("other/ca.pem").resolve()}"\nca_key_file = "{Path("other/ca.key").resolve()}"\n'
+    Path("c/node1/node.key").unlink()
+    for file, content in [("ca.pem", old + new), ("cluster.toml", None), ("ca.pem", new)]:
+        before = of_node1(Path("c"))
+        Path("c", file).write_bytes(content or Path("c", file).read_bytes() + chosen.encode())
+        assert said_here("init", "c", "--renew").returncode == 0
+        after = of_node1(Path("c"))
+        assert verified(before[0], after[1])
+        assert verified(after[0], before[1])
+    assert after[1] == new
+    assert Path("c/node1/node.key").read_bytes() != key
+
+
 @pytest.mark.needs("openssl")
 def test_an_intermediate_authority_signs() -> None:
     """Nodes send the chain and trust the root. Its key is not copied, and later runs find it again."""
