@@ -1,0 +1,1 @@
+"""The files that `raftkv init` copies or fills in."""
