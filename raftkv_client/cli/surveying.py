@@ -35,13 +35,14 @@ def ask_locally(context: typer.Context, config: Path) -> Survey:
 
 @contextmanager
 def suggesting_config(command: str) -> Iterator[None]:
-    """If a node without a leader refuses the token, name the way that needs none."""
+    """If a node without a leader refuses the token, name the way that needs none. With several URLs, the last error
+    is often that of a node that is down."""
     try:
         yield
     except Unavailable as error:
-        if error.code != NO_LEADER:
+        if error.code not in (NO_LEADER, "unreachable"):
             raise
-        remedy = f"on a member's machine, `raftkv {command} --config FILE` needs no token"
+        remedy = f"without a leader, run `raftkv {command} --config FILE` on a member's machine"
         raise Unavailable(f"{error}; {remedy}", code=error.code) from error
 
 
@@ -78,8 +79,14 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
         status = statuses[url]
         return histories[status.get("history_id")], bool(status["leader"]), "older_members" in status
 
-    with connect(url=max(statuses, key=rank)) as db:
-        survey = ask_node(db, needs_right=True)
+    best = max(statuses, key=rank)
+    try:
+        with connect(url=best) as db:
+            survey = ask_node(db, needs_right=True)
+    except Unavailable as error:  # it has failed just now, and what it said before still counts
+        findings.append(_failed(best, error))
+        own = statuses[best]
+        survey = Survey(own["node_id"], {own["node_id"]: own}, own["members"], has_asked_all=False)
     merged = dict(survey.statuses)
     for url, status in statuses.items():
         if stranger := _stranger(url, status, survey):

@@ -20,7 +20,8 @@ SYNCS_MIN: Final = 20
 
 _GROWTH_REFUSED: Final = "only deletes and locks are accepted"
 _TLS: Final = "TLS: "
-_RESTART: Final = "Correct the node's configuration, and restart it"
+_MEMBERS_IN_CLEAR: Final = "TLS: clients use it, but members"
+"""These three begin sentences in a node's alarms and warnings."""
 
 
 def findings(survey: Survey) -> Iterator[Finding]:
@@ -88,9 +89,13 @@ def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
 
 def _warnings(node_id: str, status: Status) -> Iterator[Finding]:
     """Pass on the risks that the node found in its configuration, except those that `_listeners` reports."""
+    reported = list(status.get("insecure_listeners", ()))
+    if any(each["name"] == "raft" for each in status.get("exposed_listeners", ())):
+        reported.append(_MEMBERS_IN_CLEAR)
     for warning in status.get("warnings", ()):
-        if not any(name in warning for name in status.get("insecure_listeners", ())):
-            yield Finding("configuration", "warning", node_id, f"{node_id}: {warning}", _RESTART)
+        if not any(text in warning for text in reported):
+            remedy, command = "Correct it on that machine, and check the result there", "raftkv config check FILE"
+            yield Finding("configuration", "warning", node_id, f"{node_id}: {warning}", remedy, command)
 
 
 def _alarms(survey: Survey) -> Iterator[Finding]:

@@ -13,7 +13,7 @@ import msgspec
 from raftkv_core import __version__
 from raftkv_core.addresses import Address
 from raftkv_core.config import Config
-from raftkv_core.config.checks import listeners
+from raftkv_core.config.checks import capabilities, insecure_listeners, listeners
 from raftkv_core.interfaces.consensus import Consensus
 from raftkv_core.registry import Registry
 from raftkv_server.fsm.apply import SEALED
@@ -32,8 +32,8 @@ __all__ = ["NodeStatus", "exposed_listeners"]
 
 
 def exposed_listeners(config: Config, registry: Registry) -> list[dict[str, Any]]:
-    """Describe the transports' listeners beyond loopback. `is_encrypted` is None for a transport whose settings are
-    its own."""
+    """Describe the listeners beyond loopback, for clients and for members. `is_encrypted` is None for a plugin
+    without the usual settings for TLS."""
     found = []
     settings_of = {transport.name: transport.settings for transport in config.transports}
     for transport, listener in listeners(config, registry):
@@ -50,6 +50,11 @@ def exposed_listeners(config: Config, registry: Registry) -> list[dict[str, Any]
             is_encrypted = bool(settings.get("tls_cert_file"))
         name = f"{transport}.{listener.name}"
         found.append({"name": name, "bind": listener.bind, "asks_for_credential": asks, "is_encrypted": is_encrypted})
+    bind, engine = config.node.raft_bind, config.consensus.settings
+    if "replicated" in capabilities(config, registry) and not Address.parse(bind).is_loopback:
+        asks = f"raft ({bind})" not in insecure_listeners(config, registry)
+        is_encrypted = bool(engine["tls_certificate_file"]) if "tls_certificate_file" in engine else None
+        found.append({"name": "raft", "bind": bind, "asks_for_credential": asks, "is_encrypted": is_encrypted})
     return found
 
 

@@ -1,0 +1,110 @@
+"""What `raftkv doctor` and `status` print for given statuses. `tests/integration/test_doctor.py` has real faults."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from raftkv_core.interfaces.consensus import MemberStatus
+from tests.support.commands import run_here
+
+pytestmark = pytest.mark.http
+
+
+class Cluster:
+    """The members that the served store reports, all well until a test changes them."""
+
+    def __init__(self, served: Any, count: int = 3) -> None:
+        self.url = f"http://127.0.0.1:{served.port}"
+        common = {"leader": "node1", "version": "0.1.3", "ready": True, "history_id": "h", "applied_index": 9}
+        self.statuses = {f"node{n}": {**common, "node_id": f"node{n}", "digest": "d"} for n in range(1, count + 1)}
+        self.lags = dict.fromkeys(self.statuses, 0)
+        served.store.facts.update(self.statuses["node1"])
+        served.store.statuses, served.store.members = self._statuses, self._members
+
+    async def _statuses(self) -> Any:
+        return self.statuses
+
+    async def _members(self) -> list[MemberStatus]:
+        return [MemberStatus(name, f"{name}:1", "follower", True, 9, lag) for name, lag in self.lags.items()]
+
+    def run(self, *words: str) -> tuple[int, str]:
+        ended = run_here(*words, environ={"RAFTKV_URL": self.url})
+        return ended.returncode, ended.stdout.decode()
+
+    def findings(self) -> list[tuple[str, str, str | None]]:
+        found = json.loads(self.run("doctor", "--json")[1])["findings"]
+        return [(each["check"], each["severity"], each["node_id"]) for each in found]
+
+
+def test_the_worst_comes_first_and_a_shared_remedy_once(served: Any) -> None:
+    """The limits for lag are exact, and the exit code is 1."""
+    cluster = Cluster(served)
+    cluster.lags.update(node1=10_000, node2=10_001)
+    cluster.statuses["node3"].update(behind_s=61.0, digest="other")
+    assert cluster.run("doctor") == (
+        1,
+        "critical  the data of node3 differs at index 9\n"
+        "          Stop that node, keep its data directory for inspection, start a new node and replace it:\n"
+        "            raftkv members replace node3 NEW_ID\n\n"
+        "warning   node2 is 10,001 log entries behind\n"
+        "warning   node3 is 61 s behind\n"
+        "          That is normal for a while after a pause. If it stays, its disk or network is too slow.\n\n"
+        "checked 3 of 3 members: 3 findings need action\n",
+    )
+    code, shown = cluster.run("status")
+    assert code == 0
+    assert "CRITICAL  the data of node3 differs" in shown
+    assert json.loads(cluster.run("status", "--json")[1])["cluster"]["state"] == "critical"
+
+
+def test_digests_count_only_at_the_same_index_and_blame_only_a_minority(served: Any) -> None:
+    """A member that is one entry ahead is fine. Of two that differ, neither is to be replaced."""
+    cluster = Cluster(served)
+    cluster.statuses["node3"].update(applied_index=10, digest="later")
+    assert cluster.findings() == []
+    cluster.statuses["node2"].update(digest="other")
+    assert cluster.findings() == [("digests", "critical", None)]
+
+
+def test_the_alarm_about_digests_is_reported_once(served: Any) -> None:
+    """Under load only the nodes' own comparison finds a difference, and each of them raises the alarm."""
+    cluster = Cluster(served)
+    for status in cluster.statuses.values():
+        status["alarms"] = ["the data of node2 differs at index 1024"]
+    assert cluster.findings() == [("digests", "critical", "node2")]
+
+
+@pytest.mark.parametrize(("count", "code", "severities"), [(1, 0, ["note"]), (2, 1, ["warning"]), (4, 0, ["note"])])
+def test_the_number_of_members(served: Any, count: int, code: int, severities: list[str]) -> None:
+    """Notes do not fail the command."""
+    cluster = Cluster(served, count)
+    assert cluster.findings() == [("spare_members", severity, None) for severity in severities]
+    assert cluster.run("doctor")[0] == code
+
+
+def test_a_member_at_another_address(served: Any) -> None:
+    """The finding names each difference."""
+    cluster = Cluster(served)
+    members = [{"node_id": "node1", "address": "node1:1"}, {"node_id": "node2", "address": "old:1"}]
+    cluster.statuses["node1"]["configured_members"] = members
+    assert (
+        "cluster.members of node1 lacks node3 and has node2 at old:1 instead of node2:1" in cluster.run("doctor")[1]
+    )
+
+
+@pytest.mark.parametrize("command", ["doctor", "status"])
+def test_text_from_nodes_stays_text(served: Any, command: str) -> None:
+    """Control characters do not reach the terminal."""
+    cluster = Cluster(served)
+    cluster.statuses["node2"]["alarms"] = ["\x1b[2Jgone"]
+    assert "\\x1b[2Jgone" in cluster.run(command)[1]
+
+
+def test_a_url_that_is_no_listener_for_clients(served: Any) -> None:
+    """It is one finding, and the members are still checked through the other URL."""
+    cluster = Cluster(served)
+    cluster.url = f"http://127.0.0.1:{served.management.port},{cluster.url}"
+    assert cluster.findings() == [("url", "warning", None)]

@@ -1,0 +1,53 @@
+"""`raftkv doctor` and `status` before, during and after an upgrade from the last release."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftkv_core import __version__
+from raftkv_testing.deployment import Deployment
+from tests.robustness.cluster import Cluster
+from tests.robustness.test_upgrade import THEN, released
+from tests.support.commands import run_here
+from tests.support.doctor import findings_of
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long, pytest.mark.timeout(900)]
+
+
+@pytest.mark.parametrize(
+    "engine", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
+)
+def test_released_members_are_checked(tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They are checked through their URLs, or named as unchecked; being asked does not disturb them."""
+    monkeypatch.setattr("raftkv_client.health.node_checks.SYNC_S_MAX", 3_600)  # other tests share the disk
+    then = released("code-4", tmp_path / "released", engine)
+    one_worker = {"RAFTKV_TRANSPORT__HTTP__WORKERS": "1"}
+    with Cluster(tmp_path / "cluster", engine=engine, enter=then, environ=one_worker).started() as cluster:
+        first, *others = cluster.nodes.values()
+        urls = [f"http://127.0.0.1:{node.port}" for node in (*others, first)]
+        everybody, one = {"RAFTKV_URL": ",".join(urls)}, {"RAFTKV_URL": urls[0]}
+
+        def upgrade(*nodes: Deployment) -> None:
+            for node in nodes:
+                node.stop()
+                node.enter = ()
+            cluster.start()
+
+        findings_of([], environ=everybody)
+        assert "node1 and node3 sent no status" in findings_of(["not_checked"], environ=one)["not_checked"]["summary"]
+        assert run_here("status", environ=one).stdout.count(b"connected") == 2
+
+        upgrade(first)
+        summary = findings_of(["releases"], environ=everybody)["releases"]["summary"]
+        assert summary.endswith(f"{__version__} on node1; {THEN} on node2 and node3")
+        found = findings_of(["releases", "not_checked"], "--config", str(first.config), environ={})
+        assert "0.1.2 or older on node2 and node3" in found["releases"]["summary"]
+        assert not any("a peer connection was ended" in node.output() for node in others)
+
+        upgrade(*others)
+        note = findings_of(["releases"], environ=one)["releases"]
+        assert (note["severity"], note["command"]) == ("note", "raftkv finish-upgrade")
+        assert first.request("POST", "/v1/upgrade", port=first.management_port).status == 204
+        findings_of([], environ=one)

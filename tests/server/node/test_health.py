@@ -1,0 +1,166 @@
+"""The checks of `raftkv doctor` that concern one node, each on a real node that has the fault.
+
+Transports run in processes of their own, so these nodes bind none of the addresses in their configurations.
+`tests/integration/test_doctor.py` stages the faults of a cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from raftkv_client.health import Survey, report
+from raftkv_core import commands
+from raftkv_core.config import load_config
+from raftkv_core.registry import Registry
+from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.node.status import exposed_listeners
+from raftkv_server.node.storage.sync_times import POLLS_KEPT, RecentSyncs
+from raftkv_server.node.survey import describe
+from raftkv_server.process.datadir import DataDirectory
+from tests.support.certificates import Authority
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb]
+
+Findings = dict[tuple[str, str], str]
+"""The summaries by check and severity, without notes."""
+Examine = Callable[..., Findings]
+
+
+def configuration(folder: Path, lines: str) -> Any:
+    common = f'node.data_dir = "{folder}/data"\nnode.bootstrap = true\nlog.segment_bytes = "16MiB"\n'
+    (folder / "raftkv.toml").write_text(f"{common}limits.request_timeout_s = 60\n{lines}")
+    return load_config(folder / "raftkv.toml", registry=Registry.discover(), environ={}).config
+
+
+def judged(statuses: Any, members: Any = ()) -> Findings:
+    found = report(Survey("node1", statuses, msgspec.to_builtins(list(members))))["findings"]
+    assert all(each["remedy"] for each in found)
+    keys = [(each["check"], each["severity"]) for each in found if each["severity"] != "note"]
+    assert len(set(keys)) == len(keys), f"one fault was reported twice: {found}"
+    return {(each["check"], each["severity"]): each["summary"] for each in found if each["severity"] != "note"}
+
+
+@pytest.fixture
+def examine(tmp_path: Path, logger: Any, run: Any, eventually: Any) -> Examine:
+    """`examine(toml, stage)` starts a node, awaits `stage(parts)`, and returns the findings."""
+
+    async def examined(lines: str, stage: Callable[[Any], Awaitable[Any]] | None) -> Findings:
+        config = configuration(tmp_path, lines)
+        with DataDirectory.open(config, environ={}) as data:
+            node = NodeRuntime(config, Registry.discover(), data, logger=logger)
+            await node.start()
+            try:
+                await eventually(lambda: not node.parts.status.reasons())
+                if stage is not None:
+                    await stage(node.parts)
+                return judged(await node.parts.store.statuses(), await node.parts.store.members())
+            finally:
+                stop = asyncio.Event()
+                stop.set()
+                await node.serve_until_stopped(stop)
+
+    return lambda lines="", stage=None: run(examined(lines, stage))
+
+
+def certificate(folder: Path, days: float) -> str:
+    files = Authority().issue(folder / "tls", ["127.0.0.1", "localhost"], days)
+    return (
+        f'transport.http.tls_cert_file = "{files["tls_certificate_file"]}"\n'
+        f'transport.http.tls_key_file = "{files["tls_key_file"]}"\n'
+    )
+
+
+def test_a_secure_node_needs_no_action(examine: Examine, tmp_path: Path) -> None:
+    """A listener for the network with TLS and names gives no finding."""
+    secure = 'transport.http.bind = "0.0.0.0:8080"\ntransport.http.access = "names"\n'
+    assert examine(secure + certificate(tmp_path, 90)) == {}
+
+
+@pytest.mark.parametrize(("share", "severity"), [(0.7, "warning"), (1.5, "critical")])
+def test_little_space(examine: Examine, tmp_path: Path, share: float, severity: str) -> None:
+    """A disk is reported before it stops growth, and as critical once it does."""
+    found = examine(f"limits.space_low_bytes = {int(share * shutil.disk_usage(tmp_path).free)}")
+    assert list(found) == [("disk_space", severity)]
+
+
+@pytest.mark.parametrize(
+    ("days", "severity", "text"), [(13, "warning", "expires on"), (-1, "critical", "expired on")]
+)
+def test_the_end_of_a_certificate(examine: Examine, tmp_path: Path, days: int, severity: str, text: str) -> None:
+    """The finding names the setting, two weeks ahead."""
+    found = examine(certificate(tmp_path, days))
+    assert list(found) == [("certificates", severity)]
+    assert f"transport.http.tls_cert_file {text}" in found["certificates", severity]
+
+
+def test_a_listener_with_tls_alone_is_open(examine: Examine, tmp_path: Path) -> None:
+    """Such a configuration is accepted without a warning, but everybody is an admin there."""
+    found = examine('transport.http.bind = "0.0.0.0:8080"\n' + certificate(tmp_path, 90))
+    assert found == {
+        ("open_listener", "critical"): "node1 lets everybody on the network in at http.http (0.0.0.0:8080)"
+    }
+
+
+def test_an_insecure_listener(examine: Examine) -> None:
+    """It is open and unencrypted, and the node's own warning of it is not repeated."""
+    found = examine('transport.http.bind = "0.0.0.0:8080"\ntransport.http.insecure = true')
+    assert list(found) == [("open_listener", "critical"), ("clear_text", "warning")]
+
+
+@pytest.mark.pysyncobj
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_the_listener_for_members(tmp_path: Path, has_tls: bool) -> None:
+    """Without a secret and TLS it is open and unencrypted; certificates cure both."""
+    lines = 'consensus.use = "pysyncobj"\nnode.raft_bind = "10.0.0.1:8088"\nnode.raft_insecure = true\n'
+    for key, path in Authority().issue(tmp_path / "tls").items() if has_tls else ():
+        lines += f'consensus.pysyncobj.{key} = "{path}"\n'
+    exposed = exposed_listeners(configuration(tmp_path, lines), Registry.discover())
+    found = judged({"node1": {"leader": "node1", "exposed_listeners": exposed}})
+    assert list(found) == ([] if has_tls else [("open_listener", "critical"), ("clear_text", "warning")])
+
+
+def test_other_warnings_and_alarms_are_passed_on(examine: Examine) -> None:
+    """A log that is not synced, and a sealed store."""
+    found = examine("log.sync = false", lambda parts: parts.sealing.seal(60))
+    assert list(found) == [("configuration", "warning"), ("alarm", "warning")]
+    assert "log.sync = false" in found["configuration", "warning"]
+    assert "sealed" in found["alarm", "warning"]
+
+
+def test_slow_syncs(examine: Examine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The average of the log's real syncs is compared with the limit, here one that no disk meets."""
+    monkeypatch.setattr("raftkv_client.health.node_checks.SYNC_S_MAX", 1e-9)
+
+    async def write(parts: Any) -> None:
+        for _ in range(20):
+            await parts.store.propose(commands.put(b"key", b"value"))
+        parts.status.recent_syncs.poll()
+
+    assert "on average in the last five minutes" in examine("", write)["sync_times", "warning"]
+
+
+def test_recent_syncs_forget_a_fast_past_and_an_earlier_sidecar() -> None:
+    """A million quick syncs long ago do not hide slow ones now, and totals that restart give no negative numbers."""
+    figures = {"log_syncs": 1_000_000, "log_sync_seconds": 1_000.0}
+    recent = RecentSyncs(lambda: figures)
+    for _ in range(POLLS_KEPT):
+        recent.poll()
+    figures.update(log_syncs=1_000_020, log_sync_seconds=1_010.0)
+    recent.poll()
+    assert recent.metrics() == {"syncs": 20, "sync_s": 10.0}
+    figures.update(log_syncs=3, log_sync_seconds=0.5)
+    recent.poll()
+    assert recent.metrics() == {"syncs": 3, "sync_s": 0.5}
+
+
+def test_a_failing_status_does_not_reach_the_engine(logger: Any) -> None:
+    """An engine stops its node for an exception, so the error is logged and the other member gets no status."""
+    assert describe(lambda: {}["bug"], logger) == b""
+    assert logger.said("could not be made")
