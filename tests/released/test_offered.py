@@ -168,7 +168,15 @@ def test_clients_get_the_answers_they_got(tmp_path: Path) -> None:
 @pytest.mark.lmdb
 def test_clients_of_etcd_get_the_answers_they_got(tmp_path: Path) -> None:
     """Status, outcome, code and messages of each, in a conversation with a new node. There may not be more in
-    them: the gateway leaves out what is false or zero."""
+    them than etcd 3.6 added: the gateway leaves out what is false or zero."""
     with Node(tmp_path, storage="lmdb").started() as node:
         now = talk_etcd(node)
-    assert now == json.loads((HERE / "format-4/etcd-conversation.json").read_text())
+    then = json.loads((HERE / "format-4/etcd-conversation.json").read_text())
+    quota = now["49 maintenance/status"][-1][0]["dbSizeQuota"]
+    assert int(quota) > 0
+    then["49 maintenance/status"][-1][0].update(
+        version="3.6.11", storageVersion="3.6.0", dbSizeQuota=quota, downgradeInfo={}
+    )
+    then["52 maintenance/hashkv"][-1][0].update(hash_revision="13")
+    then["/version"][-1].update(etcdserver="3.6.11", etcdcluster="3.6.0", storage="3.6.0")
+    assert now == then
