@@ -212,3 +212,17 @@ def test_our_own_limit_is_named(etcd):
     """A key that is too long gets an error with our limit, because etcd has no such error."""
     with pytest.raises(Failed, match=r"3: raftkv: .*4097 bytes.* 4096"):
         etcd("KV/Put", key=LONGEST + b"k")
+
+
+@pytest.mark.parametrize("letter", [b"k", b"\xff"])
+def test_a_key_that_is_too_long_to_exist_is_missing(server, etcd, letter):
+    """Reads, compares and deletes find nothing, as in etcd, and leave the keys that begin alike."""
+    server.put(letter, letter * 480, b"l")
+    key = letter * 5_000
+    assert (etcd("KV/Range", key=key).count, etcd("KV/DeleteRange", key=key).deleted) == (0, 0)
+    assert not etcd(
+        "KV/Txn", compare=[{"key": key, "target": "VALUE", "result": "NOT_EQUAL", "value": b"x"}]
+    ).succeeded
+    for compare in [], [{"key": key, "target": "MOD", "mod_revision": 0}]:
+        answer = etcd("KV/Txn", compare=compare, success=[{"request_range": {"key": key}}])
+        assert (answer.succeeded, answer.responses[0].response_range.count, answer.header.revision) == (True, 0, 3)

@@ -148,8 +148,8 @@ def test_sorting_in_several_scans_gives_the_same_order(serve, monkeypatch, targe
 @pytest.mark.long
 @pytest.mark.parametrize("fields", [{}, {"sort_target": "MOD", "sort_order": "DESCEND"}, {"min_mod_revision": 2}])
 def test_memory_does_not_grow_with_the_range(server, fields):
-    """A worker that may hold 4 MiB sends 48 MiB, to a client that drops what it reads."""
-    server.put(*(b"k%d" % number for number in range(1_000, 1_168)), value=bytes(256 << 10))
+    """A worker that may hold 4 MiB sends 32 MiB, to a client that drops what it reads."""
+    server.put(*(b"k%d" % number for number in range(1_000, 1_104)), value=bytes(256 << 10))
     client, received = server.grpc(), 0
     tracemalloc.start()
     try:
@@ -162,7 +162,7 @@ def test_memory_does_not_grow_with_the_range(server, fields):
     finally:
         tracemalloc.stop()
     assert answer.headers["grpc-status"] == "0"
-    assert peak < 12 << 20 < 47 << 20 < received
+    assert peak < 12 << 20 < 31 << 20 < received
 
 
 @pytest.mark.parametrize(

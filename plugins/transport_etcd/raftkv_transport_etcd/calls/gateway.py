@@ -25,8 +25,9 @@ from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT
 
 __all__ = ["Gateway", "answer_document"]
 
-STREAMED_BYTES_MAX: Final = 8 << 10
-"""Limit on one request of a stream, which is parsed again whenever more of it arrives."""
+STREAMED_BYTES_MAX: Final = 16 << 10
+"""Limit on one request of a stream, which is parsed again whenever more of it arrives. A watch with two of the
+longest keys fits."""
 CHUNK_BYTES: Final = 256 << 10
 """A long answer is sent in chunks of about this size."""
 VALUES_MAX: Final = 16 * WIDE_PARTS_MAX

@@ -15,7 +15,7 @@ from raftkv_server.frontend.requests import build_from, only_reads
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services import transactions
 from raftkv_transport_etcd.services.node import Node
-from raftkv_transport_etcd.services.rows import add_rows, decoded, fill, key_value
+from raftkv_transport_etcd.services.rows import add_rows, decoded, fill, is_one_key, key_value
 
 __all__ = ["Keys"]
 
@@ -40,7 +40,7 @@ class Keys:
         return pb.PutResponse(header=header, prev_kv=key_value(request.key, decode_record(previous)))
 
     async def delete_range(self, store: Store, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
-        if request.range_end:
+        if not is_one_key(request.key, request.range_end):
             outcome = raise_for_status(await store.propose(commands.txn([], [transactions.delete(request)])))
             _succeeded, ((deleted, rows),) = outcome.payload
         else:

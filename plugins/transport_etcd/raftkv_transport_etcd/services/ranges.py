@@ -17,7 +17,7 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_transport_etcd.connections.heads import varint
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node
-from raftkv_transport_etcd.services.rows import check_range, encode_rows, fill
+from raftkv_transport_etcd.services.rows import check_range, encode_rows, fill, is_one_key
 from raftkv_transport_etcd.services.rpc_types import LongRange
 from raftkv_transport_etcd.services.selection import Selection
 
@@ -40,7 +40,7 @@ class Ranges:
         check_range(request)
         if not self._node.newest_sent:
             await self._make_first_revision()
-        if request.range_end:
+        if not is_one_key(request.key, request.range_end):
             return await self._read_all(self._select(store, request), request)
         record, info = await store.get(
             request.key,

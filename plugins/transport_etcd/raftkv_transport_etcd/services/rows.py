@@ -24,6 +24,7 @@ __all__ = [
     "fill",
     "filtered",
     "is_in_key_order",
+    "is_one_key",
     "key_value",
     "span_of",
 ]
@@ -55,6 +56,11 @@ def span_of(key: bytes, range_end: bytes) -> Range:
 def _storable(bound: bytes) -> bytes | None:
     """Return a bound that is no longer than a key and has the same keys before it; None if all keys are before it."""
     return bound if len(bound) <= LONG_KEY_BYTES_MAX else above_prefix(bound[:LONG_KEY_BYTES_MAX])
+
+
+def is_one_key(key: bytes, range_end: bytes) -> bool:
+    """A key that is too long to exist counts as an empty range instead, so that reading it is no error."""
+    return not range_end and _storable(key) == key
 
 
 def check_range(request: RangeRequest) -> None:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from bisect import bisect_left
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from functools import partial
 from itertools import accumulate
 from typing import Final
@@ -35,6 +36,9 @@ class Selection:
         self._newest_sent = newest_sent
         self._sort_bytes = sort_bytes
         self._is_descending = request.sort_order == RangeRequest.DESCEND
+        self._needs_values = request.sort_target == RangeRequest.VALUE or not request.keys_only
+        self._defers_values = False
+        """Scans leave the values out, which are then read one by one."""
         self.revision = 0
         """The store's revision when the first page was read."""
         self.count = 0
@@ -70,7 +74,7 @@ class Selection:
             level="stale" if request.serializable or self.revision else "linearizable",
             min_revision=self._newest_sent if request.serializable else None,
             limit=0 if request.count_only else limit,
-            keys_only=request.keys_only and request.sort_target != RangeRequest.VALUE,
+            keys_only=self._defers_values or not self._needs_values,
             reverse=self._is_descending and request.sort_target == RangeRequest.KEY,
         )
         async for rows in pages:
@@ -83,12 +87,28 @@ class Selection:
         last, total = None, 0
         while total <= limit:
             rows, is_rest = await self._next_run(last)
-            for page in _pages_of(rows[: limit + 1 - total]):
+            async for page in self._pages_of(rows[: limit + 1 - total]):
                 yield page
             if is_rest:
                 return
             last, total = rows[-1], total + len(rows)
             del rows
+
+    async def _pages_of(self, rows: list[Row]) -> AsyncIterator[list[Row]]:
+        page: list[Row] = []
+        size, revision = 0, max(0, self._request.revision) or self.revision
+        for key, scanned in rows:
+            record = (
+                (await self._store.get(key, level="stale", revision=revision))[0] if self._defers_values else scanned
+            )
+            assert record is not None
+            page.append((key, record))
+            size += _size_of(page[-1])
+            if size >= paging.PAGE_BYTES:
+                yield page
+                page, size = [], 0
+                await asyncio.sleep(0)
+        yield page
 
     async def _next_run(self, last: Row | None) -> tuple[list[Row], bool]:
         """Return the rows that follow `last` directly, and whether no others follow them."""
@@ -100,6 +120,10 @@ class Selection:
             run += rows
             size += sum(map(_size_of, rows))
             if size > 2 * self._sort_bytes:
+                if self._needs_values and not self._defers_values and self._request.sort_target != RangeRequest.VALUE:
+                    self._defers_values = True
+                    run.clear()
+                    return await self._next_run(last)
                 size = await build_from(run, partial(self._shorten, run))
                 edge = run[-1]
         await build_from(run, partial(self._sort, run))
@@ -127,12 +151,3 @@ class Selection:
 
 def _size_of(row: Row) -> int:
     return ROW_BYTES + len(row[0]) + len(row[1].value)
-
-
-def _pages_of(rows: list[Row]) -> Iterator[list[Row]]:
-    start = size = 0
-    for end, row in enumerate(rows, 1):
-        size += _size_of(row)
-        if size >= paging.PAGE_BYTES or end == len(rows):
-            yield rows[start:end]
-            start, size = end, 0

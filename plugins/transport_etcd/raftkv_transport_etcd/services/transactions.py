@@ -17,6 +17,7 @@ from raftkv_transport_etcd.services.rows import (
     decoded,
     fill,
     is_in_key_order,
+    is_one_key,
     key_value,
     span_of,
 )
@@ -169,12 +170,12 @@ def _range(request: pb.RangeRequest) -> Operation:
 
 
 def _is_one_key(request: pb.RangeRequest) -> bool:
-    return not request.range_end and request.revision <= 0
+    return is_one_key(request.key, request.range_end) and request.revision <= 0
 
 
 def _bounds(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
     """Return key and end as commands take them: None for one key, b"" for no end."""
-    if not range_end:
+    if is_one_key(key, range_end):
         return _key(key), None
     start, end = span_of(_key(key), range_end)
     return start, end or b""
