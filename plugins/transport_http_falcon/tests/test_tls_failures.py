@@ -6,6 +6,7 @@ import socket
 import ssl
 import struct
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,6 +19,7 @@ from plugins.transport_http_falcon.tests.conftest import (
 )
 from raftkv_server.frontend import tls_failures
 from raftkv_server.frontend.tls_failures import LOG_INTERVAL_S, FailureLog
+from tests.support.certificates import Authority
 
 REQUEST = b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
 TLS = {"tls_cert_file": CERTIFICATE, "tls_key_file": CERTIFICATE}
@@ -64,6 +66,26 @@ def test_a_refused_client_gets_an_alert(
     [line] = caplog.messages
     assert line.startswith("TLS handshake with 127.0.0.1 failed: ")
     assert logged in line
+
+
+def test_a_new_authority_counts_from_the_next_connection(serve: Callable[..., Any], tmp_path: Path) -> None:
+    """Clients of the old one are refused then; a file that is half written changes nothing."""
+    old, new = Authority("old"), Authority("new")
+    trusted = tmp_path / "clients.pem"
+    trusted.write_bytes(old.pem)
+    served = serve(**TLS, tls_client_ca_file=str(trusted))
+
+    def ask_with(authority: Authority) -> bytes:
+        files = authority.issue(tmp_path / "client")
+        context = ssl.create_default_context(cafile=CERTIFICATE)
+        context.load_cert_chain(files["tls_certificate_file"], files["tls_key_file"])
+        return ask(served, context)
+
+    for content, accepted, refused in ((old.pem, old, new), (new.pem[:100], old, new), (new.pem, new, old)):
+        trusted.write_bytes(content)
+        assert ask_with(accepted).startswith(b"HTTP/1.1 200")
+        with pytest.raises(ssl.SSLError, match="UNKNOWN_CA"):
+            ask_with(refused)
 
 
 def test_a_valid_certificate_is_served_in_silence(serve: Callable[..., Any], eventually: Any, caplog: Any) -> None:

@@ -384,3 +384,17 @@ def test_the_sidecars_ports_are_checked_like_listeners() -> None:
     assert load(TRANSPORT__HTTP__ACCESS="names", CONSENSUS__SIDECAR__TOKEN_FILE="tokens").warnings == []
     with pytest.raises(ConfigError, match="both bind"):
         load(TRANSPORT__HTTP__BIND="127.0.0.1:50051")
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("cluster.previous_secret_file = 'good'", "is set without cluster.secret_file"),
+        ("cluster.secret_file = 'good'\ncluster.previous_secret_file = 'lost'", "^cluster.previous_secret_file: "),
+    ],
+)
+def test_the_previous_secret_is_checked(tmp_path: Path, text: str, said: str) -> None:
+    """Alone, it would look like a protection while everybody is let in."""
+    (tmp_path / "good").write_text("a secret that is long enough")
+    with pytest.raises(ConfigError, match=said):
+        check_machine(resolve(tmp_path, RAFT + text).config, registry(), prepare=False)
