@@ -144,6 +144,9 @@ func watchOthers(clients []*clientv3.Client, watches int) {
 		}()
 	}
 	group.Wait()
+	if watches > 0 {
+		time.Sleep(time.Second) // the work that follows their opening is no cost of a write
+	}
 }
 
 // watch puts one key again and again, and waits each time until every worker's watch has the event.
