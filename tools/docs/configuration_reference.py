@@ -29,11 +29,7 @@ COMMON = (
     *("storage.use", "storage.lmdb.map_size", "storage.lmdb.size_max"),
     "consensus.use",
     *(f"consensus.pysyncobj.{key}" for key in ("heartbeat_ms", "election_min_ms", "election_max_ms")),
-    *(
-        f"consensus.{engine}.tls_{key}_file"
-        for engine in ("pysyncobj", "sidecar")
-        for key in ("certificate", "key", "authority")
-    ),
+    *(f"consensus.sidecar.tls_{key}_file" for key in ("certificate", "key", "authority")),
     *("transport.use", "transport.http.bind", "transport.http.advertise", "transport.http.workers"),
     *(f"transport.http.{key}" for key in ("token_file", "tls_cert_file", "tls_key_file", "tls_client_ca_file")),
     *(f"transport.http.{key}" for key in ("insecure", "management_bind", "join_token_file")),
