@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import json
 import re
 import socket
 from collections.abc import Iterator
@@ -24,6 +25,7 @@ from tools.docs.generated import built
 OPERATIONS = (ROOT / "docs/operations.md").read_text("utf-8")
 COMMAND_LINE = (ROOT / "docs/command-line.md").read_text("utf-8")
 RULES = (ROOT / "config/prometheus-rules.yml").read_text("utf-8")
+BOARD = json.loads((ROOT / "config/grafana-board.json").read_text("utf-8"))
 SOURCES = "".join(
     path.read_text("utf-8")
     for folder in ("raftkv_core", "raftkv_server", "plugins")
@@ -64,6 +66,19 @@ def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
     shown["raftkv_node_figures_tls_certificate_left_seconds"] = "gauge"  # with TLS; test_encryption.py sees it
     for name in re.findall(r"raftkv_(?:node|http)_\w+", OPERATIONS + RULES):
         assert name in shown, name
+
+
+def test_every_metric_of_the_board_exists() -> None:
+    """Each query of the Grafana board names metrics of the tables, which the test above compares with a node."""
+    kinds = dict(re.findall(r"^\| `(raftkv_\w+)` \| (\w+) \|", OPERATIONS, re.MULTILINE))
+    known = {f"{name}_bucket" if kind == "histogram" else name for name, kind in kinds.items()}
+    queries = [target["expr"] for panel in BOARD["panels"] for target in panel["targets"]]
+    queries += [each["query"] for each in BOARD["templating"]["list"] if each["type"] == "query"]
+    assert len(queries) > 20
+    for query in queries:
+        names = set(re.findall(r"raftkv_\w+", query))
+        assert names, query
+        assert names <= known, query
 
 
 @pytest.mark.lmdb

@@ -2,10 +2,34 @@
 
 from __future__ import annotations
 
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
 from raftkv_transport_http_falcon.serving.plugin_routes import find_routes
+
+FOLDER = Path(__file__).resolve().parents[1]
 
 
 def test_one_line_switches_it_off() -> None:
     """It is served by default, and not with `disabled = ["console"]`."""
     assert [route.path for _entry, route in find_routes([])] == ["/console/"]
     assert list(find_routes(["console"])) == []
+
+
+def test_the_linters_pins_work_with_any_registry() -> None:
+    """The lock file has checksums, and no URL."""
+    lock = (FOLDER / "package-lock.json").read_text()
+    assert '"integrity"' in lock
+    assert "://" not in lock
+
+
+@pytest.mark.install
+@pytest.mark.needs("npm")
+def test_the_linter_finds_nothing(tmp_path: Path) -> None:
+    """Biome, at its pinned version, accepts the scripts and styles and their format."""
+    for name in ("package.json", "package-lock.json"):
+        shutil.copy(FOLDER / name, tmp_path)
+    subprocess.run(["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"], cwd=tmp_path, check=True)
+    subprocess.run([tmp_path / "node_modules/.bin/biome", "ci", "--error-on-warnings"], cwd=FOLDER, check=True)

@@ -318,6 +318,7 @@ def test_http_is_there_when_up_says_so(up: Callable[..., Up]) -> None:
     assert url == f"http://127.0.0.1:{port}"
     assert "listens on" not in running.text
     assert running.said(rf"curl -X PUT -d world {url}/v1/kv/hello")
+    assert running.said(rf"console  {url}/console/")
     with urllib.request.urlopen(urllib.request.Request(f"{url}/v1/kv/a", b"1", method="PUT"), timeout=60) as answer:
         assert answer.status == 204
     assert running.end() == 0

@@ -1,0 +1,111 @@
+// Requests to the public HTTP API of the node that served the console.
+
+import { query } from "./routes.js";
+
+const TOKEN = "raftkv-token";
+const TIMEOUT_MS = 65_000;
+
+/** The node's URL. It is relative to the console, so that a proxy may add a prefix. */
+export const nodeUrl = new URL("..", location.href).href.slice(0, -1);
+
+/** `refused`: a request got 401. `unauthorized`: the user must sign in. `reconnected`: the node serves again. */
+export const events = new EventTarget();
+
+/** The token lasts as long as the tab. */
+export const token = {
+  get: () => sessionStorage.getItem(TOKEN),
+  set: (value) => sessionStorage.setItem(TOKEN, value),
+  forget: () => sessionStorage.removeItem(TOKEN),
+};
+
+/** A problem document, or a request without an answer (status 0). */
+export class ApiError extends Error {
+  constructor({ status, code, detail, outcome, retryable }) {
+    super(detail);
+    Object.assign(this, { status, code, retryable, isUnknown: outcome === "unknown" });
+  }
+}
+
+function unanswered(method, status, detail) {
+  return {
+    status,
+    code: "no_answer",
+    detail,
+    outcome: method === "GET" ? "not_applied" : "unknown",
+    retryable: true,
+  };
+}
+
+async function exchange(method, target, { body, headers, signal, timeoutMs = TIMEOUT_MS }) {
+  const bearer = token.get();
+  const response = await fetch(nodeUrl + target, {
+    method,
+    body: body && JSON.stringify(body),
+    headers: {
+      Accept: "application/json",
+      ...(body && { "Content-Type": "application/json" }),
+      ...(bearer && { Authorization: `Bearer ${bearer}` }),
+      ...headers,
+    },
+    redirect: "error",
+    signal: AbortSignal.any([AbortSignal.timeout(timeoutMs), ...(signal ? [signal] : [])]),
+  });
+  const isJson = method !== "HEAD" && response.headers.get("Content-Type")?.includes("json");
+  return { response, answer: isJson ? await response.json() : null };
+}
+
+/** Returns `{answer, headers}`. Throws ApiError, or the reason of `options.signal`. */
+export async function request(method, target, options = {}) {
+  const { response, answer } = await exchange(method, target, options).catch(() => {
+    options.signal?.throwIfAborted();
+    throw new ApiError(unanswered(method, 0, "the node does not answer"));
+  });
+  options.signal?.throwIfAborted();
+  if (response.ok) return { answer, headers: response.headers };
+  const { status } = response;
+  const error = new ApiError(answer?.code ? answer : unanswered(method, status, `the answer has status ${status}`));
+  if (status === 401) events.dispatchEvent(new CustomEvent("refused", { detail: error }));
+  throw error;
+}
+
+/** The document at `path`. The parameters are byte strings or numbers. */
+export async function get(path, parameters, signal) {
+  return (await request("GET", path + query(parameters), { signal })).answer;
+}
+
+/** Waits, and then for as long as the tab is hidden: a console that nobody sees asks nothing. */
+export async function rest(ms, signal) {
+  await new Promise((resolve) => setTimeout(resolve, ms));
+  while (document.hidden && !signal?.aborted) {
+    await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+  }
+  signal?.throwIfAborted();
+}
+
+/** Runs `step`, then rests at least as long as it took, so that long work leaves the node time for its clients. */
+export async function paced(step, ms, signal) {
+  const began = performance.now();
+  const result = await step();
+  await rest(Math.max(ms, performance.now() - began), signal);
+  return result;
+}
+
+/** Repeats `step` until `signal` aborts. `report` gets the error of each round, or null. */
+export async function repeat(step, ms, signal, report) {
+  const round = async () => {
+    let failure = null;
+    try {
+      await step();
+    } catch (error) {
+      failure = error;
+    }
+    signal?.throwIfAborted();
+    report(failure);
+  };
+  try {
+    await rest(ms, signal);
+    for (;;) await paced(round, ms, signal);
+  } catch (error) {
+    if (!signal?.aborted) throw error;
+  }
+}

@@ -1,0 +1,75 @@
+// Keys and values are bytes. Here they are "byte strings": each character stands for one byte, so they can be
+// compared, cut and sorted as the store does it. `textOf` and `shown` turn them into text for people.
+
+const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
+const CHUNK_BYTES = 8192;
+const SEQUENCE = /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[\x80-\xff]/g;
+const INVISIBLE = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
+
+export function fromArray(array) {
+  let bytes = "";
+  for (let at = 0; at < array.length; at += CHUNK_BYTES) {
+    bytes += String.fromCharCode.apply(null, array.subarray(at, at + CHUNK_BYTES));
+  }
+  return bytes;
+}
+
+export function toArray(bytes) {
+  const array = new Uint8Array(bytes.length);
+  for (let at = 0; at < bytes.length; at++) array[at] = bytes.charCodeAt(at);
+  return array;
+}
+
+export function fromText(text) {
+  return fromArray(new TextEncoder().encode(text));
+}
+
+/** The text, or null if the bytes are not UTF-8. */
+export function textOf(bytes) {
+  try {
+    return decoder.decode(toArray(bytes));
+  } catch {
+    return null;
+  }
+}
+
+/** The field `name` or `name_base64` of a document of the API. */
+export function field(row, name) {
+  return name in row ? fromText(row[name]) : atob(row[`${name}_base64`] ?? "");
+}
+
+export function hex(character) {
+  return character.charCodeAt(0).toString(16).padStart(2, "0");
+}
+
+/** One line of text. Stray bytes and invisible characters, which could make one key look like another, are escaped. */
+export function shown(bytes) {
+  const text = textOf(bytes) ?? bytes.replace(SEQUENCE, (part) => textOf(part) ?? escaped(part));
+  return visible(text);
+}
+
+export function visible(text) {
+  return text.replace(INVISIBLE, (character) => escaped(fromText(character)));
+}
+
+function escaped(bytes) {
+  return [...bytes].map((byte) => `\\x${hex(byte)}`).join("");
+}
+
+export function percentEncoded(bytes) {
+  return bytes.replace(/[^\w.~-]/g, (byte) => `%${hex(byte).toUpperCase()}`);
+}
+
+export function percentDecoded(text) {
+  return fromText(text).replace(/%([0-9a-f]{2})/gi, (_all, digits) =>
+    String.fromCharCode(Number.parseInt(digits, 16)),
+  );
+}
+
+/** One word for a shell, whatever the bytes are. */
+export function shellWord(bytes) {
+  if (/^[\w./:-]+$/.test(bytes)) return bytes;
+  const text = textOf(bytes);
+  if (text !== null && text === visible(text)) return `'${text.replaceAll("'", "'\\''")}'`;
+  return `$'${bytes.replace(/[^\w./:-]/g, escaped)}'`;
+}

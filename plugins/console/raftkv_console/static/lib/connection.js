@@ -1,0 +1,61 @@
+// Asks the node how it is, and says above every page when what the page shows may be old.
+
+import { icon } from "../parts/icons.js";
+import { events, repeat, request } from "./api.js";
+import { el, update } from "./dom.js";
+import { clock, sentence } from "./format.js";
+import { me } from "./session.js";
+
+const INTERVAL_MS = 2000;
+const TIMEOUT_MS = 6000;
+
+let status = null;
+let servedAt = new Date();
+let isStale = false;
+
+async function ask() {
+  if (!me) {
+    await request("GET", "/livez", { timeoutMs: TIMEOUT_MS });
+    return;
+  }
+  status = (await request("GET", "/v1/status", { timeoutMs: TIMEOUT_MS })).answer;
+  if (!status.ready) throw new Error(status.reasons.join("; "));
+}
+
+function report(error) {
+  const wasStale = isStale;
+  isStale = error !== null && error.status !== 401;
+  if (!isStale) servedAt = new Date();
+  document.body.classList.toggle("stale", isStale);
+  update(document.getElementById("banner"), isStale && banner(error));
+  update(
+    document.getElementById("node"),
+    me &&
+      status && [
+        el("span", { class: `dot ${isStale ? "warning" : "ok"}` }),
+        el("span", {}, status.node_id),
+        el("span", { class: "muted" }, isStale ? "away" : status.version),
+      ],
+  );
+  if (wasStale && !isStale) events.dispatchEvent(new Event("reconnected"));
+}
+
+function banner(error) {
+  const name = status?.node_id ?? "The node";
+  const what = error.status === 0 ? `${name} does not answer.` : `${name} cannot serve: ${sentence(error.message)}`;
+  return el(
+    "div",
+    { class: "banner" },
+    icon("warning"),
+    el(
+      "p",
+      {},
+      el("strong", {}, `What you see may be old: it is from ${clock(servedAt)} or before. `),
+      `${what} The console keeps trying; other nodes have one too.`,
+    ),
+  );
+}
+
+export function watchConnection() {
+  repeat(ask, INTERVAL_MS, undefined, report);
+}

@@ -1,0 +1,67 @@
+// Reads and writes single keys. Every write is a compare-and-set, so it never replaces what the user has not seen.
+
+import { get, request } from "./api.js";
+import { field, percentEncoded } from "./bytes.js";
+
+/** The state of a key from a row or a change of the API. `value` is null if the key does not exist. */
+export function versionOf(row) {
+  return {
+    value: row.type === "delete" ? null : field(row, "value"),
+    revision: row.revision ?? row.mod_revision,
+    created: row.create_revision,
+    number: row.version,
+    contentType: row.content_type,
+    lease: row.lease,
+    writer: row.writer,
+    time: row.time && new Date(row.time),
+  };
+}
+
+export const MISSING = { value: null };
+
+/** Browsers remove these two keys from a path, however they are encoded. */
+function fitsInPath(key) {
+  return key !== "." && key !== "..";
+}
+
+/** A page of versions, newest first: `{versions, more, compacted}`. */
+export async function readHistory(key, { before, limit }, signal) {
+  if (!fitsInPath(key)) {
+    const { rows, revision } = await get("/v1/kv", { start: key, end: `${key}\0` }, signal);
+    return { versions: rows.map(versionOf), more: false, compacted: revision };
+  }
+  const page = await get(`/v1/history/${percentEncoded(key)}`, { before, limit }, signal);
+  return { versions: page.versions.map(versionOf), more: "next" in page, compacted: page.compacted_revision };
+}
+
+/** The newest version, which may be a deletion, or MISSING. */
+export async function readKey(key, signal) {
+  return (await readHistory(key, { limit: 1 }, signal)).versions[0] ?? MISSING;
+}
+
+/** The seconds until the key's lease ends; null if that is not known. */
+export async function readTimeLeft(key, signal) {
+  if (!fitsInPath(key)) return null;
+  const { headers } = await request("HEAD", `/v1/kv/${percentEncoded(key)}?left=true`, { signal });
+  return headers.has("Raftkv-Left") ? Number(headers.get("Raftkv-Left")) : null;
+}
+
+/**
+ * Gives a key the value and content type of `wanted`, or deletes it, if it is still at the version `seen`. The key
+ * keeps its lease. Returns null, or the version that is there instead.
+ */
+export async function replace(key, seen, wanted) {
+  const name = { key_base64: btoa(key) };
+  const exists = seen.value !== null;
+  const operation =
+    wanted.value === null
+      ? { op: "delete" }
+      : { op: "put", value_base64: btoa(wanted.value), content_type: wanted.contentType, lease: seen.lease };
+  const body = {
+    compare: [{ ...name, target: "mod_revision", operator: "=", value: exists ? seen.revision : 0 }],
+    // biome-ignore lint/suspicious/noThenProperty: the API names this field
+    then: [{ ...name, ...operation }],
+  };
+  const { answer } = await request("POST", "/v1/txn", { body });
+  return answer.succeeded ? null : readKey(key);
+}

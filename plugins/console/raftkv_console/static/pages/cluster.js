@@ -1,0 +1,193 @@
+// Whether the cluster is well: its members, its load, and the doctor's findings.
+
+import { get, repeat } from "../lib/api.js";
+import { fromText, shellWord } from "../lib/bytes.js";
+import { el, fill, update } from "../lib/dom.js";
+import { count, number, sentence, size, span } from "../lib/format.js";
+import { hasToken, me } from "../lib/session.js";
+import { graph, WINDOW_MS } from "../parts/graph.js";
+import { icon } from "../parts/icons.js";
+import {
+  badge,
+  card,
+  command,
+  facts,
+  heading,
+  input,
+  labelled,
+  muted,
+  notice,
+  showFailure,
+  table,
+  tableRow,
+} from "../parts/widgets.js";
+
+const INTERVAL_MS = 2000;
+const MANAGEMENT_PORT = 6000;
+const VERDICTS = {
+  ok: "The cluster is well",
+  warning: "The cluster needs attention",
+  critical: "The cluster is in trouble",
+};
+const SEVERITIES = { critical: "Critical", warning: "Warning", note: "Note" };
+
+/** The last answers with their times. They outlast the page, so that its graphs go on. */
+let samples = [];
+
+/** What every user may know, in the shape of `/v1/cluster`. */
+async function readBasics(signal) {
+  const [status, { members }] = await Promise.all([get("/v1/status", {}, signal), get("/v1/members", {}, signal)]);
+  const isTroubled = status.alarms.length > 0 || members.some((member) => member.reachable === false);
+  const findings = status.alarms.map((summary) => ({ severity: "warning", summary }));
+  return {
+    ...status,
+    members,
+    findings,
+    asked: status.node_id,
+    state: status.ready ? (isTroubled ? "warning" : "ok") : "critical",
+  };
+}
+
+/** The milliseconds that one event took between two answers. A member that restarted counts from 0, and is left out. */
+function meanMs(before, after, seconds, events) {
+  let [time, number] = [0, 0];
+  for (const member of after.members) {
+    const old = before.members.find((each) => each.node_id === member.node_id);
+    if (old?.answered && member.answered && member.uptime_s >= old.uptime_s && member[events] >= old[events]) {
+      time += member[seconds] - old[seconds];
+      number += member[events] - old[events];
+    }
+  }
+  return number > 0 ? (1000 * time) / number : null;
+}
+
+function graphs() {
+  const series = (measure) => samples.slice(1).map((sample, index) => [sample.time, measure(samples[index], sample)]);
+  const writes = series((old, now) => Math.max(0, (1000 * (now.revision - old.revision)) / (now.time - old.time)));
+  const delays = (seconds, events) => series((old, now) => meanMs(old, now, seconds, events));
+  return el(
+    "div",
+    { class: "graphs" },
+    graph("Writes", "a second", writes),
+    me.metrics
+      ? [
+          graph("Delay of a write", "ms", delays("commit_s_total", "entries_total")),
+          graph("Sync to disk", "ms", delays("sync_s_total", "syncs_total")),
+        ]
+      : graph(
+          "Round trip from this browser",
+          "ms",
+          series((_old, now) => now.tookMs),
+        ),
+  );
+}
+
+function isAway(member) {
+  return member.reachable === false && !member.answered;
+}
+
+function verdict(cluster) {
+  const present = cluster.members.filter((member) => !isAway(member)).length;
+  const leader = cluster.leader ? `${cluster.leader} leads` : "no member leads";
+  return el(
+    "section",
+    { class: `card verdict ${cluster.state}` },
+    icon(cluster.state),
+    el(
+      "div",
+      { role: "status" },
+      el("h2", {}, el("span", { class: "if-stale" }, "Last known: "), VERDICTS[cluster.state]),
+      el("p", { class: "muted" }, `${present} of ${count(cluster.members.length, "member")} up, ${leader}.`),
+    ),
+    facts([
+      ["Keys", Number.isFinite(cluster.keys) && number(cluster.keys)],
+      ["Revision", String(cluster.revision)],
+      ["Term", String(cluster.term)],
+    ]),
+  );
+}
+
+function stateOf(member) {
+  if (isAway(member)) return badge("away", "critical");
+  if (member.ready === false) return badge("not ready", "warning");
+  if (member.space_low) return badge("disk full", "critical");
+  return member.answered || member.reachable ? badge("up", "ok") : badge("unknown");
+}
+
+function membersTable({ members, asked }) {
+  const titles = ["Member", "State", "Role", "Lag", ...(me.metrics ? ["Disk", "Release", "Up for"] : [])];
+  const rows = members.map((member) => {
+    const cells = [
+      [el("strong", {}, member.node_id), " ", muted(member.address), member.node_id === asked && badge("this node")],
+      stateOf(member),
+      member.role === "leader" ? badge("leader", "note") : member.role,
+      member.lag !== null && count(member.lag, "entry", "entries"),
+      member.answered && [
+        `${size(member.used_bytes)} used `,
+        member.free_bytes !== null && muted(`${size(member.free_bytes)} free`),
+      ],
+      member.release,
+      member.answered && span(member.uptime_s),
+    ];
+    return tableRow(
+      titles,
+      cells.slice(0, titles.length).map((cell) => cell || muted("–")),
+    );
+  });
+  return table(titles, el("tbody", {}, rows), "members");
+}
+
+function findingsCard({ findings }) {
+  const nothing = me.metrics
+    ? notice("ok", "The doctor found nothing")
+    : notice(
+        "note",
+        "Your token sees only the basics",
+        el("p", {}, "Disks, releases, delays and the doctor's findings need the right metrics."),
+      );
+  const each = findings.map((finding) =>
+    notice(
+      finding.severity,
+      [el("span", { class: "spoken" }, `${SEVERITIES[finding.severity]}: `), finding.summary],
+      finding.remedy && el("p", {}, sentence(finding.remedy)),
+      finding.command && command(finding.command),
+    ),
+  );
+  return card("Findings", null, each, !(each.length && me.metrics) && nothing);
+}
+
+/** Backups come from the management listener, whose address the clients' listener does not tell. */
+function backupCard() {
+  const address = input({ class: "key", value: `${location.protocol}//${location.hostname}:${MANAGEMENT_PORT}` });
+  const line = el("div", { class: "field wide" });
+  const draw = () => {
+    const words = ['raftkv backup "$(date +%F).backup" --url', shellWord(fromText(address.value))];
+    fill(line, command([...words, ...(hasToken() ? ["--token-file admin.token"] : [])].join(" ")));
+  };
+  address.addEventListener("input", draw);
+  draw();
+  const fields = el("div", { class: "padded fields" }, labelled("Management listener of any node", address), line);
+  return card("Backup", muted("All keys and their history, while the cluster serves"), fields);
+}
+
+export async function clusterPage(root, _parameters, signal) {
+  const [problem, body] = [el("div"), el("div", { class: "stack ages" })];
+  root.append(heading("Cluster"), problem, body);
+
+  async function refresh() {
+    const began = performance.now();
+    const cluster = await (me.metrics ? get("/v1/cluster", {}, signal) : readBasics(signal));
+    const time = performance.now();
+    samples = [...samples.filter((old) => time - old.time < WINDOW_MS), { ...cluster, time, tookMs: time - began }];
+    const [members, findings] = [card("Members", null, membersTable(cluster)), findingsCard(cluster)];
+    update(
+      body,
+      verdict(cluster),
+      cluster.state === "ok" ? [graphs(), members, findings] : [findings, members, graphs()],
+    );
+  }
+
+  await refresh();
+  if (me.admin) root.append(backupCard());
+  repeat(refresh, INTERVAL_MS, signal, (error) => showFailure(problem, error));
+}

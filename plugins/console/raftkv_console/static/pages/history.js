@@ -1,0 +1,172 @@
+// The versions of a key, or a folder as it was at a time.
+
+import { get } from "../lib/api.js";
+import { fromText, shown, textOf } from "../lib/bytes.js";
+import { el } from "../lib/dom.js";
+import { moment, size } from "../lib/format.js";
+import { go, href } from "../lib/routes.js";
+import { mayUsePrefix, mayWrite, ownFolders } from "../lib/session.js";
+import { MISSING, readHistory, readKey } from "../lib/store.js";
+import { change } from "../parts/change.js";
+import { difference } from "../parts/difference.js";
+import { folderTable } from "../parts/folder.js";
+import { revertCard } from "../parts/revert.js";
+import { valueView } from "../parts/value.js";
+import {
+  badge,
+  button,
+  card,
+  confirm,
+  empty,
+  form,
+  heading,
+  input,
+  labelled,
+  link,
+  muted,
+  pathHeading,
+  submit,
+  when,
+} from "../parts/widgets.js";
+
+const PAGE_VERSIONS = 20;
+const SHORTCUTS = { "5 minutes ago": 300_000, "An hour ago": 3_600_000, "A day ago": 86_400_000 };
+
+/** `previous` is undefined if the version before this one is not at hand. */
+function versionCard(version, previous, action) {
+  const isNew = version.number === 1;
+  const [verb, kind] =
+    version.value === null ? ["deleted", "critical"] : isNew ? ["created", "ok"] : ["changed", "note"];
+  const before = isNew ? MISSING : previous;
+  const body = before
+    ? difference(before.value, version.value)
+    : version.value !== null && valueView(version.value).body;
+  const head = el(
+    "div",
+    { class: "card-head" },
+    el("h2", {}, `Revision ${version.revision}`),
+    badge(verb, kind),
+    version.writer && el("span", {}, "by ", el("strong", {}, version.writer)),
+    version.time && when(version.time),
+    el("span", { class: "end" }, version.value !== null && muted(size(version.value.length)), action),
+  );
+  return el("li", { class: kind }, card(null, null, head, body));
+}
+
+async function keyHistory(root, { key, before }, signal) {
+  const outcome = el("div");
+  const actions = link(href("key", { key }), "Current value", "button");
+  root.append(pathHeading(key, { below: "The kept versions of this key, newest first.", actions }), outcome);
+  const { versions, more, compacted } = await readHistory(key, { before, limit: PAGE_VERSIONS + 1 }, signal);
+  if (!versions.length) {
+    root.append(
+      card(
+        null,
+        null,
+        empty("history", "No version is kept", "The key never existed, or was deleted before the history begins."),
+      ),
+    );
+    return;
+  }
+  const current = before === undefined ? versions[0] : await readKey(key, signal);
+  const bringBack = async (version) => {
+    const text = el("p", {}, "Its value becomes a new version of the key:");
+    const agreed = await confirm(
+      `Bring back revision ${version.revision}?`,
+      "Bring back",
+      text,
+      difference(current.value, version.value),
+    );
+    if (agreed) await change(outcome, key, current, () => version);
+  };
+  const actionFor = (version) => {
+    if (version.revision === current.revision) return badge("current");
+    // Without its lease, the value of a key that had one would stay for ever.
+    const mayReturn = version.value !== null && mayWrite(key) && (!version.lease || current.lease);
+    return mayReturn && button("Bring back", () => bringBack(version), "", `Bring back revision ${version.revision}`);
+  };
+  const listed = more && versions.length > 1 ? versions.slice(0, -1) : versions; // the last one is only compared with
+  const end = more
+    ? link(href("history", { key, before: listed.at(-1).revision }), "Older versions", "button")
+    : compacted > 0 && muted(`The history begins at revision ${compacted}. Older versions are only in backups.`);
+  const cards = listed.map((version, index) => versionCard(version, versions[index + 1], actionFor(version)));
+  root.append(el("ol", { class: "timeline" }, cards), el("p", {}, end));
+}
+
+/** A time as the value of a `datetime-local` field. */
+function localTime(date) {
+  return new Date(date - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
+}
+
+function folderForm(prefix, time, revision) {
+  const text = textOf(prefix) ?? shown(prefix);
+  const folder = input({ value: text, class: "key", placeholder: "all keys" });
+  const date = input({ type: "datetime-local", step: 1, value: time && localTime(time) });
+  const number = input({ inputmode: "numeric", pattern: "[0-9]+", value: revision });
+  const show = (at) =>
+    go(href("history", { prefix: folder.value === text ? prefix : fromText(folder.value), ...at }));
+  const require = () => {
+    date.required = !number.value;
+  };
+  date.addEventListener("input", () => {
+    number.value = "";
+    require();
+  });
+  number.addEventListener("input", () => {
+    date.value = "";
+    require();
+  });
+  require();
+  const shortcuts = Object.entries(SHORTCUTS).map(([name, ms]) =>
+    button(name, () => show({ time: new Date(Date.now() - ms).toISOString() }), "chip"),
+  );
+  return form(
+    { class: "card padded stack" },
+    () => show(number.value ? { revision: number.value } : { time: new Date(date.value).toISOString() }),
+    el(
+      "div",
+      { class: "fields" },
+      labelled("Folder", folder, "wide"),
+      labelled("As it was at", date),
+      labelled("Or at revision", number),
+      submit("Show", "primary"),
+    ),
+    el("div", { class: "actions" }, shortcuts),
+  );
+}
+
+function keyForm() {
+  const field = input({ required: true, class: "key" });
+  return form(
+    { class: "card padded fields" },
+    () => go(href("history", { key: fromText(field.value) })),
+    labelled("Or the versions of one key", field, "wide"),
+    submit("Show versions"),
+  );
+}
+
+async function folderHistory(root, { prefix = ownFolders()[0] ?? "", time, revision, after }, signal) {
+  const date = time === undefined || Number.isNaN(Date.parse(time)) ? undefined : new Date(time);
+  root.append(
+    heading("History", { below: "See a folder as it was, and bring it back." }),
+    folderForm(prefix, date, revision),
+  );
+  if (time === undefined && revision === undefined) {
+    root.append(keyForm());
+    return;
+  }
+  const at = revision ?? (await get("/v1/revision", { time }, signal)).revision;
+  const links = {
+    folder: (folder) => href("history", { prefix: folder, time, revision }),
+    key: (key) => href("history", { key, before: Number(at) + 1 }),
+    page: (last) => href("history", { prefix, time, revision, after: last }),
+  };
+  const listing = await folderTable({ prefix, after, revision: at }, links, signal);
+  if (mayUsePrefix("read", prefix)) root.append(...revertCard(prefix, at, signal));
+  const title = date ? `As it was on ${moment(date)}` : "As it was";
+  root.append(card(title, muted(`revision ${at}`), listing ?? empty("folder", "The folder had no keys then")));
+}
+
+export function historyPage(root, parameters, signal) {
+  return (parameters.key === undefined ? folderHistory : keyHistory)(root, parameters, signal);
+}

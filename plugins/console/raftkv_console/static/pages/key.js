@@ -1,0 +1,68 @@
+// One key: its value, and who wrote it when. Editing is a page of its own.
+
+import { shown, textOf } from "../lib/bytes.js";
+import { el, fill } from "../lib/dom.js";
+import { moment, size, span } from "../lib/format.js";
+import { href } from "../lib/routes.js";
+import { mayWrite } from "../lib/session.js";
+import { MISSING, readKey, readTimeLeft } from "../lib/store.js";
+import { change } from "../parts/change.js";
+import { download, valueView } from "../parts/value.js";
+import { button, card, confirm, copy, empty, facts, link, muted, pathHeading, when } from "../parts/widgets.js";
+
+function absence(version) {
+  if (version === MISSING) return empty("file", "There is no such key", "The history has no version of it either.");
+  const details = [version.writer && `by ${version.writer}`, version.time && `on ${moment(version.time)}`];
+  const text = ["It was deleted", ...details, `at revision ${version.revision}.`].filter(Boolean).join(" ");
+  return empty("history", "This key is deleted", `${text} Its history can bring it back.`);
+}
+
+function leaseOf(key, lease, signal) {
+  const left = muted("");
+  readTimeLeft(key, signal).then(
+    (seconds) => fill(left, seconds !== null && `(${span(seconds)} left)`),
+    () => fill(left, "(time left unknown)"),
+  );
+  return [el("span", { class: "key" }, lease), " ", left];
+}
+
+function details(key, version, signal) {
+  const { tabs, body } = valueView(version.value);
+  const text = textOf(version.value);
+  const tools = [
+    text !== null && button("Copy", () => copy(text), "quiet", "Copy the value"),
+    button("Download", () => download(version.value, shown(key).split("/").at(-1) || "value"), "quiet"),
+  ];
+  const about = facts([
+    ["Changed", version.time ? when(version.time) : muted("time not recorded")],
+    ["Writer", version.writer ?? muted("no name")],
+    ["Size", size(version.value.length)],
+    ["Content type", version.contentType],
+    ["Lease", version.lease ? leaseOf(key, version.lease, signal) : muted("none")],
+    ["Revision", [String(version.revision), " ", muted(`(created at ${version.created})`)]],
+    ["Version", String(version.number)],
+  ]);
+  return el("div", { class: "with-aside" }, card("Value", [tools, tabs], body), card("Details", null, about));
+}
+
+export async function keyPage(root, { key = "" }, signal) {
+  const version = await readKey(key, signal);
+  const exists = version.value !== null;
+  const outcome = el("div");
+  const remove = async () => {
+    const text = el("p", {}, "You can bring it back for as long as the history keeps this version.");
+    if (await confirm(`Delete ${shown(key)}?`, "Delete", text)) await change(outcome, key, version, () => MISSING);
+  };
+  const actions = [
+    version !== MISSING && link(href("history", { key }), "History", "button"),
+    mayWrite(key) && [
+      exists && button("Delete", remove, "danger"),
+      link(href("edit", { key }), exists ? "Edit" : "Create", "button primary"),
+    ],
+  ];
+  root.append(
+    pathHeading(key, { actions }),
+    outcome,
+    exists ? details(key, version, signal) : card(null, null, absence(version)),
+  );
+}

@@ -1,0 +1,52 @@
+// A folder of keys, or a search below it.
+
+import { fromText, shown, textOf } from "../lib/bytes.js";
+import { el } from "../lib/dom.js";
+import { go, href } from "../lib/routes.js";
+import { mayUsePrefix, rules } from "../lib/session.js";
+import { folderTable } from "../parts/folder.js";
+import { icon } from "../parts/icons.js";
+import { searchCard } from "../parts/search.js";
+import { card, empty, form, input, link, pathHeading, submit } from "../parts/widgets.js";
+
+function searchForm(prefix, search) {
+  const label = prefix ? `Search below ${shown(prefix)}` : "Search all keys";
+  const field = input({
+    type: "search",
+    value: textOf(search),
+    "aria-label": label,
+    placeholder: `${label} by any part of the name`,
+  });
+  const find = () => go(href("keys", { prefix: prefix || undefined, search: fromText(field.value) || undefined }));
+  return form({ class: "search", role: "search" }, find, el("div", {}, icon("search"), field), submit("Search"));
+}
+
+function nothingHere(prefix) {
+  if (!mayUsePrefix("read", prefix)) {
+    return empty("locks", "Your token may read nothing here", "An admin can give it rights with raftkv token add.");
+  }
+  if (prefix) return empty("folder", "This folder has no keys", "If it had some, its history can bring them back.");
+  return empty("keys", "No keys yet", "Create one here, or run ", el("code", {}, "raftkv put hello world"), ".");
+}
+
+export async function keysPage(root, { prefix = "", after, search = "" }, signal) {
+  const mayCreate = mayUsePrefix("write", prefix) || rules("write").some((rule) => rule.start.startsWith(prefix));
+  const actions = [
+    mayUsePrefix("read", prefix) && [
+      link(href("live", { prefix }), "Watch", "button"),
+      link(href("history", { prefix }), "History", "button"),
+    ],
+    mayCreate && link(href("edit", { prefix }), "New key", "button primary"),
+  ];
+  root.append(pathHeading(prefix, { actions }), searchForm(prefix, search));
+  if (search) {
+    root.append(...searchCard(prefix, search, signal));
+    return;
+  }
+  const links = {
+    folder: (folder) => href("keys", { prefix: folder }),
+    key: (key) => href("key", { key }),
+    page: (last) => href("keys", { prefix, after: last }),
+  };
+  root.append(card(null, null, (await folderTable({ prefix, after }, links, signal)) ?? nothingHere(prefix)));
+}

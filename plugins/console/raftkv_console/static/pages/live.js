@@ -1,0 +1,171 @@
+// Changes as they come. It asks for them page by page, a few times a second at most, so its cost has a limit however
+// busy the store is. If it cannot keep up, it skips ahead and says so.
+
+import { get, nodeUrl, repeat } from "../lib/api.js";
+import { field, fromText, shellWord, shown, textOf, visible } from "../lib/bytes.js";
+import { el, fill } from "../lib/dom.js";
+import { clock, count, size } from "../lib/format.js";
+import { go, href } from "../lib/routes.js";
+import { ownFolders } from "../lib/session.js";
+import {
+  badge,
+  button,
+  card,
+  command,
+  empty,
+  form,
+  heading,
+  input,
+  labelled,
+  link,
+  muted,
+  showFailure,
+  submit,
+  table,
+  tableRow,
+} from "../parts/widgets.js";
+
+const INTERVAL_MS = 400;
+const WAIT_S = 20;
+const PAGE_CHANGES = 100;
+const ROWS_MAX = 200;
+const PREVIEW_CHARACTERS = 120;
+const BEHIND_MS_MAX = 2000;
+const TITLES = ["Seen", "Change", "Key", "Value", "Writer", "Revision"];
+
+function preview(change) {
+  if (change.type === "delete") return null;
+  if (change.value === undefined) return muted(`${size(atob(change.value_base64).length)}, not text`);
+  const start = visible(change.value.slice(0, PREVIEW_CHARACTERS).replace(/\s+/g, " "));
+  return el("span", { class: "key preview" }, start, change.value.length > PREVIEW_CHARACTERS && "…");
+}
+
+function changeRow(change, seen) {
+  const key = field(change, "key");
+  const kind =
+    change.type === "delete"
+      ? ["deleted", "critical"]
+      : change.version === 1
+        ? ["created", "ok"]
+        : ["changed", "note"];
+  const cells = [muted(seen), badge(...kind), link(href("history", { key }), shown(key), "key"), preview(change)];
+  return tableRow(TITLES, [...cells, change.writer, String(change.revision)]);
+}
+
+class Feed {
+  rows = el("tbody");
+  /** The store's newest `revision` at some `time`. The feed is behind if it takes long to get there. */
+  goal = { revision: 0 };
+
+  constructor(prefix, after) {
+    Object.assign(this, { prefix, after });
+  }
+
+  add(rows) {
+    this.rows.prepend(...rows.reverse());
+    while (this.rows.childElementCount > ROWS_MAX) this.rows.lastChild.remove();
+  }
+
+  skipTo(revision, why) {
+    const text = `Skipped revisions ${this.after + 1} to ${revision}: ${why}. raftkv watch shows every change.`;
+    this.add([el("tr", { class: "gap" }, el("td", { colspan: TITLES.length }, text))]);
+    this.after = revision;
+    this.goal = { revision };
+  }
+
+  async step(signal) {
+    const { prefix, after } = this;
+    let page;
+    try {
+      page = await get("/v1/changes", { prefix, after, limit: PAGE_CHANGES, wait_s: WAIT_S }, signal);
+    } catch (error) {
+      if (error.code !== "compacted" && error.code !== "future_revision") throw error;
+      this.skipTo(await newestRevision(prefix, signal), "the history does not have them");
+      return;
+    }
+    const seen = clock(new Date());
+    const hidden = page.changes.length - ROWS_MAX + 1;
+    if (hidden > 0)
+      this.add([
+        el(
+          "tr",
+          { class: "gap" },
+          el("td", { colspan: TITLES.length }, `${count(hidden, "more change")} not shown.`),
+        ),
+      ]);
+    this.add(page.changes.slice(1 - ROWS_MAX).map((change) => changeRow(change, seen)));
+    this.after = page.revision;
+    if (page.changes.length) await this.keepUp(signal);
+  }
+
+  async keepUp(signal) {
+    if (this.after >= this.goal.revision) {
+      this.goal = { revision: await newestRevision(this.prefix, signal), time: performance.now() };
+    } else if (performance.now() - this.goal.time > BEHIND_MS_MAX) {
+      this.skipTo(await newestRevision(this.prefix, signal), "they come faster than this page shows them");
+    }
+  }
+}
+
+async function newestRevision(prefix, signal) {
+  return (await get("/v1/kv", { prefix, limit: 0 }, signal)).revision;
+}
+
+function prefixForm(prefix) {
+  const text = textOf(prefix) ?? shown(prefix);
+  const entry = input({ value: text, class: "key", placeholder: "all keys" });
+  const folders = ownFolders().filter(Boolean);
+  return form(
+    { class: "stack" },
+    () => go(href("live", { prefix: entry.value === text ? prefix : fromText(entry.value) })),
+    el("div", { class: "fields" }, labelled("Keys that begin with", entry, "wide"), submit("Filter")),
+    folders.length > 1 &&
+      el(
+        "div",
+        { class: "actions" },
+        folders.map((each) => link(href("live", { prefix: each }), shown(each), "button chip")),
+      ),
+  );
+}
+
+export async function livePage(root, { prefix = ownFolders()[0] ?? "" }, signal) {
+  root.append(heading("Live", { below: "Changes as they come, newest first." }), prefixForm(prefix));
+  const feed = new Feed(prefix, await newestRevision(prefix, signal));
+  const [problem, state] = [el("div"), el("span", { class: "live-state", role: "status" })];
+  const waiting = empty(
+    "live",
+    "Waiting for changes",
+    "They appear here as soon as somebody writes a key",
+    prefix && " with this prefix",
+    ".",
+  );
+  const body = el("div", { class: "ages" }, waiting);
+  const toggle = button("Pause", () => setRunning(!running));
+  let running = null;
+
+  function report(error) {
+    showFailure(problem, error);
+    if (waiting.isConnected && feed.rows.firstChild) fill(body, table(TITLES, feed.rows, "changes"));
+  }
+
+  function setRunning(runs) {
+    running?.abort();
+    running = runs ? new AbortController() : null;
+    fill(toggle, runs ? "Pause" : "Resume");
+    fill(state, el("span", { class: `dot ${runs ? "ok" : ""}` }), runs ? "Watching" : "Paused");
+    if (!runs) return;
+    const either = AbortSignal.any([signal, running.signal]);
+    feed.goal = { revision: 0 };
+    repeat(() => feed.step(either), INTERVAL_MS, either, report);
+  }
+
+  const words = [
+    "raftkv watch --url",
+    shellWord(fromText(nodeUrl)),
+    prefix.startsWith("-") && "--",
+    shellWord(prefix),
+  ];
+  const head = el("div", { class: "card-head" }, state, command(words.filter(Boolean).join(" ")), toggle);
+  root.append(problem, card(null, null, head, body));
+  setRunning(true);
+}

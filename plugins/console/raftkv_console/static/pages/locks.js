@@ -1,0 +1,191 @@
+// Locks, elections and semaphores with their holders and waiters, and leases.
+
+import { get, repeat, request } from "../lib/api.js";
+import { field, percentDecoded, percentEncoded, shown, visible } from "../lib/bytes.js";
+import { el, update } from "../lib/dom.js";
+import { ago, count, moment, span } from "../lib/format.js";
+import { href } from "../lib/routes.js";
+import { me, rules } from "../lib/session.js";
+import {
+  attempt,
+  badge,
+  button,
+  card,
+  confirm,
+  empty,
+  heading,
+  link,
+  muted,
+  showFailure,
+  table,
+  tableRow,
+  toast,
+} from "../parts/widgets.js";
+
+const INTERVAL_MS = 2000;
+const PAGE_ROWS = 50;
+const LISTED_MAX = 10;
+/** The node lists no more keys of a lease. */
+const LEASE_KEYS_MAX = 1024;
+const KINDS = {
+  locks: { title: "Locks", one: "lock", holder: "Holder", none: "Nobody holds a lock" },
+  elections: { title: "Elections", one: "election", holder: "Leader", none: "Nobody stands for election" },
+  semaphores: { title: "Semaphores", one: "semaphore", holder: "Holders", none: "Nobody holds a semaphore" },
+};
+
+/** The requests for all names of a kind that the user's rules cover. */
+function sourcesOf(kind) {
+  const root = `${kind}/`;
+  return rules().flatMap(({ start, isPrefix }) => {
+    if (!isPrefix || !(start.startsWith(root) || root.startsWith(start))) return [];
+    const [name, ...rest] = start.slice(root.length).split("/");
+    if (!rest.length) return [{ prefix: name.replace(/%2F|%25/g, percentDecoded) }];
+    return name && rest.join("/") === "" ? [{ name: name.replace(/%2F|%25/g, percentDecoded) }] : [];
+  });
+}
+
+/** One page of names: `{names, next}`. `place` is `next` of the page before: the source, and where it goes on. */
+async function readNames(kind, place, signal) {
+  const [, first = 0, after] = place?.match(/^(\d+):(.*)$/s) ?? [];
+  const names = [];
+  for (const [index, { prefix, name }] of [...sourcesOf(kind).entries()].slice(Number(first))) {
+    if (name) {
+      const one = await get(`/v1/${kind}/${percentEncoded(name)}`, {}, signal);
+      if (one.holders.length) names.push(one);
+      continue;
+    }
+    const page = await get(
+      `/v1/${kind}`,
+      { prefix, limit: PAGE_ROWS, after: index === Number(first) ? after : undefined },
+      signal,
+    );
+    names.push(...page.names);
+    if (page.next) return { names, next: `${index}:${percentDecoded(page.next.match(/[?&]after=([^&]*)/)[1])}` };
+  }
+  return { names };
+}
+
+function claimant(claim) {
+  return visible(claim.holder || claim.address) || `lease ${claim.lease}`;
+}
+
+function since(claim) {
+  const date = new Date(1000 * claim.since);
+  return claim.since > 0 && !Number.isNaN(+date) ? el("time", { title: moment(date) }, ago(date)) : muted("unknown");
+}
+
+function lines(claims, describe) {
+  const more = claims.length - LISTED_MAX;
+  return [
+    claims.slice(0, LISTED_MAX).map((claim) => el("div", { class: "claim" }, describe(claim))),
+    more > 0 && muted(`and ${more} more`),
+  ];
+}
+
+function pager(parameters, name, next) {
+  const links = [
+    parameters[name] !== undefined &&
+      link(href("locks", { ...parameters, [name]: undefined }), "First page", "button"),
+    next !== undefined && link(href("locks", { ...parameters, [name]: next }), "Next page", "button"),
+  ];
+  return links.some(Boolean) && el("div", { class: "card-foot" }, links);
+}
+
+function namesTable(kind, names, endButton) {
+  const titles = ["Name", KINDS[kind].holder, "Since", "Waiting", "Lease"];
+  const rows = names.map(({ name, holders, waiting, problem }) =>
+    tableRow(titles, [
+      el("strong", { class: "key" }, visible(name)),
+      problem
+        ? [badge("blocked", "critical"), " ", problem]
+        : lines(holders, (claim) => [claimant(claim), " ", claim.holder && muted(visible(claim.address))]),
+      lines(holders, since),
+      waiting.length ? lines(waiting, (claim) => [claimant(claim), " ", muted(since(claim))]) : muted("nobody"),
+      lines(holders, (claim) => endButton(claim.lease, `End the lease of ${claimant(claim)} on ${visible(name)}`)),
+    ]),
+  );
+  return table(titles, el("tbody", {}, rows), "claims");
+}
+
+function leasesTable(leases, endButton) {
+  const titles = ["Id", "Time left", "Time to live", "Lease"];
+  const rows = leases.map(({ lease, left_s: left, ttl_s: ttl }) =>
+    tableRow(titles, [
+      el("span", { class: "key" }, lease),
+      [el("progress", { value: left, max: ttl, "aria-hidden": "true" }), span(left)],
+      span(ttl),
+      endButton(lease, `End lease ${lease}`),
+    ]),
+  );
+  return table(titles, el("tbody", {}, rows), "leases");
+}
+
+/** What the end of a lease does to one of its keys. */
+function loss(key, lease) {
+  const [, kind, name, id] = key.match(/^(locks|elections|semaphores)\/([^/]+)\/([0-9a-f]+)$/) ?? [];
+  const text = id === lease ? name.replace(/%2F|%25/g, percentDecoded) : key;
+  return el(
+    "li",
+    {},
+    id === lease ? `its claim on the ${KINDS[kind].one} ` : "the key ",
+    el("span", { class: "key" }, shown(text)),
+  );
+}
+
+async function endLease(lease, signal) {
+  const { keys } = await get(`/v1/leases/${lease}`, {}, signal);
+  const more = keys.length - LISTED_MAX;
+  const text = [
+    el("p", {}, keys.length ? "This deletes at once:" : "It has no keys that you can see."),
+    el(
+      "ul",
+      {},
+      keys.slice(0, LISTED_MAX).map((row) => loss(field(row, "key"), lease)),
+      more > 0 && el("li", {}, keys.length < LEASE_KEYS_MAX ? "" : "at least ", count(more, "more key")),
+    ),
+    el("p", { class: "muted" }, "Its owner is not asked, and may still be at work when the next holder begins."),
+  ];
+  if (!(await confirm(`End lease ${lease}?`, "End lease", text))) return false;
+  await request("DELETE", `/v1/leases/${lease}`);
+  toast("The lease has ended.");
+  return true;
+}
+
+export async function locksPage(root, parameters, signal) {
+  const [problem, outcome, body] = [el("div"), el("div"), el("div", { class: "stack ages" })];
+  root.append(heading("Locks", { below: "Who holds what, and who waits." }), problem, outcome, body);
+  const end = (lease) => attempt(outcome, async () => (await endLease(lease, signal)) && refresh());
+
+  async function refresh() {
+    const [page, ...lists] = await Promise.all([
+      get("/v1/leases", { limit: PAGE_ROWS, after: parameters.leases }, signal),
+      ...Object.keys(KINDS).map((kind) => readNames(kind, parameters[kind], signal)),
+    ]);
+    const mayEnd = rules("write").length > 0;
+    const endButton = (lease, label) =>
+      mayEnd &&
+      button("End", () => end(lease), "quiet danger", label.includes(lease) ? label : `${label} (${lease})`);
+    const cards = Object.entries(KINDS).map(([kind, { title, none }], index) => {
+      const { names, next } = lists[index];
+      if (!names.length && parameters[kind] === undefined && next === undefined) {
+        const hint = ["Try ", el("code", {}, "raftkv lock nightly -- sleep 60"), "."];
+        return kind === "locks" ? card(title, null, empty("locks", none, hint)) : card(title, muted(none));
+      }
+      return card(title, null, namesTable(kind, names, endButton), pager(parameters, kind, next));
+    });
+    const title = me.admin ? "Leases" : "Your leases";
+    const pages = pager(parameters, "leases", page.next && page.leases.at(-1).lease);
+    update(
+      body,
+      cards,
+      page.leases.length
+        ? card(title, null, leasesTable(page.leases, endButton), pages)
+        : card(title, muted("None"), pages),
+    );
+  }
+
+  await refresh();
+  // While a question is open, the button that opened it must stay, to get the focus back.
+  const step = async () => root.querySelector("dialog") || refresh();
+  repeat(step, INTERVAL_MS, signal, (error) => showFailure(problem, error));
+}

@@ -1,0 +1,34 @@
+// Makes one change to a key, and lets the user settle a conflict.
+
+import { fill } from "../lib/dom.js";
+import { go, href } from "../lib/routes.js";
+import { replace } from "../lib/store.js";
+import { conflict } from "./difference.js";
+import { attempt, button, toast } from "./widgets.js";
+
+/**
+ * Replaces the version `seen` by `wanted()`, then shows the key. A failure or conflict appears in `place`.
+ * `settled` is called once the user's version is no longer needed.
+ */
+export function change(place, key, seen, wanted, settled = () => {}) {
+  const finish = (message) => {
+    settled();
+    toast(message);
+    if (place.isConnected) go(href("key", { key }));
+  };
+  return attempt(place, async () => {
+    const mine = wanted();
+    const theirs = await replace(key, seen, mine);
+    if (theirs === null) return finish(mine.value === null ? "Deleted." : "Saved.");
+    if (theirs.value === mine.value && theirs.contentType === mine.contentType) {
+      return finish("The key is already as you want it.");
+    }
+    const insist = mine.value === null ? "Delete theirs" : "Replace theirs with mine";
+    const view = conflict(mine, theirs, [
+      button("Keep theirs", () => finish("Nothing was changed.")),
+      button(insist, () => change(place, key, theirs, wanted, settled), "danger"),
+    ]);
+    fill(place, view);
+    view.focus();
+  });
+}

@@ -1,0 +1,91 @@
+// Lists one page of a folder, now or at an older revision.
+
+import { get, paced } from "../lib/api.js";
+import { field, shown } from "../lib/bytes.js";
+import { el, fill } from "../lib/dom.js";
+import { count } from "../lib/format.js";
+import { mayUsePrefix, readableParts } from "../lib/session.js";
+import { icon } from "./icons.js";
+import { badge, link, muted, table, tableRow } from "./widgets.js";
+
+const PAGE_ROWS = 100;
+const COUNT_TIMEOUT_S = 10;
+
+export const TITLES = ["Name", "Holds", "Revision", "Writer"];
+
+export function entryLink(target, kind, name) {
+  return el("a", { href: target, class: `entry ${kind}` }, icon(kind), el("span", { class: "key" }, name));
+}
+
+/** `row` is the key's row in a list, if it is known. */
+export function keyRow(target, name, row = {}) {
+  const holds = [row.content_type && muted(row.content_type), row.lease && badge("leased")];
+  return tableRow(TITLES, [entryLink(target, "file", name), holds, row.mod_revision?.toString(), row.writer]);
+}
+
+/** A user who may not read the whole folder sees the parts that their rules name. */
+async function readPage({ prefix, after, revision }, signal) {
+  if (!mayUsePrefix("read", prefix)) {
+    const parts = readableParts(prefix);
+    const folders = parts.filter((part) => part.isPrefix).map((part) => part.start);
+    return { folders, keys: parts.filter((part) => !part.isPrefix).map((part) => [part.start]) };
+  }
+  const page = await get(
+    "/v1/kv",
+    { prefix, after, revision, delimiter: "/", keys_only: true, limit: PAGE_ROWS },
+    signal,
+  );
+  return {
+    folders: page.folders.map((row) => field(row, "key")),
+    keys: page.rows.map((row) => [field(row, "key"), row]),
+    after: page.more ? field(page, "after") : undefined,
+  };
+}
+
+export async function countKeys(prefix, revision, signal) {
+  const parameters = { prefix, revision, count: true, limit: 0, timeout_s: COUNT_TIMEOUT_S };
+  return (await get("/v1/kv", parameters, signal)).count;
+}
+
+/** Counts one folder after the other, and only those that are scrolled into view: a count reads every key. */
+function countWhenSeen(cells, revision, signal) {
+  let queue = Promise.resolve();
+  const countOne = async (cell) => {
+    try {
+      fill(cell, count(await countKeys(cells.get(cell), revision, signal), "key"));
+    } catch (error) {
+      fill(cell, el("span", { title: error.message }, "not counted"));
+    }
+  };
+  const observer = new IntersectionObserver((entries) => {
+    for (const { target } of entries.filter((entry) => entry.isIntersecting)) {
+      observer.unobserve(target);
+      queue = queue.then(() => signal.aborted || paced(() => countOne(target), 0));
+    }
+  });
+  for (const cell of cells.keys()) observer.observe(cell);
+  signal.addEventListener("abort", () => observer.disconnect());
+}
+
+/** Returns null if the folder is empty. `links` has functions for the URL of a `folder`, a `key` and a `page`. */
+export async function folderTable(place, links, signal) {
+  const { folders, keys, after } = await readPage(place, signal);
+  if (!folders.length && !keys.length && place.after === undefined) return null;
+  const nameOf = (path) => shown(path.slice(place.prefix.lastIndexOf("/") + 1));
+  const cells = new Map(folders.map((folder) => [muted("…"), folder]));
+  const rows = [
+    [...cells].map(([cell, folder]) =>
+      tableRow(TITLES, [entryLink(links.folder(folder), "folder", nameOf(folder)), cell, "", ""]),
+    ),
+    keys.map(([key, row]) => keyRow(links.key(key), nameOf(key) || shown(key), row)),
+  ];
+  countWhenSeen(cells, place.revision, signal);
+  const pages = [
+    place.after !== undefined && link(links.page(), "First page", "button"),
+    after !== undefined && link(links.page(after), "Next page", "button"),
+  ];
+  return [
+    table(TITLES, el("tbody", {}, rows), "entries"),
+    pages.some(Boolean) && el("div", { class: "card-foot" }, pages),
+  ];
+}

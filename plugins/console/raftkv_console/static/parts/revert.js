@@ -1,0 +1,128 @@
+// Shows how a folder differs from an older revision, and brings that revision back.
+
+import { get, paced, request } from "../lib/api.js";
+import { field, shown } from "../lib/bytes.js";
+import { el, fill } from "../lib/dom.js";
+import { count, number } from "../lib/format.js";
+import { go, href, query } from "../lib/routes.js";
+import { mayUsePrefix } from "../lib/session.js";
+import { difference } from "./difference.js";
+import { attempt, badge, button, card, confirm, empty, muted, notice, toast } from "./widgets.js";
+
+const SHOWN_MAX = 50;
+
+/** Reads all parts of the difference, but keeps only the first changes. */
+async function readPlan(prefix, to, report, signal) {
+  const plan = { changes: [], created: 0, changed: 0, deleted: 0, total: 0, leased: 0, parts: 0 };
+  const needed = { revisions: 0, bytes: 0 };
+  let next = `/v1/revert${query({ prefix, to })}`;
+  while (next) {
+    const part = await paced(() => get(next, {}, signal), 0, signal);
+    plan.revision ??= part.revision;
+    plan.changes.push(...part.changes.slice(0, SHOWN_MAX - plan.changes.length));
+    for (const change of part.changes) plan[kindOf(change)]++;
+    plan.total += part.changes.length;
+    plan.leased += part.leased.length;
+    plan.parts++;
+    plan.fits = Object.keys(needed).every((unit) => needed[unit] <= part.history_room[unit]);
+    for (const unit of Object.keys(needed)) needed[unit] += part.history_needed[unit];
+    next = part.next;
+    report(plan);
+  }
+  return plan;
+}
+
+/** What happened to the key since the older revision. */
+function kindOf(change) {
+  return change.old ? (change.current ? "changed" : "deleted") : "created";
+}
+
+function changeRow(change) {
+  const kind = kindOf(change);
+  const summary = el(
+    "summary",
+    {},
+    badge(kind, { created: "ok", changed: "note", deleted: "critical" }[kind]),
+    el("span", { class: "key" }, shown(field(change, "key"))),
+    change.current?.writer && muted(`by ${change.current.writer}`),
+  );
+  const values = () => [change.old, change.current].map((row) => (row ? field(row, "value") : null));
+  const details = el("details", {}, summary);
+  details.addEventListener("toggle", () => details.append(difference(...values())), { once: true });
+  return details;
+}
+
+function consequences(plan) {
+  const lines = [
+    plan.changed && `Sets ${count(plan.changed, "key")} to the old value.`,
+    plan.deleted && `Creates ${count(plan.deleted, "deleted key")} again.`,
+    plan.created && `Deletes ${count(plan.created, "key")} created since.`,
+    plan.leased && `Leaves ${count(plan.leased, "key")} with a lease alone.`,
+    plan.parts > 1 && `Takes ${plan.parts} transactions, so readers may see it half done.`,
+  ];
+  return el(
+    "ul",
+    {},
+    lines.map((line) => line && el("li", {}, line)),
+  );
+}
+
+/** Returns a function that writes the plan. After a failure, calling it again continues with the same request. */
+function writerOf(prefix, to, plan, report) {
+  const id = crypto.getRandomValues(new Uint32Array(4)).join("-");
+  let [next, part, written] = [`/v1/revert${query({ prefix, to, revision: plan.revision })}`, 0, 0];
+  return async () => {
+    while (next && written < plan.total) {
+      const { answer } = await request("POST", next, { headers: { "Idempotency-Key": `${id}-${part}` } });
+      [next, part, written] = [answer.next, part + 1, written + answer.changed];
+      report(`${number(written)} of ${count(plan.total, "key")} brought back`);
+    }
+  };
+}
+
+function planView(prefix, to, plan, problem) {
+  const leased = plan.leased > 0 && `Left out: ${count(plan.leased, "key")} with a lease.`;
+  if (!plan.total) return card("Changes since", null, empty("ok", "The folder is as it was then", leased));
+  const progress = el("span", { class: "muted", role: "status" }, `${count(plan.total, "key")}`);
+  const write = writerOf(prefix, to, plan, (text) => fill(progress, text));
+  const bringBack = async () => {
+    const question = `Bring ${prefix ? shown(prefix) : "all keys"} back to revision ${to}?`;
+    if (!(await confirm(question, "Bring back", consequences(plan)))) return;
+    await attempt(problem, async () => {
+      await write();
+      toast(`Brought back ${count(plan.total, "key")}. To undo that, go back to revision ${plan.revision}.`);
+      if (problem.isConnected) go(href("history", { prefix, revision: plan.revision }));
+    });
+  };
+  const mayWrite = mayUsePrefix("write", prefix);
+  if (mayWrite && !plan.fits) {
+    const remedy = "An admin can raise history_revisions and history_bytes with raftkv settings.";
+    fill(problem, notice("warning", "The history is too short to bring so much back", el("p", {}, remedy)));
+  }
+  const hidden = plan.total - plan.changes.length;
+  return card(
+    "Changes since",
+    [progress, mayWrite && plan.fits && button("Bring the folder back", bringBack, "primary")],
+    plan.changes.map(changeRow),
+    (hidden > 0 || leased) &&
+      el(
+        "div",
+        { class: "card-foot" },
+        hidden > 0 && muted(`And ${count(hidden, "more key")}.`),
+        leased && muted(leased),
+      ),
+  );
+}
+
+export function revertCard(prefix, to, signal) {
+  const [problem, place, progress] = [el("div"), el("div"), muted("Comparing…")];
+  const comparing = new AbortController();
+  fill(place, card("Changes since", [progress, button("Stop", () => comparing.abort())]));
+  attempt(problem, async () => {
+    const report = (plan) => fill(progress, `Comparing… ${count(plan.total, "key")} so far`);
+    const either = AbortSignal.any([signal, comparing.signal]);
+    const plan = await readPlan(prefix, to, report, either).finally(() => fill(place));
+    fill(place, planView(prefix, to, plan, problem));
+  });
+  return [problem, place];
+}

@@ -1,0 +1,78 @@
+// Shows a value as text, JSON or bytes. Only its beginning is laid out at first, so that a large one costs little.
+
+import { toArray } from "../lib/bytes.js";
+import { el, fill } from "../lib/dom.js";
+import { hexLines, isDocument, jsonTokens, printable, readable } from "../lib/text.js";
+import { button, muted } from "./widgets.js";
+
+const PIECE_CHARACTERS = 32_768;
+const PIECE_TOKENS = 6000;
+const PIECE_BYTES = 4096;
+
+export function bytesPerLine() {
+  return matchMedia("(max-width: 760px)").matches ? 8 : 16;
+}
+
+function textPieces(text, pieces) {
+  const length = pieces * PIECE_CHARACTERS;
+  return { nodes: printable(text.slice(0, length)), more: text.length > length };
+}
+
+function bytePieces(bytes, pieces) {
+  const length = pieces * PIECE_BYTES;
+  return { nodes: hexLines(bytes, bytesPerLine(), 0, length).join("\n"), more: bytes.length > length };
+}
+
+function jsonPieces(text, pieces) {
+  const nodes = document.createDocumentFragment();
+  let [tokensLeft, charactersLeft] = [pieces * PIECE_TOKENS, pieces * PIECE_CHARACTERS];
+  for (const token of jsonTokens(text)) {
+    if (token === ": ") nodes.lastChild.className = "json-name";
+    const kind = token[0] === '"' ? "json-text" : /^[-\w]/.test(token) && "json-literal";
+    const part = printable(token.slice(0, charactersLeft));
+    nodes.append(kind ? el("span", { class: kind }, part) : part);
+    charactersLeft -= token.length;
+    if (--tokensLeft < 0 || charactersLeft < 0) return { nodes, more: true };
+  }
+  return { nodes, more: false };
+}
+
+/** Returns `{tabs, body}`: the buttons that choose the form, and the value in it. */
+export function valueView(bytes) {
+  const text = readable(bytes);
+  const forms = [
+    isDocument(text) && ["JSON", (pieces) => jsonPieces(text, pieces)],
+    text !== null && ["Text", (pieces) => textPieces(text, pieces)],
+    ["Bytes", (pieces) => bytePieces(bytes, pieces)],
+  ].filter(Boolean);
+  const body = el("div", { class: "value" });
+  const buttons = forms.map(([name], index) => button(name, () => draw(index, 1)));
+
+  function draw(chosen, pieces) {
+    const [name, layOut] = forms[chosen];
+    const { nodes, more } = layOut(pieces);
+    for (const [index, each] of buttons.entries()) each.ariaPressed = String(index === chosen);
+    const content = el(
+      "pre",
+      { tabindex: 0, role: "group", "aria-label": "Value", class: name.toLowerCase() },
+      nodes,
+    );
+    const showMore = () => draw(chosen, pieces * 2).focus();
+    fill(
+      body,
+      bytes ? content : el("p", { class: "padded" }, muted("The value is empty.")),
+      more && el("div", { class: "card-foot" }, muted("This is only the beginning."), button("Show more", showMore)),
+    );
+    return content;
+  }
+
+  draw(0, 1);
+  return { tabs: el("div", { class: "tabs", role: "group", "aria-label": "Show as" }, buttons), body };
+}
+
+/** Saves the value as a file. It has no type, so the browser never opens it as a page of this origin. */
+export function download(bytes, name) {
+  const url = URL.createObjectURL(new Blob([toArray(bytes)], { type: "application/octet-stream" }));
+  el("a", { href: url, download: name }).click();
+  URL.revokeObjectURL(url);
+}

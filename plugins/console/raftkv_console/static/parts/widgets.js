@@ -1,0 +1,214 @@
+// The small parts that all pages share.
+
+import { shown } from "../lib/bytes.js";
+import { el, fill, update } from "../lib/dom.js";
+import { ago, moment, sentence } from "../lib/format.js";
+import { href } from "../lib/routes.js";
+import { icon } from "./icons.js";
+
+const TOAST_MS = 5000;
+const TITLES = {
+  forbidden: "You lack the right for this",
+  compacted: "The history does not reach back so far",
+  precondition_failed: "Somebody changed these keys meanwhile",
+  no_answer: "No answer",
+};
+
+let toastTimer;
+
+export function heading(title, { above, below, actions } = {}) {
+  return el(
+    "div",
+    { class: "heading" },
+    el("div", {}, above, el("h1", { tabindex: -1 }, title), below && el("p", { class: "muted" }, below)),
+    actions && el("div", { class: "actions" }, actions),
+  );
+}
+
+/** The heading of a key or folder: its last part, below links to the folders that contain it. */
+export function pathHeading(path, options) {
+  const parts = path.match(/[^/]*\/|[^/]+/g) ?? [];
+  const links = ["", ...parts.slice(0, -1)].map((part, index) =>
+    link(href("keys", { prefix: parts.slice(0, index).join("") || undefined }), index ? shown(part) : "Keys"),
+  );
+  const above = path && el("nav", { class: "path", "aria-label": "Folders" }, links);
+  return heading(path ? el("span", { class: "key" }, shown(parts.at(-1))) : "Keys", { above, ...options });
+}
+
+export function link(target, text, kind) {
+  return el("a", { href: target, class: kind }, text);
+}
+
+/** Ignores presses until `action` has ended. It does not disable the button, which would lose the focus. */
+export function button(text, action, kind = "", label = undefined) {
+  const element = el("button", { type: "button", class: `button ${kind}`, "aria-label": label }, text);
+  element.addEventListener("click", () => once(element, action));
+  return element;
+}
+
+export function form(attributes, action, ...children) {
+  const element = el("form", { ...attributes, autocomplete: "off" }, children);
+  element.addEventListener("submit", (event) => {
+    event.preventDefault();
+    once(element, action);
+  });
+  return element;
+}
+
+async function once(element, action) {
+  if (element.ariaBusy) return;
+  element.ariaBusy = "true";
+  try {
+    await action();
+  } finally {
+    element.ariaBusy = null;
+  }
+}
+
+/** Runs `action`, and shows its failure in `place`. */
+export async function attempt(place, action) {
+  fill(place);
+  try {
+    await action();
+  } catch (error) {
+    if (error.name !== "AbortError") fill(place, failure(error));
+  }
+}
+
+export function submit(text, kind = "") {
+  return el("button", { type: "submit", class: `button ${kind}` }, text);
+}
+
+export function input(attributes) {
+  return el("input", { spellcheck: "false", autocapitalize: "off", ...attributes });
+}
+
+export function labelled(text, control, kind = "") {
+  return el("label", { class: `field ${kind}` }, el("span", {}, text), control);
+}
+
+export function card(title, extra, ...children) {
+  const head = title && el("div", { class: "card-head" }, el("h2", {}, title), extra);
+  return el("section", { class: "card" }, head, children);
+}
+
+export function badge(text, kind = "") {
+  return el("span", { class: `badge ${kind}` }, text);
+}
+
+export function muted(text) {
+  return el("span", { class: "muted" }, text);
+}
+
+export function loading() {
+  return el("p", { class: "loading" }, "Loading…");
+}
+
+export function empty(name, title, ...text) {
+  return el("div", { class: "empty" }, icon(name), el("p", {}, el("strong", {}, title)), el("p", {}, text));
+}
+
+/** `kind` is ok, note, warning or critical. */
+export function notice(kind, title, ...children) {
+  return el("div", { class: `notice ${kind}` }, icon(kind), el("div", {}, el("strong", {}, title), children));
+}
+
+export function failure(error, retry) {
+  const element = notice(
+    "critical",
+    error.isUnknown ? "The change may or may not have been made" : (TITLES[error.code] ?? "That did not work"),
+    el("p", {}, sentence(error.message), error.isUnknown && " Trying again is safe."),
+    retry && button("Try again", retry),
+  );
+  element.role = "alert";
+  return element;
+}
+
+/** Shows the error of a page's latest round, or none. If the node did not answer, the banner says so already. */
+export function showFailure(place, error) {
+  update(place, error && error.status !== 0 && failure(error));
+}
+
+/** On a phone each row becomes a block, and its cells show their column's title. */
+export function table(titles, body, kind = "") {
+  const head = titles.map((title) => el("th", { scope: "col" }, title));
+  return el("table", { class: kind }, el("thead", {}, el("tr", {}, head)), body);
+}
+
+export function tableRow(titles, cells) {
+  return el(
+    "tr",
+    {},
+    cells.map((cell, index) => el("td", { "data-title": titles[index] }, cell)),
+  );
+}
+
+export function facts(pairs) {
+  const known = pairs.filter(([, value]) => value);
+  return el(
+    "dl",
+    { class: "facts" },
+    known.map(([name, value]) => el("div", {}, el("dt", {}, name), el("dd", {}, value))),
+  );
+}
+
+export function when(date) {
+  return el("time", { datetime: date.toISOString() }, moment(date), " ", muted(`(${ago(date)})`));
+}
+
+export function toast(text) {
+  const place = document.getElementById("toast");
+  fill(place, el("p", {}, text));
+  clearTimeout(toastTimer);
+  toastTimer = setTimeout(() => fill(place), TOAST_MS);
+}
+
+/** Browsers have no `navigator.clipboard` for plain HTTP beyond loopback. */
+export async function copy(text) {
+  const isCopied = await (navigator.clipboard?.writeText(text).then(
+    () => true,
+    () => false,
+  ) ?? copyByCommand(text));
+  toast(isCopied ? "Copied." : "The browser refused to copy. Select the text, and copy it yourself.");
+}
+
+function copyByCommand(text) {
+  const write = (event) => {
+    event.clipboardData.setData("text/plain", text);
+    event.preventDefault();
+  };
+  document.addEventListener("copy", write);
+  const isCopied = document.execCommand("copy");
+  document.removeEventListener("copy", write);
+  return isCopied;
+}
+
+export function command(text) {
+  const copier = button([icon("copy"), "Copy"], () => copy(text), "quiet", `Copy ${text}`);
+  return el("div", { class: "command" }, el("code", {}, text), copier);
+}
+
+/** Asks before something is lost. The focus begins on Cancel. Resolves to whether the user agreed. */
+export function confirm(title, verb, ...children) {
+  const dialog = el("dialog", { "aria-labelledby": "question", "aria-describedby": "consequence" });
+  const cancel = button("Cancel", () => dialog.close());
+  cancel.autofocus = true;
+  dialog.append(
+    el("h2", { id: "question" }, title),
+    el("div", { id: "consequence" }, children),
+    el(
+      "div",
+      { class: "actions" },
+      cancel,
+      button(verb, () => dialog.close("yes"), "danger solid"),
+    ),
+  );
+  document.querySelector(".page").append(dialog);
+  dialog.showModal();
+  return new Promise((resolve) => {
+    dialog.addEventListener("close", () => {
+      dialog.remove();
+      resolve(dialog.returnValue === "yes");
+    });
+  });
+}

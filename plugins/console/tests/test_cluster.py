@@ -1,0 +1,75 @@
+"""The page Cluster, and every page while nodes are lost, in a browser."""
+
+from __future__ import annotations
+
+import random
+import re
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from plugins.console.tests.driving import IN_A_BROWSER, Tab, expect
+from raftkv_testing.local_cluster import LocalCluster
+
+pytestmark = IN_A_BROWSER
+
+
+@contextmanager
+def writing(cluster: LocalCluster) -> Iterator[None]:
+    """Keep the graphs busy."""
+    done, dice = threading.Event(), random.Random(1)
+
+    def write() -> None:
+        while not done.wait(dice.uniform(0, 0.02)):
+            cluster.client.put(f"orders/{dice.randrange(5_000)}", "paid")
+
+    thread = threading.Thread(target=write)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+def test_a_cluster_that_is_well(open_tab: Callable[[str], Tab], cluster: LocalCluster) -> None:
+    """A browser at `/` arrives here without a token. The README has this picture."""
+    tab = open_tab(cluster.nodes[0].url)
+    assert tab.page.url == f"{tab.url}/console/"
+    tab.shows("3 of 3 members up")
+    expect(tab.row("leader")).to_have_count(1)
+    expect(tab.row("node2")).to_contain_text(re.compile(r"entr.+ used .+ free\d+\.\d+\.\d+"))
+    with writing(cluster):
+        writes, delay = (tab.main.locator(".graph", has_text=title) for title in ("a second", "Delay"))
+        expect(writes).to_contain_text(re.compile(r"peak [1-9]"))
+        expect(writes.locator(".curve")).to_have_attribute("d", re.compile(r"^M0,"))  # it fills its width
+        expect(delay).to_contain_text(re.compile(r"\dms"))
+        tab.inspect("cluster")
+    tab.field("Management listener of any node").fill("https://kv1:6000")
+    tab.main.get_by_role("button", name="Copy raftkv backup").click()
+    assert tab.clipboard() == 'raftkv backup "$(date +%F).backup" --url https://kv1:6000'
+
+
+def test_lost_nodes(open_tab: Callable[[str], Tab], cluster: LocalCluster) -> None:
+    """Another node's loss is a finding. If the console's own is lost, it says that the page is old, and recovers."""
+    own, _, other = cluster.nodes
+    tab = open_tab(own.url)
+    banner = tab.page.locator("#banner")
+    other.kill()
+    expect(tab.row("node3")).to_contain_text("away")
+    tab.shows("2 of 3 members up", "node3 is away")
+    tab.inspect("member-away")
+    tab.main.get_by_role("button", name="Copy raftkv members").click()
+    assert tab.clipboard() == "raftkv members replace node3 NEW_ID"
+    other.start()
+    tab.shows("3 of 3 members up")
+    expect(banner).to_be_empty()
+    own.kill()
+    expect(banner).to_contain_text(re.compile("What you see may be old.*node1 does not answer"))
+    expect(tab.main.get_by_text("Last known")).to_be_visible()
+    tab.inspect("node-away")
+    tab.page.get_by_role("link", name="Keys").click()
+    tab.shows("No answer")
+    own.start()
+    expect(banner).to_be_empty()
+    expect(tab.main.get_by_role("table").or_(tab.main.get_by_text("No keys yet"))).to_be_visible()
