@@ -13,8 +13,9 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from raftkv_core import limits
+from raftkv_core.commands.arguments import BULK_OPERATIONS_MIN
 from raftkv_core.commands.decode import BadCommand
-from raftkv_core.commands.operations import WIDE, Op, transactions
+from raftkv_core.commands.operations import WIDE, Op
 from raftkv_core.errors import PluginError
 from raftkv_core.interfaces.storage import ReadTransaction, Storage
 from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
@@ -56,7 +57,9 @@ _PUTS: Final = frozenset((Op.PUT, Op.PUT_LEASED, Op.PUT_KEEPING))
 _ON_ONE_KEY: Final = _PUTS | {Op.ADD}
 _ON_KEYS: Final = _ON_ONE_KEY | {Op.DELETE}
 _TRANSACTIONS: Final = WIDE | {Op.TXN, Op.TXN_LEASED}
-_FIRST, _SECOND = itemgetter(0), itemgetter(1)
+_NESTED: Final = int(Op.TXN_WIDE)
+_OP: Final = itemgetter(0)
+_KEY: Final = itemgetter(1)
 
 
 class StorageTooSmall(PluginError):
@@ -118,27 +121,32 @@ def check_taken(command: Sequence[Any], length_bytes: int, sizes: int) -> None:
 def needed_by(command: Sequence[Any], length_bytes: int) -> int:
     """Return the sizes that a checked command needs: 0 exactly if its keys, bounds and values are within the limits
     of the released formats. `length_bytes` is the length of its encoding."""
-    op = command[0]
-    if length_bytes <= KEY_BYTES_MAX or not (op in _ON_KEYS or op in _TRANSACTIONS):
+    if length_bytes <= KEY_BYTES_MAX:
         return 0
+    op = command[0]
+    if op in _TRANSACTIONS:
+        return _needed_by_parts(command[2], (*command[3], *command[4]), length_bytes)
+    return _needed_by_parts((), ((op, *command[2:]),), length_bytes) if op in _ON_KEYS else 0
+
+
+def _needed_by_parts(compares: Sequence[Any], operations: Sequence[Any], length_bytes: int) -> int:
+    """Parts with one short key, as nearly all are, cost no further call."""
     needed = 0
-    parts = transactions(*command[2:]) if op in _TRANSACTIONS else [((), [(op, *command[2:])])]
-    for compares, operations in parts:
-        if any(_is_long_place(each[0], each[4] if len(each) > 4 else None) for each in compares):
-            needed |= LONG_KEYS
-        if _has_long_key(operations):
-            needed |= LONG_KEYS
-        if length_bytes > VALUE_BYTES_MAX and any(
-            each[0] in _PUTS and len(each[2] or b"") > VALUE_BYTES_MAX for each in operations
-        ):
-            needed |= LARGE_VALUES
+    for each in compares:
+        if len(each[0]) > KEY_BYTES_MAX or len(each) > 4:
+            needed |= LONG_KEYS * _is_long_place(each[0], each[4] if len(each) > 4 else None)
+    is_bulk = len(operations) >= BULK_OPERATIONS_MIN and _ON_ONE_KEY.issuperset(map(_OP, operations))
+    if is_bulk:
+        needed |= LONG_KEYS * (max(map(len, map(_KEY, operations))) > KEY_BYTES_MAX)
+    for each in () if is_bulk else operations:
+        if each[0] == _NESTED:
+            needed |= _needed_by_parts(each[1], (*each[2], *each[3]), length_bytes)
+        elif len(each[1]) > KEY_BYTES_MAX or (each[2] and each[0] not in _ON_ONE_KEY):
+            needed |= LONG_KEYS * _is_long(each)
+    if length_bytes > VALUE_BYTES_MAX:
+        values = (each[2] or b"" for each in operations if each[0] in _PUTS)
+        needed |= LARGE_VALUES * (max(map(len, values), default=0) > VALUE_BYTES_MAX)
     return needed
-
-
-def _has_long_key(operations: Sequence[Any]) -> bool:
-    if _ON_ONE_KEY.issuperset(map(_FIRST, operations)):  # a thousand puts take no step in Python
-        return max(map(len, map(_SECOND, operations)), default=0) > KEY_BYTES_MAX
-    return any(map(_is_long, operations))
 
 
 def _is_long(operation: Sequence[Any]) -> bool:
@@ -147,7 +155,7 @@ def _is_long(operation: Sequence[Any]) -> bool:
         return len(key) > KEY_BYTES_MAX
     if op in (Op.DELETE, Op.GET):
         return max(len(key), len(end or b"")) > KEY_BYTES_MAX
-    return op != Op.TXN_WIDE and _is_long_place(key, end)
+    return _is_long_place(key, end)
 
 
 def _is_long_place(key: bytes, end: bytes | None) -> bool:

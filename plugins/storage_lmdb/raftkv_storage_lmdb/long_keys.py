@@ -20,7 +20,7 @@ from raftkv_storage_lmdb.pieces import NOTE_BYTES, whole
 if TYPE_CHECKING:
     from lmdb import Cursor, Transaction, _Database
 
-__all__ = ["BRANCH_BYTES", "prune", "split", "walk"]
+__all__ = ["BRANCH_BYTES", "has_long_keys", "prune", "split", "walk"]
 
 BRANCH_BYTES: Final = 511
 """The longest key that every version of LMDB takes. Exactly the stored keys of this length are branches."""
@@ -44,12 +44,17 @@ def split(table: str, key: bytes) -> tuple[list[_Row], bytes]:
     return branches, key
 
 
+def has_long_keys(txn: Transaction[bytes], head: bytes = _HEADS) -> bool:
+    """Return whether any key follows the head; by default, whether any table has a long key."""
+    with txn.cursor() as cursor:
+        return cursor.set_range(head) and cursor.key().startswith(head)
+
+
 def prune(txn: Transaction[bytes], db: _Database, branches: list[_Row]) -> None:
     """Remove those of a deleted key's branches that lead to no other key."""
     for depth, (branch, head) in reversed([*enumerate(branches)]):
-        with txn.cursor() as cursor:
-            if cursor.set_range(head) and cursor.key().startswith(head):
-                return
+        if has_long_keys(txn, head):
+            return
         txn.delete(branch, b"", None if depth else db)
 
 

@@ -20,7 +20,7 @@ from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.interfaces.storage import ReadTransaction, WriteTransaction
 from raftkv_core.limits import LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
 from raftkv_storage_lmdb.environment import to_storage_error
-from raftkv_storage_lmdb.long_keys import BRANCH_BYTES, prune, split, walk
+from raftkv_storage_lmdb.long_keys import BRANCH_BYTES, has_long_keys, prune, split, walk
 from raftkv_storage_lmdb.pieces import NOTE_BYTES, cut, has_pieces, is_note, pieces, whole
 from raftkv_storage_lmdb.space import Room
 
@@ -115,14 +115,14 @@ class LmdbRead(_Scanned):
         txn = self.txn
         try:
             with txn.cursor(self._tables[table]) as cursor:
-                keys = (
-                    [*islice(cursor.iternext(values=False), limit)] if cursor.set_range(start[:BRANCH_BYTES]) else []
-                )
+                is_found = cursor.set_range(start[:BRANCH_BYTES])
+                keys = [*islice(cursor.iternext(values=False), limit)] if is_found else []
+            del keys[bisect_left(keys, end) :]  # quicker than comparing each key
+            has_branch = has_long_keys(txn) and BRANCH_BYTES in map(len, keys)
         except lmdb.Error as error:
             self._check(txn, error)
             return self.scan_keys(table, start, end, limit)
-        del keys[bisect_left(keys, end) :]  # quicker than comparing each key
-        return super().scan_keys(table, start, end, limit) if BRANCH_BYTES in map(len, keys) else keys
+        return super().scan_keys(table, start, end, limit) if has_branch else keys
 
     def _scan(self, db: _Database, start: bytes, end: bytes | None, reverse: bool) -> _Rows:
         row = None

@@ -27,6 +27,15 @@ def test_a_page_may_name_three_of_the_longest_keys(served: Any) -> None:
     assert [row["value"] for row in served.get(f"/v1/kv?{query}").json()["rows"]] == ["130"]
 
 
+def test_the_longest_key_can_be_a_range_of_its_own(served: Any) -> None:
+    """Clients watch one key so. The range ends a byte above the longest key."""
+    key = STEM + b"k"
+    put(served, key)
+    query = urlencode({"after": 0, "start": key, "end": key + b"\0"})
+    assert len(served.get(f"/v1/changes?{query}").json()["changes"]) == 1
+    served.get(f"/v1/changes?{query}%00").assert_problem(400, "key_too_long")
+
+
 def test_a_page_continues_with_the_keys_that_extend_its_last_one(served: Any) -> None:
     """A key of 480 bytes was the longest, so that the next key could not begin with it."""
     last = b"k" * KEY_BYTES_MAX

@@ -26,7 +26,10 @@ def read_range(query: Query) -> tuple[bytes, bytes | None]:
 
 
 def _check_bounds(start: bytes, end: bytes | None) -> None:
-    commands.check_range(start, end or b"")
+    for bound in (start, end or b""):
+        commands.check_range(
+            bound.removesuffix(b"\0"), b""
+        )  # the range of the longest key alone ends a byte above it
     if end is not None and end <= start:
         raise InvalidRequest("the range ends at or before its start", code="empty_range")
 
