@@ -171,10 +171,10 @@ def test_readers_elsewhere_follow_the_map(opens: Opens, directory: Path) -> None
         "raftkv_storage_lmdb.lmdb_storage:LmdbStorage", "raftkv_storage_lmdb.plugin:LmdbSettings", {}, str(directory)
     )
     program = (
-        "import sys, msgspec; from raftkv_testing.storage import child;"
+        "import sys, msgspec; from raftkv_testing.storage_child import roles;"
         "from raftkv_storage_lmdb.plugin import LmdbSettings;"
-        f"child.Spec.checked = lambda self: LmdbSettings(map_size={MIB});"
-        "child.reader(msgspec.json.decode(sys.argv[1], type=child.Spec))"
+        f"roles.Spec.checked = lambda self: LmdbSettings(map_size={MIB});"
+        "roles.reader(msgspec.json.decode(sys.argv[1], type=roles.Spec))"
     )
     with Child.running([sys.executable, "-c", program, msgspec.json.encode(spec).decode()]) as reader:
         assert reader.ask("open") == "done"
