@@ -121,16 +121,22 @@ def _digests(survey: Survey) -> Iterator[Finding]:
             is_majority = count > len(survey.voters) // 2
             odd = [node_id for node_id, digest in digests.items() if digest != commonest or not is_majority]
             found.append(f"{DIFFERS}{' and '.join(odd)} differs at index {index}")
-    if found:
-        named = [node_id for node_id in survey.voters if f" {node_id} " in found[0].removeprefix(DIFFERS.strip())]
-        if len(named) == 1:
+    for summary in found:
+        words = summary.removeprefix(DIFFERS).partition(" differs at ")[0].split(" and ")
+        named = [node_id for node_id in survey.voters if node_id in words]
+        if not named:  # the alarm outlives a member that was replaced, until the next comparison
+            continue
+        if len(words) == 1:
             remedy = "Stop that node, keep its data directory for inspection, start a new node and replace it"
             yield Finding(
-                "digests", "critical", named[0], found[0], remedy, f"raftkv members replace {named[0]} NEW_ID"
+                "digests", "critical", named[0], summary, remedy, f"raftkv members replace {named[0]} NEW_ID"
             )
         else:
-            remedy = "No majority agrees. Start all members and look again, or else restore a backup"
-            yield Finding("digests", "critical", None, found[0], remedy)
+            remedy = (
+                "Start all members and look again. Replace those outside a majority; without one, restore a backup"
+            )
+            yield Finding("digests", "critical", None, summary, remedy)
+        return
 
 
 def _releases(survey: Survey) -> Iterator[Finding]:

@@ -95,7 +95,7 @@ def _warnings(node_id: str, status: Status) -> Iterator[Finding]:
     for warning in status.get("warnings", ()):
         if not any(text in warning for text in reported):
             remedy, command = "Correct it on that machine, and check the result there", "raftkv config check FILE"
-            yield Finding("configuration", "warning", node_id, f"{node_id}: {warning}", remedy, command)
+            yield Finding("configuration", "warning", node_id, f"{warning} (on {node_id})", remedy, command)
 
 
 def _alarms(survey: Survey) -> Iterator[Finding]:

@@ -70,11 +70,15 @@ def test_digests_count_only_at_the_same_index_and_blame_only_a_minority(served: 
 
 
 def test_the_alarm_about_digests_is_reported_once(served: Any) -> None:
-    """Under load only the nodes' own comparison finds a difference, and each of them raises the alarm."""
+    """Under load only the nodes' own comparison finds a difference, and each of them raises the alarm. It counts only
+    while it names a member."""
     cluster = Cluster(served)
     for status in cluster.statuses.values():
         status["alarms"] = ["the data of node2 differs at index 1024"]
     assert cluster.findings() == [("digests", "critical", "node2")]
+    for status in cluster.statuses.values():
+        status["alarms"] = ["the data of replaced differs at index 1024"]
+    assert cluster.findings() == []
 
 
 @pytest.mark.parametrize(("count", "code", "severities"), [(1, 0, ["note"]), (2, 1, ["warning"]), (4, 0, ["note"])])
