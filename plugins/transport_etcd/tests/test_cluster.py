@@ -93,13 +93,6 @@ def test_the_hash_of_a_revision_stays_while_clients_write(server, etcd):
     assert [etcd("Maintenance/HashKV", revision=each).hash_revision for each in (0, 2)] == [3, 2]
 
 
-def test_a_downgrade_is_refused_with_a_remedy(etcd):
-    """The version that clients are told is not that of any program."""
-    stream = etcd.begin("/etcdserverpb.Maintenance/Downgrade")
-    headers = etcd.whole(stream).headers
-    assert (headers["grpc-status"], "`raftkv restore`" in headers["grpc-message"]) == ("12", True)
-
-
 @pytest.mark.parametrize("way", ["grpc", "json"])
 def test_a_snapshot_is_a_backup_that_etcdctl_keeps(server, tmp_path, way):
     """It has whole sectors and their SHA-256. A file that lacks part of that end is refused."""

@@ -138,7 +138,7 @@ def test_a_bad_message_ends_a_stream(etcd, body, code):
     [
         ("Cluster/MemberAdd", "raftkv members"),
         ("Auth/UserAdd", "raftkv token"),
-        ("Maintenance/Snapshot", "raftkv backup"),
+        ("Maintenance/Downgrade", "raftkv restore"),
         ("KV/Nothing", "unknown service or method"),
     ],
 )
