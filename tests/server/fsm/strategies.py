@@ -117,10 +117,12 @@ def _wide(operations: st.SearchStrategy[Action]) -> st.SearchStrategy[Action]:
 
 
 _wides = _wide(weighted((4, _wide_leaves), (1, _wide(_wide_leaves))))
-_strict_compares = st.lists(
-    st.tuples(_wide_ranges, st.sampled_from([Operator.LESS, *Operator]), st.integers(-1, 3)), min_size=1, max_size=2
+_strict_compares = st.tuples(
+    weighted((3, st.none()), (1, _wide_ranges)),
+    st.sampled_from([Operator.LESS] * 3 + [*Operator]),
+    st.integers(-1, 1),
 )
-"""Compares of `MOD` with a revision so far below the newest."""
+"""A compare of `MOD` with a revision near that of the last deletion. None stands for the key that it deleted."""
 _names = st.sampled_from(["red", "red", "blue"])
 _rules = st.sampled_from([[], [], [], ["a*"], ["b", "a*"]])
 _seldom = st.sampled_from([False, False, False, True])
@@ -326,13 +328,13 @@ class Sender:
             head = SEQUENCED_HEAD if b";turn=" in (rest[1] or b"") else b""
             return Command(head + msgpack.packb([said, rest[1], *arguments]))
         if op == Op.TXN_STRICT:
-            recent, inner, is_nested = rest
-            _op, compares, *branches = _wide_operation(model, inner)
-            first = [
-                commands.compare(key, Target.MOD, how, max(0, model.revision - age), end=end)
-                for (key, end), how, age in recent
-            ]
-            parts = [[*first, *compares], *branches]
+            (place, how, distance), inner, is_nested = rest
+            deletions = [(event.key, event.revision) for event in model.events if event.new is None]
+            deleted, revision = deletions[-1] if deletions else (b"a", model.revision)
+            key, end = place or (deleted, None)
+            compare = commands.compare(key, Target.MOD, how, max(0, revision + distance), end=end)
+            _op, _compares, *branches = _wide_operation(model, inner)
+            parts = [[compare], *branches]
             return Command(commands.txn(*([[], [commands.op_txn(*parts)]] if is_nested else parts), is_strict=True))
         if op in (Op.NAME_ADD, Op.NAME_REMOVE):
             name, (read, write, admin, metrics), subject, digest, *end = rest
