@@ -21,6 +21,7 @@ from raftkv_core.commands.entries import (
     encode_entry,
     entry_header_bytes,
 )
+from raftkv_core.commands.operations import WIDE
 from raftkv_core.commands.records import decode_change
 from raftkv_core.errors import MachineFault
 from raftkv_core.interfaces.consensus import Entry, EntryKind
@@ -217,7 +218,7 @@ def test_no_command_replaces_more_than_its_weight(storages: Storages, plan: list
             if outcome.status in (Status.INVALID, Status.UNSUPPORTED, Status.SEALED):
                 continue
             weight = command_weight(decode_sequenced(command.data)[0])
-            heaviest = 48 if decode_sequenced(command.data)[0][0] in (Op.TXN_WIDE, Op.LEASE_REVOKE, Op.EXPIRE) else 16
+            heaviest = 48 if decode_sequenced(command.data)[0][0] in (*WIDE, Op.LEASE_REVOKE, Op.EXPIRE) else 16
             assert 1 <= weight <= heaviest
             new = Pending(node.machine).scan("changes", (revision + 1).to_bytes(8, "big"))
             replaced = [row for _key, row in new if decode_change(row).preimage is not None]

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from random import Random
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
+from raftkv_core.commands import Op, Operator
 from raftkv_core.interfaces.consensus import Entry, EntryKind
 from tests.server.fsm.checks import Pending, check_newest, check_numbers, check_reads, same_outcome
 from tests.server.fsm.harness import Node, Storages, genesis, small_bounds
 from tests.server.fsm.strategies import (
     KEYS,
+    SMALL_SETTINGS,
     Sender,
     actions,
     examples,
@@ -27,9 +29,24 @@ steps = weighted(
     (1, st.tuples(st.sampled_from(["commit", "look", "noop"]))),
     (1, st.tuples(st.sampled_from(["restart", "install"]), st.integers(1, 9))),
 )
+_PUT = (Op.PUT, (Op.PUT, b"a", b"", (0, 0), None, False), None)
+_DELETE = (Op.DELETE, (Op.DELETE, (b"a", None), False), None)
+_STRICT = [
+    (Op.TXN_STRICT, (place, Operator.LESS, distance), (Op.TXN_WIDE, [], [], []), is_nested)
+    for place in (None, (b"", b""), (b"b", b""))
+    for distance in (0, 1, 2)
+    for is_nested in (False, True)
+]
+_AROUND_A_DELETION = [
+    step
+    for change in (_PUT, _DELETE, _PUT, _DELETE, (Op.COMPACT, 0))
+    for step in (("entry", [change, *_STRICT], 0), ("commit",), ("entry", _STRICT, 0))
+]
+"""Random plans seldom keep a deletion in the history until a strict compare looks at it."""
 
 
 @given(small_settings, long_lists(steps), st.integers(0, 3))
+@example({name: max(values) for name, values in SMALL_SETTINGS.items()}, _AROUND_A_DELETION, 0)
 @examples(150)
 def test_the_machine_agrees_with_a_model_that_forgets_nothing(
     storages: Storages, first: dict[str, int], plan: list[tuple], seed: int

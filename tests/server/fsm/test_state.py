@@ -195,7 +195,7 @@ def test_a_failed_commit_leaves_the_store_as_it_was(storages: Storages) -> None:
         digest = node.machine.digest
         layer = node.machine.begin_commit()
         assert layer is not None
-        layer.tables["kv"][b"k" * 600] = b"no engine takes such a key"
+        layer.tables["kv"][b"k" * 6_000] = b"no engine takes such a key"
         with pytest.raises(StorageError):
             node.machine.write_commit(layer, sync=False)
         with node.storage.read() as txn:
