@@ -7,6 +7,10 @@ import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
 
 from plugins.console.tests.driving import IN_A_BROWSER, Tab, expect
 from raftkv_testing.local_cluster import LocalCluster
@@ -32,6 +36,17 @@ def writing(cluster: LocalCluster) -> Iterator[None]:
         thread.join()
 
 
+@contextmanager
+def serving(folder: Path) -> Iterator[str]:
+    """Serve a folder as another site, and yield its URL."""
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=folder)) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}/"
+        finally:
+            server.shutdown()
+
+
 def test_a_cluster_that_is_well(open_tab: Callable[[str], Tab], cluster: LocalCluster) -> None:
     """A browser at `/` arrives here without a token. The README has this picture."""
     tab = open_tab(cluster.nodes[0].url)
@@ -48,6 +63,20 @@ def test_a_cluster_that_is_well(open_tab: Callable[[str], Tab], cluster: LocalCl
     tab.field("Management listener of any node").fill("https://kv1:6000")
     tab.main.get_by_role("button", name="Copy raftkv backup").click()
     assert tab.clipboard() == 'raftkv backup "$(date +%F).backup" --url https://kv1:6000'
+
+
+def test_other_pages_get_nothing_of_the_console(browser: Any, cluster: LocalCluster, tmp_path: Path) -> None:
+    """A stored page runs no script and has no share in the console's storage. Another origin cannot frame it."""
+    url = cluster.nodes[0].url
+    cluster.client.put("page", "<title>still</title><script>document.title='run'</script>", content_type="text/html")
+    with browser.new_context() as context:
+        page = context.new_page()
+        page.goto(f"{url}/v1/kv/page")
+        assert (page.title(), page.evaluate("origin")) == ("still", "null")
+        (tmp_path / "index.html").write_text(f'<iframe src="{url}/console/"></iframe>')
+        with serving(tmp_path) as other, page.expect_event("requestfailed") as failed:
+            page.goto(other)
+        assert (failed.value.url, failed.value.failure) == (f"{url}/console/", "net::ERR_BLOCKED_BY_RESPONSE")
 
 
 def test_lost_nodes(open_tab: Callable[[str], Tab], cluster: LocalCluster) -> None:
