@@ -33,6 +33,9 @@ from raftkv_server.node.writes.formats import check_format
 
 Virtual = Callable[[Any], Any]
 
+REPORTED = [1, 3, 4, 5, 4_096, 1_572_864]
+"""The formats that a member reads, then the longest key and the largest value that its storage holds."""
+
 
 class Store(MemoryStorage):
     free = 10_000
@@ -90,19 +93,19 @@ def test_a_member_reports_itself_once_and_then_when_it_changes(virtual: Virtual,
         bench = Bench(tape, logger)
         bench.space.poll()
         bench.space.poll()
-        assert await bench.apply() == [[Op.REPORT, None, "node1", [1, 3, 4, 5], False, False]]
+        assert await bench.apply() == [[Op.REPORT, None, "node1", REPORTED, False, False]]
         bench.space.poll()
         assert bench.proposed == []
         bench.storage.free = 999
         bench.space.poll()
-        assert await bench.apply() == [[Op.REPORT, None, "node1", [1, 3, 4, 5], True, False]]
+        assert await bench.apply() == [[Op.REPORT, None, "node1", REPORTED, True, False]]
         assert logger.said("space is low")
         bench.storage.free = 1_050
         bench.space.poll()
         assert bench.proposed == [], "a little above the threshold it would cross it all the time"
         bench.storage.free = 2_000
         bench.space.poll()
-        assert await bench.apply() == [[Op.REPORT, None, "node1", [1, 3, 4, 5], False, False]]
+        assert await bench.apply() == [[Op.REPORT, None, "node1", REPORTED, False, False]]
 
     virtual(work())
 
@@ -287,9 +290,9 @@ def test_a_low_member_that_returns_says_so_again(virtual: Virtual, tape: Any, lo
         bench.storage.free = 5
         bench.space.poll()
         await bench.apply()
-        bench.machine.apply(tape.index, [tape.entry(commands.report("node1", [1, 3, 4, 5], low_space=False))])
+        bench.machine.apply(tape.index, [tape.entry(commands.report("node1", REPORTED, low_space=False))])
         bench.space.report()
-        assert await bench.apply() == [[Op.REPORT, None, "node1", [1, 3, 4, 5], True, False]]
+        assert await bench.apply() == [[Op.REPORT, None, "node1", REPORTED, True, False]]
 
     virtual(work())
 
