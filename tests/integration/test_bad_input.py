@@ -223,7 +223,7 @@ def test_a_prefix_without_an_end(node: Deployment, prefix: str) -> None:
 def test_a_range_without_an_end_comes_in_pages(node: Deployment) -> None:
     """One answer has a limited number of rows and bytes, however large the range is."""
     for number in range(6):
-        assert node.request("PUT", f"/v1/kv/pages/{number}", b"v" * VALUE_BYTES_MAX).status == 204
+        assert node.request("PUT", f"/v1/kv/pages/{number}", b"v" * (1 << 20)).status == 204
     answer = node.request("GET", "/v1/kv?prefix=pages/&limit=1000")
     assert answer.json()["more"] is True
     assert [row["key"] for row in answer.json()["rows"]] == [f"pages/{number}" for number in range(4)]
