@@ -133,14 +133,11 @@ class Change(_Message, tag="change"):
 
 
 class MembersAsked(_Message, tag="members"):
-    """Asks the leader for the members' status, or with `describe` any member for its node's description.
-
-    That is no message of its own, because release 0.1.2 ends the connection at an unknown kind, but ignores a further
-    field.
+    """Asks the leader for the members' status. With a negative id, `~id` of the request, it asks any member for its
+    node's description. That is no message of its own, because release 0.1.2 ends the connection at an unknown kind.
     """
 
     id: int
-    describe: bool = False
 
 
 class Answer(_Message, tag="answer"):

@@ -348,7 +348,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self.replicator.failed(f"a message of {peer}", error)
 
     def _answered(self, peer: str, answer: Answer) -> None:
-        asked = self._asked.get(answer.id)
+        asked = self._asked.get(answer.id if answer.id >= 0 else ~answer.id)  # see MembersAsked
         if asked is not None and asked[0] == peer and not asked[1].done():
             asked[1].set_result(answer)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 import msgspec
@@ -107,7 +106,7 @@ class Statuses:
     async def description_of(self, peer: str, timeout_s: float) -> bytes:
         """Implement `Consensus.ask_description`."""
         engine = self._engine
-        answer = await engine.ask(peer, partial(MembersAsked, describe=True), engine.deadline(timeout_s))
+        answer = await engine.ask(peer, lambda number: MembersAsked(~number), engine.deadline(timeout_s))
         if answer is None:
             raise Unavailable(f"{peer} did not answer; retry")
         return answer.data if answer.code == DESCRIBED else b""
@@ -134,7 +133,7 @@ class Statuses:
     def asked(self, peer: str, message: MembersAsked) -> None:
         """Answer a peer that wants this node's description, or believes that it is the leader."""
         engine = self._engine
-        if message.describe:
+        if message.id < 0:
             engine.send(peer, Answer(message.id, 0, 0, "", DESCRIBED, engine.context.describe()))
             return
         refused = "" if engine.leads else f"{engine.me} is no longer the leader"
