@@ -449,7 +449,7 @@ class MachineStore:
             "term": _TERM,
             "revision": self.revision,
             "format": self._machine.state.form,
-            "sizes": {**largest(self._machine.state.sizes), "held": {}},
+            "sizes": {**largest(self._machine.state.sizes), "held": []},
             "storage": "memory",
             "consensus": "solo",
             "version": "0.1.0",

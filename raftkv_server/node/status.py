@@ -130,10 +130,10 @@ class NodeStatus:
         index, term = machine.state.sealed
         return {"index": index, "term": term, "next_history_id": machine.next_history_id.hex()}
 
-    def _held_sizes(self) -> dict[str, dict[str, int]]:
+    def _held_sizes(self) -> list[dict[str, Any]]:
         """Return the longest key and the largest value that each member has reported to hold."""
         reports, members = self.machine.members, (member.node_id for member in self.engine.members())
-        return {member: largest(reported(reports[member].formats)) for member in members if member in reports}
+        return [{"node_id": each, **largest(reported(reports[each].formats))} for each in members if each in reports]
 
     def _alarms(self) -> list[str]:
         alarms = self.digest_check.alarms()

@@ -40,7 +40,7 @@ def test_each_limit_is_raised_by_the_first_write_that_needs_it(run: Run, connect
             await store.propose(c.put(LONG, LARGE))
             assert (await store.get(LONG))[0].value == LARGE
             largest = {"key_bytes": 4_096, "value_bytes": 1_572_864}
-            assert (await store.status())["sizes"] == {**largest, "held": {"node1": largest}}
+            assert (await store.status())["sizes"] == {**largest, "held": [{"node_id": "node1", **largest}]}
 
     run(work())
 
