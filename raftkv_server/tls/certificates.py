@@ -5,12 +5,16 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-__all__ = ["authority_end", "has_name", "is_for_both_ends", "read_certificates"]
+__all__ = ["authority_end", "has_name", "is_for_both_ends", "is_for_members", "read_certificates"]
+
+_MALFORMED: Final = (x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
+"""What the parser raises besides ValueError."""
 
 
 def read_certificates(file: str) -> list[x509.Certificate]:
@@ -18,7 +22,7 @@ def read_certificates(file: str) -> list[x509.Certificate]:
     try:
         found = x509.load_pem_x509_certificates(Path(file).read_bytes())
         _ = found[0].extensions  # they are parsed at first use
-    except (x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
+    except _MALFORMED as error:
         raise ValueError(str(error)) from error
     return found
 
@@ -64,3 +68,11 @@ def is_for_both_ends(certificate: x509.Certificate) -> bool:
     except x509.ExtensionNotFound:
         return True
     return {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH} <= set(uses)
+
+
+def is_for_members(der: bytes) -> bool:
+    """Whether a peer's certificate is for both ends; False if it is malformed."""
+    try:
+        return is_for_both_ends(x509.load_der_x509_certificate(der))
+    except (ValueError, *_MALFORMED):
+        return False

@@ -6,6 +6,8 @@ import ssl
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from cryptography import x509
+
 from raftkv_server.tls.certificates import authority_end, has_name, is_for_both_ends, read_certificates
 from raftkv_server.tls.files import MEMBER_KEYS, TlsFiles, load_into
 
@@ -20,6 +22,14 @@ class Inspection(NamedTuple):
     """By the key that names the certificate or the authority."""
     faults: list[str]
     """Sentences that begin with a key."""
+    authorities: Sequence[x509.Certificate] = ()
+
+    def trusts_peers_of(self, other: Inspection) -> bool:
+        """Whether one of the other's authorities is among these, or was signed by one of them."""
+        return any(
+            each in self.authorities or authority_end(each, self.authorities) is not None
+            for each in other.authorities
+        )
 
 
 def inspect_files(files: TlsFiles, keys: TlsFiles, hosts: Sequence[str]) -> Inspection:
@@ -49,4 +59,4 @@ def inspect_files(files: TlsFiles, keys: TlsFiles, hosts: Sequence[str]) -> Insp
             faults.append(f"{keys.certificate} must allow both serverAuth and clientAuth; members will refuse it")
     elif authorities:  # any of them may have signed the clients' certificates
         ends[keys.authority] = max(each.not_valid_after_utc.timestamp() for each in authorities)
-    return Inspection(own.not_valid_before_utc.timestamp(), ends, faults)
+    return Inspection(own.not_valid_before_utc.timestamp(), ends, faults, authorities)

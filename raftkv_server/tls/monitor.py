@@ -39,12 +39,15 @@ class TlsMonitor:
         """Why the present files are unusable, by table."""
         self._found: dict[str, Inspection] = {}
         """What is in use, by table."""
+        self._shares_authority: list[str] = []
+        """The transports whose clients have certificates that the members trust too."""
+        self._engine = f"consensus.{config.consensus.name}"
         self._logged_at: dict[str, float] = {}
         node, engine = config.node, config.consensus.settings
         own = _hosts([config.cluster.members.get(node.id) or node.raft_advertise or node.raft_bind])
         self._members = "none"
         if "replicated" in capabilities(config, registry):
-            has_tls = self._follow(f"consensus.{config.consensus.name}", engine, MEMBER_KEYS, own)
+            has_tls = self._follow(self._engine, engine, MEMBER_KEYS, own)
             self._members = "both" if engine.get("tls_accept_clear_text") else "tls" if has_tls else "clear"
         self._clients_have_tls = False
         bound = listeners(config, registry)
@@ -71,6 +74,10 @@ class TlsMonitor:
             return False
         self._errors.pop(table, None)
         before, self._found[table] = self._found.get(table), found
+        if found is not before and (members := self._found.get(self._engine)):
+            self._shares_authority = [
+                name for name, each in self._found.items() if each is not members and members.trusts_peers_of(each)
+            ]
         return found is not before
 
     def poll(self, logger: Any) -> None:
@@ -121,7 +128,7 @@ class TlsMonitor:
             for table, each in self._found.items()
             if each.begins > self._now_s()
         ]
-        engine = f"consensus.{self._config.consensus.name}"
+        engine = self._engine
         if self._members == "both":
             found.append(
                 f"TLS: {engine}.tls_accept_clear_text lets members talk in clear text; once all of them have "
@@ -133,6 +140,13 @@ class TlsMonitor:
             found.append(
                 f"TLS: clients use it, but members send keys and values to each other in clear text; {remedy}"
             )
+        if not self._config.cluster.secret_file:
+            found += [
+                f"TLS: members trust the authority in {table}.{LISTENER_KEYS.authority}, so a client's certificate "
+                "may pass as a member's and bypass all access rules; use separate authorities, or set "
+                "cluster.secret_file"
+                for table in self._shares_authority
+            ]
         if self._config.cluster.previous_secret_file:
             found.append(
                 "cluster.previous_secret_file still admits members with the old secret; once all of them have the "

@@ -21,6 +21,14 @@ class MemberContexts(NamedTuple):
     server: SSLContext
     client: SSLContext
 
+    @staticmethod
+    def is_for_members(certificate: bytes) -> bool:
+        """Whether a caller's verified certificate (DER) is a member's. `server` alone also accepts one that is only
+        for clients, which the same authority may sign."""
+        from raftkv_server.tls import certificates  # noqa: PLC0415  (large, and only needed with TLS)
+
+        return certificates.is_for_members(certificate)
+
 
 class MemberTlsSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
     """Keys of `[consensus.<name>]`. A subclass with a `__post_init__` must call this one."""

@@ -1,4 +1,4 @@
-"""Certificates for tests, including bad ones: expired, for another name, for servers only."""
+"""Certificates for tests, including bad ones: expired, for another name, for servers or clients only."""
 
 from __future__ import annotations
 
@@ -27,13 +27,21 @@ class Authority:
         self.pem = (parent or self)._sign(self._name, self._key, days, critical, [])
 
     def issue(
-        self, folder: Path, hosts: Sequence[str] = ("127.0.0.1",), days: float = 90, *, server_only: bool = False
+        self,
+        folder: Path,
+        hosts: Sequence[str] = ("127.0.0.1",),
+        days: float = 90,
+        *,
+        server_only: bool = False,
+        client_only: bool = False,
     ) -> dict[str, str]:
         """Write a certificate, its key and this authority into `folder`; return them as a member's settings."""
         key = ec.generate_private_key(ec.SECP256R1())
         extensions: list[x509.ExtensionType] = [x509.SubjectAlternativeName(map(_general_name, hosts))]
         if server_only:
             extensions.append(x509.ExtendedKeyUsage([x509.ExtendedKeyUsageOID.SERVER_AUTH]))
+        if client_only:
+            extensions.append(x509.ExtendedKeyUsage([x509.ExtendedKeyUsageOID.CLIENT_AUTH]))
         contents = {
             "certificate": self._sign(x509.Name.from_rfc4514_string("CN=node"), key, days, [], extensions),
             "key": key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),

@@ -7,6 +7,7 @@ import ssl
 from typing import Any, Final
 
 from raftkv_server.ipc.frames import FrameProtocol
+from raftkv_server.tls import MemberContexts
 
 __all__ = ["DecryptingProtocol", "TlsError", "TlsSession"]
 
@@ -39,6 +40,10 @@ class TlsSession:
             return False
         except ssl.SSLError as error:
             raise TlsError(_explain(error)) from error
+        if self._tls.server_side and not MemberContexts.is_for_members(self._tls.getpeercert(True) or b""):
+            raise TlsError(
+                "TLS: the caller's certificate is not a member's: it must allow both serverAuth and clientAuth"
+            )
         return True
 
     def unsent(self) -> bytes:

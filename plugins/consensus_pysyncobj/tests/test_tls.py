@@ -126,6 +126,14 @@ def test_a_certificate_for_another_host_is_refused(tmp_path: Path) -> None:
     assert "mismatch" in result.refusal
 
 
+def test_a_clients_certificate_does_not_pass_as_a_members(tmp_path: Path) -> None:
+    """It has the members' authority, and the cluster has no secret."""
+    good, client = member(tmp_path / "good"), member(tmp_path / "client", client_only=True)
+    result = call(client._replace(secret=b""), good._replace(secret=b""))
+    assert not result.arrived
+    assert "serverAuth" in result.logs[0]
+
+
 def test_tls_does_not_replace_the_secret(tmp_path: Path) -> None:
     """A client's certificate may come from the members' authority."""
     good = member(tmp_path)

@@ -63,6 +63,22 @@ def test_good_files_and_no_files_need_no_action(tmp_path: Path, monitor: Any) ->
     assert plain.metrics() == {}
 
 
+def test_an_authority_for_both_clients_and_members_needs_the_secret(tmp_path: Path, monitor: Any) -> None:
+    """That includes an authority for clients below the members' one. New files count without a restart."""
+    files, clients = AUTHORITY.issue(tmp_path), tmp_path / "clients.pem"
+    clients.write_bytes(Authority("other").pem)
+    more = f"transport.http.tls_client_ca_file = '{clients}'"
+    node = monitor(files, files, more)
+    assert node.warnings() == []
+    for authority in (AUTHORITY, Authority("below", parent=AUTHORITY)):
+        clients.write_bytes(authority.pem)
+        node.poll(CapturingLogger())
+        (warning,) = node.warnings()
+        assert "transport.http.tls_client_ca_file" in warning
+        assert "set cluster.secret_file" in warning
+    assert monitor(files, files, f"{more}\ncluster.secret_file = 'secret'").warnings() == []
+
+
 def test_the_end_is_announced_14_days_ahead_until_the_renewal(tmp_path: Path, monitor: Any) -> None:
     """The log repeats the alarm once an hour."""
     now, logger = [time.time()], CapturingLogger()

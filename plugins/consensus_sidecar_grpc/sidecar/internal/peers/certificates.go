@@ -115,10 +115,21 @@ func (c *certificates) use(chain, key, authority []byte) error {
 		RootCAs:      pool,
 		ClientCAs:    pool,
 		ClientAuth:   tls.RequireAndVerifyClientCert,
+
+		VerifyConnection: refuseClients,
 	}
 	first := firstToExpire(own, pool)
 	c.expires, c.notice = first.NotAfter, min(expiryNotice, first.NotAfter.Sub(first.NotBefore)/3)
 	return nil
+}
+
+// refuseClients refuses a certificate that is only for clients, which the members' authority may sign too.
+func refuseClients(state tls.ConnectionState) error {
+	uses := state.PeerCertificates[0].ExtKeyUsage
+	if len(uses) == 0 || slices.Contains(uses, x509.ExtKeyUsageServerAuth) || slices.Contains(uses, x509.ExtKeyUsageAny) {
+		return nil
+	}
+	return errors.New("the caller's certificate is not a member's: it must allow both serverAuth and clientAuth")
 }
 
 // firstToExpire returns the certificate whose end breaks the chain from this member to its authority. Of several

@@ -34,7 +34,7 @@ func must(t *testing.T, err error) {
 }
 
 // issue writes a new CA and a certificate from it for 127.0.0.1. Both are a year old, and end after the given times.
-func issue(t *testing.T, folder string, ownLeft, authorityLeft time.Duration) *config.TLS {
+func issue(t *testing.T, folder string, ownLeft, authorityLeft time.Duration, uses ...x509.ExtKeyUsage) *config.TLS {
 	t.Helper()
 	write := func(file, kind string, data []byte) string {
 		path := filepath.Join(folder, file)
@@ -52,6 +52,7 @@ func issue(t *testing.T, folder string, ownLeft, authorityLeft time.Duration) *c
 	}
 	ca, caKey := template("ca", authorityLeft)
 	own, ownKey := template("member", ownLeft)
+	own.ExtKeyUsage = uses
 	caDER, err := x509.CreateCertificate(rand.Reader, ca, ca, &caKey.PublicKey, caKey)
 	must(t, err)
 	ownDER, err := x509.CreateCertificate(rand.Reader, own, ca, &ownKey.PublicKey, caKey)
@@ -119,6 +120,18 @@ func connect(t *testing.T, caller, called *peers.Port) error {
 	_ = accepted.Close()
 	_ = connection.Close()
 	return nil
+}
+
+// A certificate that is only for clients does not admit a member, although the members' authority has signed it.
+func TestCertificateOfAClient(t *testing.T) {
+	for _, uses := range [][]x509.ExtKeyUsage{{x509.ExtKeyUsageClientAuth}, {x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth}} {
+		caller, called := issue(t, t.TempDir(), day, day, uses...), issue(t, t.TempDir(), day, day)
+		caller.Authority, called.Authority = called.Authority, caller.Authority
+		err := connect(t, open(t, "n1", caller, 20_000), open(t, "n2", called, 20_000))
+		if (err == nil) != (len(uses) == 2) {
+			t.Fatal(uses, err)
+		}
+	}
 }
 
 // With TLS, only a peer with a certificate from the authority gets as far as the handshake.
