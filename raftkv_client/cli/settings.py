@@ -23,6 +23,8 @@ from raftkv_client.errors import InvalidRequest
 __all__ = ["settings"]
 
 _PATH = "/v1/settings"
+_UNLIMITED = 1 << 62
+"""The largest value of the history's limits, which no store reaches."""
 
 
 @management_command
@@ -51,7 +53,10 @@ def settings(
         return
     found.pop("format", None)  # it has only one value
     meanings = context.obj() if context.obj else {}  # only the server has them
-    rows = [(name, str(value), meanings.get(name, "")) for name, value in found.items()]
+    rows = [
+        (name, "unlimited" if value == _UNLIMITED else str(value), meanings.get(name, ""))
+        for name, value in found.items()
+    ]
     print_table(rows, ("setting", "value", "meaning" if meanings else ""))
 
 
@@ -60,6 +65,8 @@ def _parse(changes: Sequence[str]) -> dict[str, int]:
     wanted = {}
     for change in changes:
         name, _, value = change.partition("=")
+        if value == "unlimited":
+            value = str(_UNLIMITED)
         if not (value.isascii() and value.isdigit()):
             raise InvalidRequest(f"expected NAME=VALUE, as in history_revisions=100000, not {change!r}")
         wanted[name] = int(value)

@@ -286,6 +286,8 @@ class NodeClient:
         protocol = self._protocol
         if protocol is None or not self._gathered or not protocol.writable:
             return
+        if protocol.has_ended():  # `lost` follows, and fails them as not applied; once written, they would be unknown
+            return
         gathered, self._gathered = self._gathered, []
         now = self._pause_detector.check()
         if now < self._pause_detector.distrusted_until:

@@ -13,6 +13,7 @@ protocol passes whole frames to a method. Both ends of the node socket are subcl
 from __future__ import annotations
 
 import asyncio
+import select
 from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar, cast
 
@@ -108,6 +109,14 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         """The descriptor of the connection's socket, while it is open."""
         assert self._transport is not None
         return int(self._transport.get_extra_info("socket").fileno())
+
+    def has_ended(self) -> bool:
+        """Return whether the peer can read nothing more. The kernel knows that before the event loop reports it."""
+        if self._transport is None or self._transport.is_closing():
+            return True
+        hang_up = select.poll()
+        hang_up.register(self.descriptor, select.POLLHUP)
+        return bool(hang_up.poll(0))
 
     def pause_reading(self, paused: bool) -> None:
         """Stop (or resume) reading, so that the peer notices that this side is behind."""

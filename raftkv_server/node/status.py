@@ -141,6 +141,8 @@ class NodeStatus:
             alarms.append(SEALED)
         elif why := self.space.growth_refused():
             alarms.append(f"only deletes and locks are accepted: {why}")
+        elif alarm := self.space.history_alarm():
+            alarms.append(alarm)
         return alarms + self.tls.alarms()
 
     def __call__(self) -> dict[str, Any]:

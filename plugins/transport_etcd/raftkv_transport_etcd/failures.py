@@ -36,6 +36,8 @@ class GrpcStatus(IntEnum):
 
 
 _TOO_LARGE: Final = GrpcStatus.INVALID_ARGUMENT, "etcdserver: request is too large"
+_NEVER_SENT: Final = GrpcStatus.UNAVAILABLE, "there is no connection available"
+"""After this error, and after none of etcd's own, Go's client sends a write to the next member."""
 
 _BY_CODE: Final = {
     "empty_key": (GrpcStatus.INVALID_ARGUMENT, "etcdserver: key is not provided"),
@@ -87,11 +89,12 @@ class Failure(NamedTuple):
     """The headers with our code, outcome and sentence."""
 
 
-def failure_of(error: Exception) -> Failure:
+def failure_of(error: Exception, *, is_write: bool = False) -> Failure:
     """Describe any exception, and log one that is a defect.
 
     Only the code `no_leader` becomes etcd's "no leader": clients give a watch up after that text, and resume it after
-    any other.
+    any other. `is_write` says that the call changes the store with at most one command, which is its last step that
+    can fail. Only then does `node_away` prove that the whole call may be repeated.
     """
     if not isinstance(error, errors.RequestError):
         _logger.error("a request failed", exc_info=error)
@@ -99,6 +102,8 @@ def failure_of(error: Exception) -> Failure:
     detail = str(request_error)[:TEXT_CHARACTERS_MAX]
     otherwise = GrpcStatus.UNAVAILABLE if request_error.retryable else GrpcStatus.FAILED_PRECONDITION, ""
     status, text = _BY_CODE.get(request_error.code) or _BY_KIND.get(type(request_error), otherwise)
+    if is_write and request_error.code == "node_away":
+        status, text = _NEVER_SENT
     headers = {b"raftkv-code": request_error.code, b"raftkv-outcome": request_error.outcome, b"raftkv-detail": detail}
     return Failure(
         status, text or f"raftkv: {detail}", tuple((name, printable(each)) for name, each in headers.items())

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from raftkv_core import commands
 from raftkv_core.commands import Outcome
+from raftkv_core.commands.cluster_settings import DEFAULTS
 from raftkv_core.config import LimitSettings
 from raftkv_core.interfaces.storage import Storage
 from raftkv_core.limits import COMMAND_BYTES_MAX, FORMATS_REPORTED
@@ -177,6 +178,8 @@ class SpaceMonitor:
         self.free_bytes = 0
         self._lacking_bytes = 0
         """How much must be freed until space is no longer low, in the place that lacks most."""
+        self._room_bytes = 0
+        """How much may be written until space is low."""
 
     def on_leadership(self, leads: bool) -> None:
         self._leads = leads
@@ -193,6 +196,21 @@ class SpaceMonitor:
         for node_id in self._low_members():
             return f"node {node_id} is low on space; {self._remedy()}"
         return None
+
+    def history_alarm(self) -> str | None:
+        """Return an alarm once the history has taken half of its room, if its limit was raised beyond that room. Who
+        leaves compaction to a client thus learns in time that the client has stopped."""
+        if self.low:
+            return None
+        kept_bytes, limit_bytes = self._machine.history_bytes, self._machine.settings.get("history_bytes", 0)
+        if limit_bytes <= DEFAULTS["history_bytes"] or not 0 < self._room_bytes < kept_bytes:
+            return None
+        if kept_bytes + self._room_bytes >= limit_bytes:
+            return None
+        return (
+            f"the history fills the disk: it has {kept_bytes} bytes, and writes are refused after {self._room_bytes} "
+            "more; see why no client compacts, run `raftkv compact`, or lower history_bytes with `raftkv settings`"
+        )
 
     def accepts_claims(self) -> bool:
         """Return whether leases and locks can still be acquired while growth is refused. They take space only while
@@ -217,6 +235,7 @@ class SpaceMonitor:
         places += [(self._free(directory), self._low_bytes) for directory in self._directories]
         self.free_bytes = min(free for free, _low in places)
         self._lacking_bytes = max(int(low * _RECOVERED) - free for free, low in places)
+        self._room_bytes = min(free - low for free, low in places)
         was = self.low
         self.low = any(free < low * (_RECOVERED if was else 1) for free, low in places)
         if self.low and not was:

@@ -245,6 +245,8 @@ def test_settings(served: Any) -> None:
     result = run_at(url, "settings", "history_revisions=500", "tick_ms=200", "--url", url)
     assert re.search(rb"^history_revisions +500 +newest revisions kept", result.stdout, re.MULTILINE)
     assert b"format" not in result.stdout, "it has no effect"
+    result = run_at(url, "settings", "history_bytes=unlimited", "--url", url)
+    assert re.search(rb"^history_bytes +unlimited ", result.stdout, re.MULTILINE)
     for wrong in ("history_revisions", "history_revisions=-1", "color=1"):
         assert run_at(url, "settings", "tick_ms=300", wrong, "--url", url).returncode == ExitCode.CONFIGURATION
     assert json.loads(run_at(url, "settings", "--json", "--url", url).stdout)["tick_ms"] == 200

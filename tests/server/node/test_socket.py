@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import stat
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -440,6 +441,22 @@ def test_the_nodes_deadline_decides_the_outcome(run: Run, connected: Any, monkey
                 await submit(entry, 1.0)
             assert (await store.propose(commands.put(b"b", b"2"))).status == Status.OK
             assert (await store.get(b"a"))[0].value == b"1"
+
+    run(work())
+
+
+def test_a_command_is_not_written_to_a_node_that_has_ended(run: Run, connected: Any) -> None:
+    """The worker's loop has not yet reported the end. A command that it wrote now would have an unknown outcome."""
+
+    async def work() -> None:
+        async with connected() as (node, store):
+            for connection in node.parts.server.connections:
+                with socket.socket(fileno=os.dup(connection.descriptor)) as nodes_end:
+                    nodes_end.shutdown(socket.SHUT_RDWR)
+            assert store._client.connected
+            with pytest.raises(Unavailable) as error:
+                await store.propose(commands.put(b"a", b"1"))
+            assert error.value.code == "node_away"
 
     run(work())
 

@@ -78,7 +78,7 @@ class BaseRoute:
 
     def refuse(self, exchange: Exchange, error: Exception) -> None:
         exchange.worker.metrics["failures_total"] += 1
-        self.codec.refuse(exchange, failure_of(error))
+        self.codec.refuse(exchange, failure_of(error, is_write=self.is_write))
 
 
 class UnaryRoute(BaseRoute):

@@ -341,6 +341,30 @@ def test_what_is_removed_while_it_compacts_is_compacted_next(virtual: Virtual, t
     virtual(work())
 
 
+@pytest.mark.parametrize(
+    ("limit_bytes", "free_bytes", "is_raised"),
+    [(1 << 62, 5_000, True), (1 << 62, 50_000, False), (1 << 62, 999, False), (128 << 20, 5_000, False)],
+    ids=["unlimited", "much room", "low already", "default limit"],
+)
+def test_a_history_that_outgrows_the_room_raises_an_alarm(
+    virtual: Virtual, tape: Any, logger: Any, limit_bytes: int, free_bytes: int, is_raised: bool
+) -> None:
+    """It comes while writes are still accepted, and ends with the client's compaction."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        puts = [commands.put(b"a", bytes(1_000))] * 10
+        bench.machine.apply(tape.index, [tape.entry(commands.settings({"history_bytes": limit_bytes}), *puts)])
+        bench.storage.free = free_bytes
+        bench.space.measure()
+        assert ("raftkv compact" in (bench.space.history_alarm() or "")) == is_raised
+        assert not (is_raised and bench.space.growth_refused())
+        bench.machine.apply(tape.index, [tape.entry(commands.compact(bench.machine.revision))])
+        assert bench.space.history_alarm() is None
+
+    virtual(work())
+
+
 def test_there_is_no_compaction_while_there_is_space(virtual: Virtual, tape: Any, logger: Any) -> None:
     """History is kept as the settings say."""
 
