@@ -197,3 +197,29 @@ def test_a_stream_waits_for_its_client(server):
     assert read_on(call).range_response.kvs[0].key == KEYS[0]
     with pytest.raises(Failed, match="14: raftkv: history was compacted"):
         list(call)
+
+
+@pytest.mark.parametrize(("limit", "rows", "more"), [(0, 3, False), (2, 2, True), (3, 3, False)])
+def test_a_range_of_one_page_is_not_encoded_twice(serve, monkeypatch, limit, rows, more):
+    """Most ranges are such, and the way of long ones would cost them a tenth more."""
+    server = serve()
+    server.put(*KEYS[:3])
+    monkeypatch.delattr(ranges, "encode_rows")
+    found = server.grpc()("KV/Range", **ALL, limit=limit)
+    assert ([each.key for each in found.kvs], found.more, found.count) == (KEYS[:rows], more, 3)
+
+
+def test_a_compaction_between_a_page_and_its_count_asks_for_a_retry(serve, monkeypatch):
+    """The client named no revision, so none of its own was compacted."""
+    server, count_rest = serve(), paging.Pages._count_rest
+    server.put(*KEYS[:3])
+
+    async def compacting(pages):
+        server.store.put(b"other", b"")
+        server.store.apply(commands.compact(server.store.revision))
+        return await count_rest(pages)
+
+    monkeypatch.setattr(paging.Pages, "_count_rest", compacting)
+    with pytest.raises(Failed) as failed:
+        server.grpc()("KV/Range", **ALL, limit=2)
+    assert failed.value.code == "overtaken"

@@ -47,27 +47,31 @@ class Pages:
         """The store's revision when the first page was read."""
         self.count = 0
         """The rows of the whole range, also those beyond the limit. Known after the last page."""
+        self.is_over = False
+        self._total: int | None = None
 
     async def __aiter__(self) -> AsyncIterator[list[Row]]:
+        while not self.is_over:
+            yield await self.read()
+
+    async def read(self) -> list[Row]:
+        """Return the next page. An iteration continues after it."""
         if self._limit == 0:
-            self.count = await self._count_rest()
-            return
-        total = None
-        while True:
-            in_thread = self._revision is not None  # then a count costs no second trip to a thread
-            size = ROWS_MAX if in_thread else FIRST_ROWS
-            left = sys.maxsize if self._limit is None else self._limit - self.count
-            page = await self._read(min(size, left), count=in_thread and left <= size and total is None)
-            if page.count is not None:
-                total = self.count + page.count
-            self.count += len(page.rows)
-            yield page.rows
-            if not page.more:
-                return
+            self.count, self.is_over = await self._count_rest(), True
+            return []
+        in_thread = self._revision is not None  # then a count costs no second trip to a thread
+        size = ROWS_MAX if in_thread else FIRST_ROWS
+        left = sys.maxsize if self._limit is None else self._limit - self.count
+        page = await self._read(min(size, left), count=in_thread and left <= size and self._total is None)
+        if page.count is not None:
+            self._total = self.count + page.count
+        self.count += len(page.rows)
+        self.is_over = not page.more or self.count == self._limit
+        if page.more:
             self._go_past(page.rows[-1][0])
-            if self.count == self._limit:
-                self.count = total or self.count + await self._count_rest()
-                return
+            if self.is_over:
+                self.count = self._total or self.count + await self._count_rest()
+        return page.rows
 
     async def _count_rest(self) -> int:
         return (await self._read(0, count=True)).count or 0

@@ -17,7 +17,7 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_transport_etcd.connections.heads import varint
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node
-from raftkv_transport_etcd.services.rows import check_range, encode_rows, fill, is_one_key
+from raftkv_transport_etcd.services.rows import add_rows, check_range, encode_rows, fill, is_one_key
 from raftkv_transport_etcd.services.rpc_types import LongRange
 from raftkv_transport_etcd.services.selection import Selection
 
@@ -41,7 +41,12 @@ class Ranges:
         if not self._node.newest_sent:
             await self._make_first_revision()
         if not is_one_key(request.key, request.range_end):
-            return await self._read_all(self._select(store, request), request)
+            selection = self._select(store, request)
+            if (short := await selection.read_if_short()) is None:
+                return await self._read_all(selection, request)
+            response = self._summary(selection)
+            add_rows(response.kvs, short, keys_only=request.keys_only)
+            return response
         record, info = await store.get(
             request.key,
             level="stale" if request.serializable else "linearizable",

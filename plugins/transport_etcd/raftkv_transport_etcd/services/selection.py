@@ -37,6 +37,9 @@ class Selection:
         self._sort_bytes = sort_bytes
         self._is_descending = request.sort_order == RangeRequest.DESCEND
         self._needs_values = request.sort_target == RangeRequest.VALUE or not request.keys_only
+        self._is_in_key_order = is_in_key_order(request)
+        self._begun: tuple[paging.Pages, list[Row]] | None = None
+        """A scan that `read_if_short` has begun, and its first page."""
         self._defers_values = False
         """Scans leave the values out, which are then read one by one."""
         self.revision = 0
@@ -57,17 +60,36 @@ class Selection:
                     left -= len(chosen)
                     yield chosen
         except Compacted:
-            if request.revision > 0 or not self.revision:
-                raise
-            raise Unavailable("history was compacted while the range was read; retry", code="overtaken") from None
-        if is_in_key_order(request) and not request.count_only:
+            self._check_overtaken()
+            raise
+        if self._is_in_key_order and not request.count_only:
             self.more = 0 < request.limit < self.count
+
+    async def read_if_short(self) -> list[Row] | None:
+        """Return all rows if they are one page in the order of their keys, as most are. That saves the layers of an
+        iteration. Otherwise return None, and keep what was read for the iteration."""
+        request = self._request
+        if not self._is_in_key_order:
+            return None
+        pages = self._begin_scan()
+        rows = await self._read(pages)
+        if not pages.is_over:
+            self._begun = pages, rows
+            return None
+        self.more = 0 < request.limit < self.count and not request.count_only
+        return rows
 
     async def _scan(self) -> AsyncIterator[list[Row]]:
         """Yield the rows that pass the filters, in the order of their keys."""
+        (pages, rows), self._begun = self._begun or (self._begin_scan(), []), None
+        while rows or not pages.is_over:
+            yield filtered(self._request, rows or await self._read(pages))
+            rows = []
+
+    def _begin_scan(self) -> paging.Pages:
         request = self._request
-        limit = request.limit if request.limit > 0 and is_in_key_order(request) else None
-        pages = paging.Pages(
+        limit = request.limit if request.limit > 0 and self._is_in_key_order else None
+        return paging.Pages(
             self._store,
             span_of(request.key, request.range_end),
             revision=max(0, request.revision) or self.revision or None,
@@ -77,10 +99,20 @@ class Selection:
             keys_only=self._defers_values or not self._needs_values,
             reverse=self._is_descending and request.sort_target == RangeRequest.KEY,
         )
-        async for rows in pages:
-            self.revision = self.revision or pages.revision
-            yield filtered(request, rows)
+
+    async def _read(self, pages: paging.Pages) -> list[Row]:
+        try:
+            rows = await pages.read()
+        except Compacted:
+            self._check_overtaken()
+            raise
         self.revision, self.count = self.revision or pages.revision, pages.count
+        return rows
+
+    def _check_overtaken(self) -> None:
+        """Raise Unavailable in place of Compacted, unless the request named the revision."""
+        if self._request.revision <= 0:
+            raise Unavailable("history was compacted while the range was read; retry", code="overtaken") from None
 
     async def _sorted(self, limit: int) -> AsyncIterator[list[Row]]:
         """Yield the rows in order, until one is beyond the limit. Each scan finds as many next ones as fit."""
