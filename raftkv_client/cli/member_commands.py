@@ -26,7 +26,10 @@ Members = list[dict[str, Any]]
 ADD_S: Final = 600.0
 """Default timeout for adding a member, which first gets a copy of the whole store."""
 CHANGE_S: Final = 30.0
-_CORRECT_FILES: Final = "Now correct cluster.members in every node's file, without a restart: a restore needs it."
+_CORRECT_FILES: Final = (
+    "Now correct cluster.members in every node's file: a restore needs it. `raftkv doctor` prints the line, and "
+    "warns until that node's next restart."
+)
 _POLL_INTERVAL_S: Final = 0.3
 _RETRY_INTERVAL_S: Final = 2.0
 _GRACE_S: Final = 5.0

@@ -89,6 +89,15 @@ def test_the_number_of_members(served: Any, count: int, code: int, severities: l
     assert cluster.run("doctor")[0] == code
 
 
+@pytest.mark.parametrize(("form", "severity"), [(4, "note"), (5, "warning")])
+def test_a_member_without_a_status(served: Any, form: int, severity: str) -> None:
+    """Only a member of an older release has a good reason to send none."""
+    cluster = Cluster(served)
+    cluster.statuses["node1"]["format"] = form
+    cluster.statuses["node3"] = {}
+    assert ("not_checked", severity, None) in cluster.findings()
+
+
 def test_a_member_at_another_address(served: Any) -> None:
     """The finding names each difference."""
     cluster = Cluster(served)
