@@ -158,6 +158,15 @@ def test_an_installed_node_is_not_overwritten(followed: dict[str, Machine]) -> N
     assert host.run("cksum /etc/raftkv/*") == before
 
 
+def test_unusable_certificates_replace_no_good_ones(followed: dict[str, Machine]) -> None:
+    """The running node would go on with the old ones, and fail only at its next start."""
+    host = followed[HOSTS[2]]
+    before = host.run("cksum /etc/raftkv/*")
+    shutil.copy(followed[HOSTS[1]].home / "node2/node.key", host.home / "node3")
+    assert "does not match its key" in on_host(host, "! sh node3/install.sh")
+    assert host.run("cksum /etc/raftkv/*") == before
+
+
 @pytest.mark.needs("systemd")
 def test_systemd_accepts_the_unit(followed: dict[str, Machine]) -> None:
     """It knows every setting, and finds the programs."""

@@ -113,6 +113,11 @@ class Cluster:
         """Return the key in a file, or a new one if the operator has deleted it."""
         return path.read_bytes() if (path := self.folder / name).exists() else new_key()
 
+    def argument(self, name: str) -> str:
+        """Return a file's path for a printed command, where it must pass neither for an option nor for scp's host."""
+        path = str(self.folder / name)
+        return shlex.quote(f"./{path}" if re.match(r"-|[^/]*:", path) else path)
+
     def record(self, *node_ids: str) -> Files:
         return {f"{_HOSTS}/{node_id}": f"{self.hosts[node_id]}\n".encode() for node_id in node_ids}
 
@@ -125,7 +130,7 @@ class Cluster:
             **self.shared,
             **self.record(*self.hosts),
             "admin.env": self._admin_environment(reached_at).encode(errors="surrogateescape"),
-            _CHOICES: _toml(title, {"": chosen}).encode(errors="surrogateescape"),
+            _CHOICES: _toml(title, {"": chosen}).encode(),
         }
 
     def write(self, contents: Files) -> None:

@@ -80,6 +80,9 @@ def init(
     on this machine, use --hosts 127.0.0.2,127.0.0.3,127.0.0.4.
     """
     action = _action(context)
+    for path in (folder, *(file.resolve() for file in (ca, ca_key) if file)):
+        if not str(path).isprintable():
+            raise ConfigError(f"the path {str(path)!r} has letters that cannot be printed or saved; rename it")
     if renew:
         return _renew(Cluster.read(folder), ca, ca_key)
     if action == "add":
@@ -210,7 +213,10 @@ def _load_authority(folder: Path, choices: Choices, ca: Path | None, ca_key: Pat
 
 def _trusted(cluster: Cluster, authority: Authority) -> bytes:
     """Return the roots for the nodes to trust. Raises ConfigError if the members do not know the authority."""
-    roots = authority.updated_in(cluster.shared[ROOT])
+    try:
+        roots = authority.updated_in(cluster.shared[ROOT])
+    except ValueError:
+        raise ConfigError(f"{cluster.folder / ROOT} is not in PEM format; copy it back from a node") from None
     if roots is None:
         raise ConfigError(
             f"the members would refuse this authority's certificates, as its root is not in {cluster.folder / ROOT}. "
@@ -231,7 +237,7 @@ def _validity(authority: Authority) -> str:
 
 
 def _become_admin(cluster: Cluster) -> str:
-    return f"source {shlex.quote(str(cluster.folder / 'admin.env'))}"
+    return f"source {cluster.argument('admin.env')}"
 
 
 def _warn(text: str) -> None:

@@ -12,7 +12,6 @@ one that lost its volume needs a new node id: so its file sets the id, and `--ad
 from __future__ import annotations
 
 import re
-import shlex
 from base64 import b64encode
 from collections.abc import Mapping
 from string import Template
@@ -115,7 +114,10 @@ class Kubernetes:
         pods, pod = list(self._cluster.hosts.values()), self._cluster.hosts[node_id]
         if pods.count(pod) > 1:
             return [self._apply(_NODES), f"{self._kubectl} delete pod {pod}"]
-        return [f"# set `replicas: {len(set(pods))}` in {self._path(_WORKLOAD)}", self._apply("kubernetes")]
+        return [
+            f"# set `replicas: {len(set(pods))}` in {self._cluster.argument(_WORKLOAD)}",
+            self._apply("kubernetes"),
+        ]
 
     def raft_address(self, node_id: str) -> str:
         return address(f"{self._cluster.hosts[node_id]}.{self._domain}", self._cluster.choices.ports.raft)
@@ -149,10 +151,7 @@ class Kubernetes:
         return _yaml({"apiVersion": "v1", "kind": kind, "metadata": metadata, "data": data})
 
     def _apply(self, name: str) -> str:
-        return f"kubectl apply -f {self._path(name)}"
-
-    def _path(self, name: str) -> str:
-        return shlex.quote(str(self._cluster.folder / name))
+        return f"kubectl apply -f {self._cluster.argument(name)}"
 
 
 class _Dumper(yaml.SafeDumper):

@@ -88,16 +88,13 @@ class Machines:
     def _start(self, node_ids: Sequence[str]) -> list[str]:
         if not self._is_trial:
             return ["make dist    # in RaftKV's repository", *self._install(node_ids, wheel="raftkv-*.whl")]
-        return [f"raftkv serve {self._path(f'{node_id}/raftkv.toml')} &" for node_id in node_ids]
+        return [f"raftkv serve {self._cluster.argument(f'{node_id}/raftkv.toml')} &" for node_id in node_ids]
 
     def _install(self, node_ids: Sequence[str], *, wheel: str) -> list[str]:
         steps = []
         for node_id in node_ids:
             host = self._cluster.hosts[node_id]
             target = shlex.quote(f"root@[{host}]:" if ":" in host else f"root@{host}:")
-            copy = f"scp -r {self._path(node_id)} {wheel and f'dist/{wheel} '}{target}"
+            copy = f"scp -r {self._cluster.argument(node_id)} {wheel and f'dist/{wheel} '}{target}"
             steps.append(f"{copy} && ssh root@{host} sh {node_id}/install.sh{wheel and f' {wheel!r}'}")
         return steps
-
-    def _path(self, name: str) -> str:
-        return shlex.quote(str(self._cluster.folder / name))

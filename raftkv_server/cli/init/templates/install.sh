@@ -47,6 +47,9 @@ else
     /opt/raftkv/bin/pip install --quiet --disable-pip-version-check "$1"
 fi
 
+/opt/raftkv/bin/raftkv config check "$here/raftkv.toml" >/dev/null ||
+    fail "the files in $here are not usable, so /etc/raftkv was not changed"
+
 id raftkv >/dev/null 2>&1 || useradd --system --user-group --home-dir /var/lib/raftkv --shell /bin/false raftkv
 install -d -o raftkv -g raftkv -m 700 /etc/raftkv
 for name in ca.pem node.key node.pem; do

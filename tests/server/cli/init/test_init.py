@@ -111,7 +111,9 @@ def test_a_refusal_changes_nothing(cluster: Path) -> None:
         ((new, "--hosts", HOSTS, "--consensus", "sidcar"), "Did you mean 'sidecar'?"),
         ((new, "--hosts", HOSTS, "--ca", new / "ca.pem"), "No such file"),
         ((new, "--hosts", HOSTS, "--ca-key", cluster / "ca.key"), "--ca-key needs --ca"),
-        ((new / "a\nb", "--hosts", HOSTS), "cannot name a cluster"),
+        ((new / "a b", "--hosts", HOSTS), "cannot name a cluster"),
+        ((new / "a\nb" / "c", "--hosts", HOSTS), "cannot be printed"),
+        ((new, "--hosts", HOSTS, "--ca", new / "\udcff"), "cannot be printed"),
         ((new / "A.b", "--kubernetes"), "cannot name a StatefulSet"),
         ((new, "--kubernetes", "--namespace", ""), "--namespace '' is not valid"),
         ((new, "--kubernetes", "--image", 'a"b'), "is not valid"),
@@ -121,6 +123,24 @@ def test_a_refusal_changes_nothing(cluster: Path) -> None:
         assert cause in done.stderr
     assert contents(cluster.parent) == before
     assert not new.exists()
+
+
+def test_a_damaged_list_of_roots_is_named(cluster: Path, tmp_path: Path) -> None:
+    """Operators edit that file to change the authority."""
+    (cluster / "ca.pem").rename(tmp_path / "own.pem")
+    (cluster / "ca.pem").write_text("damaged")
+    done = said_here("init", cluster, "--renew", "--ca", tmp_path / "own.pem", "--ca-key", cluster / "ca.key")
+    assert done.returncode == 2
+    assert "ca.pem is not in PEM format" in done.stderr
+
+
+@pytest.mark.parametrize("parent", ["-x", "backup:1"])
+def test_a_printed_path_stays_a_path(parent: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """scp would take the one for an option, and the other for a host."""
+    monkeypatch.chdir(tmp_path)
+    steps = said_here("init", f"./{parent}/c", "--hosts", HOSTS).stdout
+    assert f"scp -r ./{parent}/c/node1 " in steps
+    assert f"source ./{parent}/c/admin.env" in steps
 
 
 def test_two_hosts_get_a_warning(tmp_path: Path) -> None:
