@@ -99,15 +99,20 @@ class Child:
         output: IO[bytes] | None = None,
     ) -> None:
         """`output` receives standard output and error; None means those of this process."""
-        self._process = subprocess.Popen(  # noqa: S603 - commands come from the installed plugins
-            list(command),
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
-            env={**environ, PARENT_PID: str(os.getpid())},
-            pass_fds=pass_fds,
-            start_new_session=True,
-        )
+        # The child inherits the mask. A tool that has renewed a certificate may send SIGHUP to every process.
+        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
+        try:
+            self._process = subprocess.Popen(  # noqa: S603 - commands come from the installed plugins
+                list(command),
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                env={**environ, PARENT_PID: str(os.getpid())},
+                pass_fds=pass_fds,
+                start_new_session=True,
+            )
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         self.pid: Final = self._process.pid
 
     def poll(self) -> int | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import signal
 import socket
 import ssl
@@ -204,8 +205,8 @@ def renew_under_another_authority(nodes: list[Member]) -> None:
     )
     for node in nodes:
         authority.issue(node.folder)
-    assert members[0].process is not None
-    members[0].process.send_signal(signal.SIGHUP)
+    for pid in pids[0]:  # as `systemctl kill` does
+        os.kill(pid, signal.SIGHUP)
     wait_for(lambda: "SIGHUP" in members[0].output(), "the answer to SIGHUP")
     for node in members:
         assert node.shown_certificates() == {ssl.PEM_cert_to_DER_cert((node.folder / "certificate.pem").read_text())}

@@ -64,6 +64,15 @@ def test_a_child_does_not_outlive_a_killed_parent(begins: str, until: Callable[.
         until(lambda: gone(pid))
 
 
+def test_sighup_does_not_end_a_child(started: list[Child], until: Callable[..., object]) -> None:
+    """A tool that has renewed a certificate may send it to every process of a node. The parent still hears it."""
+    code = "import signal, sys; signal.raise_signal(signal.SIGHUP); sys.exit(7)"
+    started.append(Child([sys.executable, "-c", code], environ=os.environ))
+    until(lambda: started[0].poll() is not None)
+    assert started[0].poll() == 7
+    assert signal.SIGHUP not in signal.pthread_sigmask(signal.SIG_BLOCK, ())
+
+
 def test_a_child_whose_parent_is_gone_already_ends_at_once() -> None:
     """The child notices a parent that died before the child could ask the kernel."""
     environ = {**os.environ, PARENT_PID: "1" if os.getpid() != 1 else "2"}

@@ -146,7 +146,7 @@ func serve(settings *config.Config, wire *frames.Wire, faults *process) {
 		func() { stop <- struct{}{} })
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, syscall.SIGTERM)
-	signal.Ignore(syscall.SIGINT) // the supervisor handles Ctrl-C in a terminal
+	signal.Ignore(syscall.SIGINT, syscall.SIGHUP) // the supervisor handles both
 	go func() {
 		select {
 		case <-stop:
