@@ -115,3 +115,15 @@ def test_compact_drops_the_history_after_a_confirmation(cluster: Cluster) -> Non
     assert readable() == [2, 3]
     assert json.loads(cluster.run("compact", "--yes", "--json")[1]) == {"revision": 3}
     assert (cluster.run("compact", "--yes", "--revision=2")[0], readable()) == (0, [3])
+
+
+@pytest.mark.long
+def test_compacted_values_are_gone_when_the_answer_comes(tmp_path: Path) -> None:
+    """Watches and stale reads ask storage, which would show the compaction only at its next commit."""
+    with Deployment(tmp_path, storage="memory", extra="[limits]\ncommit_delay_ms = 10_000").started() as node:
+        for value in (b"secret", b"harmless"):
+            assert node.request("PUT", "/v1/kv/a", value).status < 300
+        old = "/v1/kv/a?revision=1&level=stale"
+        assert node.request("GET", "/v1/kv/a").status == node.request("GET", old).status == 200
+        assert said_here("compact", "--yes", f"--url=http://127.0.0.1:{node.management_port}").returncode == 0
+        assert node.request("GET", old).status == 410

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Status
 from raftkv_core.config import Config, Selected
 from raftkv_core.errors import ConfigError, DataDirectoryError, DirectoryLocked, IdentityMismatch, Refused
+from raftkv_core.generations import Generations
 from raftkv_core.interfaces.consensus import Member, Position
 from raftkv_core.registry import Registry
 from raftkv_server.cli.offline import migration
@@ -308,3 +310,30 @@ def test_a_restore_of_a_sealed_store_is_not_sealed(config: Config, tmp_path: Pat
             assert (await node.store.propose(commands.put(b"key", b"2"))).revision > REVISIONS_SKIPPED
 
     asyncio.run(write())
+
+
+@LMDB
+@pytest.mark.long
+@pytest.mark.parametrize("storage", ["lmdb"])
+@pytest.mark.parametrize(
+    ("where", "step"), [(Generations, "finish"), (Generations, "switch"), (DataDirectory, "clear_engine")]
+)
+def test_an_interrupted_erasure_loses_nothing(
+    config: Config, monkeypatch: pytest.MonkeyPatch, where: type, step: str, storage: str
+) -> None:
+    """The next run finishes it, and leaves one copy of the store."""
+    assert config.storage.name == storage
+    before = asyncio.run(fill(config))
+
+    def erase() -> bool:
+        registry, logger = Registry.discover(), recorded_logger([])
+        return migrate(lambda _name: config, "solo", registry, logger, lambda _found: None, erase=True)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(where, step, lambda _self: sys.exit())
+        with pytest.raises(SystemExit):
+            erase()
+    assert erase()
+    (kept,) = Layout(config.node.data_dir).storage.rglob("data.mdb")
+    assert kept.parent.name != "generation-1"
+    asyncio.run(look(config, before))

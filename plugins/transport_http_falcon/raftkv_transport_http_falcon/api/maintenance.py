@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 
 from falcon.asgi import Response
 
@@ -64,4 +65,6 @@ class CompactResource(Resource):
         outcome = await req.store.propose(commands.compact(revision), timeout_s=timeout_s)
         if outcome.status != Status.COMPACTED:
             raise_for_status(outcome)
+        with suppress(RequestError):  # it is done, whether or not this read succeeds
+            await req.store.get_many([], timeout_s=timeout_s)  # now storage shows it, to watches and stale reads
         respond(req, resp, {"revision": revision})
