@@ -197,6 +197,9 @@ class TestFiles:
         for name in ("notes.txt", "../outside.html", "%2E%2E%2Foutside.html", "lib"):
             served.get(f"/guide/{name}").assert_problem(404, "not_found")
         assert served.request("POST", "/guide/", b"x").status == 401
+        user = served.add_name("any")
+        for method in ("POST", "DELETE", "OPTIONS"):
+            assert served.request(method, "/guide/lib/a.js", None, user).status == 404, method
         assert served.management.get("/guide/").status == 401
         assert served.get("/guide").headers["location"] == "guide/"
 

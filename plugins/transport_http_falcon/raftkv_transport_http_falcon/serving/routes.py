@@ -297,8 +297,8 @@ class Router:
             return False
         return self._exact.get(req.scope["raw_path"], self._unknown)[req.method].right != "open"
 
-    async def _missing(self, req: Request, resp: Response) -> None:
-        """The responder for unknown paths."""
+    async def _missing(self, req: Request, resp: Response, **_parameters: Any) -> None:
+        """The responder for unknown paths, and for methods that files do not have."""
         if not req.scope["raw_path"].startswith(b"/v1/"):
             await legacy_keys.not_found(req, resp)
             return
