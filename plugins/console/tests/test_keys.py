@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Callable
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from urllib.parse import quote
@@ -215,3 +216,49 @@ def test_history_brings_a_folder_back(tab: Tab, store: Store) -> None:
     tab.press("Bring back")
     expect(tab.page.locator("#toast")).to_contain_text("Brought back 3 keys")
     assert [store.get(f"site/{name}") for name in ("theme", "gone", "extra")] == [b"dark", b"kept", None]
+
+
+def test_a_team_finds_keys_by_the_name_of_its_folder(open_tab: Callable[[str], Tab], store: Store) -> None:
+    """All that follows the folder in view is searched, although the team may read only a part of that folder."""
+    store.add_name("green", read=["teams/green/*"])
+    store.put("teams/green/plan", "x")
+    tab = open_tab(store.url).sign_in(store.tokens["green"])
+    tab.go("keys?search=green/pl")
+    expect(tab.main.get_by_role("status")).to_have_text(re.compile("match"))
+    assert tab.main.locator("tbody a").all_text_contents() == ["teams/green/plan"]
+    tab.go("keys?prefix=teams/&search=teams")
+    tab.shows("No key matches")
+
+
+def test_a_conflict_tells_what_differs_besides_the_value(tab: Tab, store: Store) -> None:
+    """Insisting would make a key with a lease stay for ever, or the reverse, or undo a new content type."""
+    lease = store.ask("PUT", "/v1/kv/alive?ttl_s=900", b"a").headers["raftkv-lease"]
+    tab.go("edit?key=alive")
+    tab.field("Value").fill("b")
+    store.ask("DELETE", f"/v1/leases/{lease}")
+    tab.press("Save")
+    tab.shows("deleted this key meanwhile")
+    assert "would stay until somebody deletes it" in tab.main.text_content()
+    lease = store.ask("PUT", "/v1/kv/alive?ttl_s=900", b"a", Content_Type="text/csv").headers["raftkv-lease"]
+    tab.press("Replace theirs with mine")
+    tab.shows(f"would end with their lease {lease}", "text/csv")
+
+
+def test_another_name_ends_the_conflict_of_a_new_key(tab: Tab, store: Store) -> None:
+    """Its button would otherwise replace a key that the form no longer names."""
+    store.put("taken", "theirs")
+    tab.go("edit")
+    tab.field("Key").fill("taken")
+    tab.press("Save")
+    tab.shows("Replace theirs with mine")
+    tab.field("Key").fill("free")
+    assert "Replace theirs with mine" not in tab.main.text_content()
+
+
+def test_different_keys_look_different(tab: Tab, store: Store) -> None:
+    """A key that spells an escape does not pass for the key with that byte."""
+    for key in (b"alike/\\xff", b"alike/\xff", b"alike/a\\b", b"alike/a b", b"alike/a  b"):
+        store.put(key, "")
+    tab.go("keys?prefix=alike/")
+    expect(tab.main.locator("tbody a")).to_have_count(5)
+    assert tab.main.locator("tbody .key").all_inner_texts() == ["\\x5cxff", "a  b", "a b", "a\\b", "\\xff"]

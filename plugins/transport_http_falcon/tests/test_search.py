@@ -24,6 +24,9 @@ def test_a_search_finds_any_part_below_the_prefix(served: Any) -> None:
     assert (answer["searched"], "next" in answer, "value" in answer["rows"][0]) == (4, False, False)
     for query, count in (("contains=%C3%BC", 1), ("contains=%FF", 1), ("prefix=app/&contains=app", 0)):
         assert len(served.get(f"/v1/search?{query}").json()["rows"]) == count, query
+    for folder, count in (("", 1), ("a", 1), ("ap", 0)):
+        assert len(served.get(f"/v1/search?prefix=app/&folder={folder}&contains=pp/x").json()["rows"]) == count
+    served.get("/v1/search?prefix=app/&folder=other/&contains=x").assert_problem(400, "bad_parameter")
     served.get("/v1/search?prefix=app/").assert_problem(400, "bad_parameter")
 
 

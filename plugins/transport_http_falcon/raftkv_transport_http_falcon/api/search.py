@@ -36,7 +36,7 @@ class SearchResource(Resource):
     @reads(
         "[find keys by any part of them](#search)",
         document(schemas.Found),
-        *("contains", "prefix", "after", "limit.some", "timeout_s"),
+        *("contains", "prefix", "folder", "after", "limit.some", "timeout_s"),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
         query, binary = req.query(), wants_msgpack(req)
@@ -45,6 +45,9 @@ class SearchResource(Resource):
         wanted = _folded(query.get("contains") or b"")
         if not wanted:
             raise Problem(400, "bad_parameter", "give the text to look for: ?contains=timeout")
+        folder = (query.get("folder") or b"") if "folder" in query else start
+        if not start.startswith(folder):
+            raise Problem(400, "bad_parameter", "folder must be a beginning of prefix")
         limit, timeout_s = query.number("limit") or _LIMIT, query.seconds("timeout_s")
         last = query.get("after")
         rest = (start, end) if last is None else continued(start, end, last, reverse=False)
@@ -56,7 +59,7 @@ class SearchResource(Resource):
             page = await req.store.range(*rest, limit=_READ_KEYS, keys_only=True, timeout_s=timeout_s)
             for last, record in page.rows:
                 searched += 1
-                if wanted in _folded(last[len(start) :]):
+                if wanted in _folded(last[len(folder) :]):
                     found.append((last, record))
                     if len(found) == limit:
                         break

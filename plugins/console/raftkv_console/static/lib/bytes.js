@@ -4,6 +4,7 @@
 const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 const CHUNK_BYTES = 8192;
 const SEQUENCE = /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[\x80-\xff]/g;
+const SPELLS_ESCAPE = /\\(?=x[0-9a-f]{2})/g;
 const INVISIBLE = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
 
 export function fromArray(array) {
@@ -44,7 +45,8 @@ export function hex(character) {
 
 /** One line of text. Stray bytes and invisible characters, which could make one key look like another, are escaped. */
 export function shown(bytes) {
-  const text = textOf(bytes) ?? bytes.replace(SEQUENCE, (part) => textOf(part) ?? escaped(part));
+  const plain = bytes.replace(SPELLS_ESCAPE, escaped);
+  const text = textOf(plain) ?? plain.replace(SEQUENCE, (part) => textOf(part) ?? escaped(part));
   return visible(text);
 }
 

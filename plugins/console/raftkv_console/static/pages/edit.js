@@ -79,7 +79,7 @@ export async function editPage(root, { key, prefix = "" }, signal) {
   const draft = drafts.get(place);
   const seen = draft?.seen ?? (key === undefined ? MISSING : await readKey(key, signal));
   const outcome = el("div");
-  const name = input({ required: true, class: "key", value: draft?.name });
+  const name = input({ required: true, class: "key", value: draft?.name, oninput: () => fill(outcome) });
   const type = input({ value: (draft ?? seen).contentType, placeholder: "none", pattern: "[ -~]*" });
   const wanted = () => ({ value: value.read(), contentType: type.value.trim() || undefined });
   const remember = () => drafts.set(place, { ...wanted(), seen, name: name.value });

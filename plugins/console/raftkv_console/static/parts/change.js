@@ -24,7 +24,7 @@ export function change(place, key, seen, wanted, settled = () => {}) {
       return finish("The key is already as you want it.");
     }
     const insist = mine.value === null ? "Delete theirs" : "Replace theirs with mine";
-    const view = conflict(mine, theirs, [
+    const view = conflict(seen, mine, theirs, [
       button("Keep theirs", () => finish("Nothing was changed.")),
       button(insist, () => change(place, key, theirs, wanted, settled), "danger"),
     ]);

@@ -76,12 +76,19 @@ export function difference(before, after) {
 function side(title, version, about) {
   const body =
     version.value === null ? el("p", { class: "padded" }, muted("No key.")) : valueView(version.value).body;
-  const parts = [...about, version.value !== null && size(version.value.length)].filter(Boolean);
+  const parts = [...about, version.contentType, version.value !== null && size(version.value.length)].filter(Boolean);
   return card(title, muted(parts.join(" · ")), body);
 }
 
-/** Shows both versions after a failed compare-and-set. `actions` are the ways to go on. */
-export function conflict(mine, theirs, actions) {
+/** A write keeps the lease of the version that it replaces, which may not be the one that the user began with. */
+function leaseWarning(seen, mine, theirs) {
+  if (mine.value === null || seen.lease === theirs.lease) return null;
+  if (theirs.lease) return `Your version would end with their lease ${theirs.lease}.`;
+  return "The key no longer has a lease, so your version would stay until somebody deletes it.";
+}
+
+/** Shows both versions after a failed compare-and-set on the version `seen`. `actions` are the ways to go on. */
+export function conflict(seen, mine, theirs, actions) {
   const who = theirs.writer ?? "Somebody";
   const about = [theirs.revision && `revision ${theirs.revision}`, theirs.time && moment(theirs.time)];
   return el(
@@ -90,7 +97,7 @@ export function conflict(mine, theirs, actions) {
     notice(
       "warning",
       `${who} ${theirs.value === null ? "deleted" : "wrote"} this key meanwhile`,
-      el("p", {}, "Your change was not made. Compare both versions, then choose."),
+      el("p", {}, "Your change was not made. Compare both versions, then choose. ", leaseWarning(seen, mine, theirs)),
       el("div", { class: "actions" }, actions),
     ),
     el("div", { class: "sides" }, side("Theirs", theirs, about), side("Yours", mine, [])),

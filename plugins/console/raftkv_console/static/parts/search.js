@@ -49,7 +49,8 @@ class Search {
       this.parts.shift();
       return;
     }
-    const answer = await get("/v1/search", { prefix: part.start, contains: this.wanted, after: part.after }, signal);
+    const parameters = { prefix: part.start, folder: this.prefix, contains: this.wanted, after: part.after };
+    const answer = await get("/v1/search", parameters, signal);
     for (const row of answer.rows) this.add(field(row, "key"), row);
     this.searched += answer.searched;
     if (answer.next) part.after = field(answer, "after");
