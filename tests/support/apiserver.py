@@ -36,7 +36,7 @@ class Apiserver:
         """Gives all rights; for kubectl, controllers and schedulers."""
         self.key_file = folder / "apiserver.key"
         """For TLS, and to sign the tokens of service accounts."""
-        self._token = secrets.token_hex(16)
+        self.token = secrets.token_hex(16)
         self._write_credentials()
         self._command = [
             "kube-apiserver",
@@ -73,7 +73,7 @@ class Apiserver:
         context = ssl.create_default_context(cafile=self.folder / "ca.pem")
         connection = HTTPSConnection("127.0.0.1", self.port, timeout=DEADLINE_S, context=context)
         try:
-            connection.request("GET", "/readyz", headers={"Authorization": f"Bearer {self._token}"})
+            connection.request("GET", "/readyz", headers={"Authorization": f"Bearer {self.token}"})
             return connection.getresponse().status == 200
         except (OSError, HTTPException):
             return False
@@ -91,13 +91,13 @@ class Apiserver:
         self.key_file.write_bytes(key)
         (self.folder / "ca.pem").write_bytes(authority.root)
         (self.folder / "apiserver.pem").write_bytes(authority.issue("apiserver", ["127.0.0.1"], key))
-        (self.folder / "tokens.csv").write_text(f"{self._token},admin,admin,system:masters\n")
+        (self.folder / "tokens.csv").write_text(f"{self.token},admin,admin,system:masters\n")
         cluster = {"server": f"https://127.0.0.1:{self.port}", "certificate-authority": "ca.pem"}
         configuration = {
             "apiVersion": "v1",
             "kind": "Config",
             "clusters": [{"name": "test", "cluster": cluster}],
-            "users": [{"name": "admin", "user": {"token": self._token}}],
+            "users": [{"name": "admin", "user": {"token": self.token}}],
             "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin"}}],
             "current-context": "test",
         }

@@ -39,7 +39,10 @@ from tools.testing.matrix_report import Result, print_summary, read_result, summ
 ROOT = Path(__file__).resolve().parents[2]
 WORK = ROOT / ".tox"
 REPORTS = WORK / "reports"
-CHECKS = ("robustness", "etcd", "console", "example", "races", "go", "install", "lowest", "types", "docs", "lint")
+CHECKS = (
+    *("robustness", "kubernetes", "etcd", "console", "example", "races"),
+    *("go", "install", "lowest", "types", "docs", "lint"),
+)
 """Checks of the matrix, the longest first, so that it does not end up running alone."""
 GATE_CHECKS = ("go", "types", "lint")
 BETWEEN = "mid"

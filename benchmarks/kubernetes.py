@@ -1,0 +1,80 @@
+"""Measure what a Kubernetes control plane costs its store: `python -m benchmarks.kubernetes --help`.
+
+An apiserver, the controllers and the scheduler run on three nodes of etcd, and then of RaftKV with each engine. The
+figures are the processor time of all the store's processes. Kubernetes' programs must be on PATH.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from benchmarks.peers import etcd, etcd_urls, raftkv
+from benchmarks.processes import cpu_seconds, processes
+from raftkv_server.process.python_build import this_python
+from raftkv_testing.ports import free_http_port
+from tests.kubernetes.api import CONFIGMAPS, Api
+from tests.kubernetes.controllers import controllers
+from tests.support.apiserver import Apiserver
+
+SETTLE_S = 5.0
+"""For the controllers to finish their start."""
+
+
+@contextmanager
+def store(name: str, folder: Path) -> Iterator[list[str]]:
+    """Run etcd, or RaftKV with the engine `name`. Yields the addresses for etcd's clients."""
+    if name == "etcd":
+        with etcd(folder, 3) as urls:
+            yield urls
+    else:
+        port = free_http_port(3)
+        with raftkv(folder, "lmdb", 3, name, etcd_port=port) as (urls, _process):
+            yield etcd_urls(urls, port)
+
+
+def measure(name: str, idle_s: float, configmaps: int) -> tuple[float, float]:
+    """Return the store's processor seconds while the control plane is idle, and while it creates ConfigMaps."""
+    with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as folder, store(name, Path(folder)) as urls:
+        pids = processes(os.getpid())[1:]
+        with Apiserver(Path(folder, "plane"), ",".join(urls)) as server, controllers(server):
+            time.sleep(SETTLE_S)
+            began = sum(map(cpu_seconds, pids))
+            time.sleep(idle_s)
+            idled = sum(map(cpu_seconds, pids))
+            with closing(Api(server)) as api:
+                api.fill(CONFIGMAPS, configmaps, data={"v": "x" * 1_024})
+            return idled - began, sum(map(cpu_seconds, pids)) - idled
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--engines", default="pysyncobj,sidecar")
+    parser.add_argument("--rounds", type=int, default=3, help="the median counts")
+    parser.add_argument("--idle-seconds", type=float, default=30.0)
+    parser.add_argument("--configmaps", type=int, default=2_000, help="of 1 KiB, from four clients")
+    arguments = parser.parse_args()
+    if not shutil.which("kube-apiserver"):
+        sys.exit("kube-apiserver is not on PATH; CONTRIBUTING.md says how to get Kubernetes' programs")
+    print(this_python(), flush=True)
+    rounds: dict[str, list[tuple[float, float]]] = {name: [] for name in ("etcd", *arguments.engines.split(","))}
+    for _ in range(arguments.rounds):
+        for name, measured in rounds.items():
+            measured.append(measure(name, arguments.idle_seconds, arguments.configmaps))
+    works = f"idle for {arguments.idle_seconds:g} s", f"{arguments.configmaps:,} ConfigMaps"
+    for column, work in enumerate(works):
+        medians = {name: statistics.median(each[column] for each in measured) for name, measured in rounds.items()}
+        for name, seconds in medians.items():
+            print(f"{work:20} {name:10} {seconds:6.2f} processor seconds, {seconds / medians['etcd']:.2f} of etcd's")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,34 @@
+"""The rest of a control plane: the controllers and the scheduler. No kubelet runs."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+
+from tests.kubernetes.api import Api, until
+from tests.support.apiserver import Apiserver
+
+
+@contextmanager
+def controllers(server: Apiserver) -> Iterator[None]:
+    """The block begins when the controllers work."""
+    shared = f"--kubeconfig={server.kubeconfig}", "--secure-port=0", "--kube-api-qps=200", "--kube-api-burst=300"
+    programs = {
+        "kube-controller-manager": (
+            f"--root-ca-file={server.folder / 'ca.pem'}",
+            f"--service-account-private-key-file={server.key_file}",
+            f"--flex-volume-plugin-dir={server.folder / 'flex'}",
+            "--controllers=*,-node-lifecycle-controller",  # which would miss the kubelets
+        ),
+        "kube-scheduler": (),
+    }
+    with ExitStack() as stack:
+        for program, options in programs.items():
+            with (server.folder / f"{program}.log").open("ab") as log:
+                process = stack.enter_context(subprocess.Popen([program, *shared, *options], stdout=log, stderr=log))
+            stack.callback(process.kill)
+        with closing(Api(server)) as api:
+            account = "/api/v1/namespaces/default/serviceaccounts/default"
+            until(lambda: api.status_of(account) == 200, "the controllers' first work")
+        yield

@@ -1,0 +1,234 @@
+"""Two apiservers with client certificates keep writing and watching, while the store is upgraded from the last
+release and loses its leaders. Then it is restored under them."""
+
+from __future__ import annotations
+
+import itertools
+import secrets
+import shutil
+import ssl
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPException, HTTPSConnection
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv_server.cli.init.certificates import Authority, new_key
+from raftkv_testing.deployment import DEADLINE_S, Answer, Deployment, wait_for
+from raftkv_testing.ports import free_ports
+from tests.etcd.servers import Node, leader_of
+from tests.kubernetes.api import CONFIGMAPS, Api, ApiError, until
+from tests.kubernetes.marks import ENGINES, MARKS
+from tests.robustness.test_upgrade import THEN, released
+from tests.support.apiserver import Apiserver
+
+pytestmark = [*MARKS, pytest.mark.needs("kubernetes", "go")]
+
+KILLS = 3
+
+
+class SecureNode(Node):
+    """It admits only names, and the test's token over HTTP. `folder`'s parent has the credentials."""
+
+    def __init__(self, folder: Path, engine: str, peers: dict[str, str]) -> None:
+        files = {"cert": "node.pem", "key": "node.key", "client_ca": "ca.pem"}
+        extra = "".join(f'tls_{option}_file = "{folder.parent / name}"\n' for option, name in files.items())
+        extra += 'access = "names"\n[cluster.members]\n'
+        extra += "".join(f'{name} = "{peer}"\n' for name, peer in peers.items())
+        name = folder.name
+        super().__init__(
+            folder, node_id=name, consensus=engine, raft=peers[name], bootstrap=name == "node1", extra=extra
+        )
+        self.url = f"https://{self.address}"
+        self.token_file = folder.parent / "admin.token"
+        self.management = f"--url=http://127.0.0.1:{self.management_port}", f"--token-file={self.token_file}"
+        http = f'[transport.http]\naccess = "names"\ntoken_file = "{self.token_file}"\n'
+        self.config.write_text(self.config.read_text().replace("[transport.http]\n", http))
+
+    def request(self, method: str, path: str, body: Any = None, headers: Any = None, **options: Any) -> Answer:
+        headers = {"Authorization": f"Bearer {self.token_file.read_text()}", **(headers or {})}
+        return super().request(method, path, body, headers, **options)
+
+    def status_for(self, holder: str, path: str, body: bytes | None = None) -> int:
+        """Return the status that the holder of a certificate gets; 0 if there is no answer."""
+        files = self.folder.parent
+        context = ssl.create_default_context(cafile=files / "ca.pem")
+        context.load_cert_chain(files / f"{holder}.pem", files / f"{holder}.key")
+        try:
+            with closing(HTTPSConnection(self.address, context=context, timeout=DEADLINE_S)) as connection:
+                connection.request("GET" if body is None else "POST", path, body)
+                return connection.getresponse().status
+        except (OSError, HTTPException):
+            return 0
+
+    def wait_ready(self, deadline_s: float = DEADLINE_S) -> None:
+        Deployment.wait_ready(self, deadline_s)
+        wait_for(lambda: self.status_for("apiserver", "/health") == 200, "health at etcd's port", deadline_s)
+
+    def raftkv(self, *words: str | Path) -> None:
+        command = [sys.executable, "-m", "raftkv_server.cli", *words]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+
+
+@contextmanager
+def released_cluster(folder: Path, engine: str) -> Iterator[list[SecureNode]]:
+    authority = Authority.create("store", new_key())
+    (folder / "ca.pem").write_bytes(authority.root)
+    (folder / "admin.token").touch(0o600)
+    (folder / "admin.token").write_text(secrets.token_hex(32))
+    for holder in ("node", "apiserver", "stranger"):
+        (folder / f"{holder}.key").write_bytes(key := new_key())
+        (folder / f"{holder}.pem").write_bytes(authority.issue(holder, ["127.0.0.1"], key))
+    peers = {f"node{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
+    nodes = [SecureNode(folder / name, engine, peers) for name in peers]
+    enter = released("code-4", folder / "released", engine)
+    with ExitStack() as stack:
+        for node in nodes:
+            stack.callback(node.clean_up)
+            node.enter = enter
+        start(nodes)
+        rights = "--subject=apiserver", "--admin", "--no-token"
+        nodes[0].raftkv("token", "add", "kubernetes", *rights, *nodes[0].management)
+        yield nodes
+
+
+def start(nodes: Sequence[SecureNode]) -> None:
+    for node in nodes:
+        node.start(wait=False)
+    for node in nodes:
+        node.wait_ready()
+
+
+class Traffic:
+    """Creates ConfigMaps at one apiserver, and follows them with a single watch at another."""
+
+    def __init__(self, writer: Apiserver, watcher: Apiserver) -> None:
+        self._writer, self._watcher = writer, watcher
+        self._prefix = f"{writer.folder.name}-"
+        self._stopping = threading.Event()
+        self.acknowledged: list[str] = []
+        self.errors: list[ApiError] = []
+        self.seen: list[str] = []
+
+    @contextmanager
+    def running(self) -> Iterator[Traffic]:
+        with closing(Api(self._watcher)) as api:
+            version = api.get(CONFIGMAPS)["metadata"]["resourceVersion"]
+        pool = ThreadPoolExecutor(2)
+        self._tasks = pool.submit(self._write), pool.submit(self._watch, version)
+        try:
+            yield self
+        finally:
+            self._stopping.set()
+            pool.shutdown(wait=False)  # after a failure, the watch ends with its apiserver
+        for task in self._tasks:
+            task.result(5 * DEADLINE_S)
+
+    def _write(self) -> None:
+        with closing(Api(self._writer)) as api:
+            for number in itertools.count():
+                if self._stopping.wait(0.05):
+                    break
+                try:
+                    self.acknowledged.append(api.create(CONFIGMAPS, f"{self._prefix}{number}")["metadata"]["name"])
+                except ApiError as error:
+                    self.errors.append(error)
+            api.create(CONFIGMAPS, f"{self._prefix}last")
+
+    def _watch(self, version: str) -> None:
+        with closing(Api(self._watcher)) as api:
+            for event in api.events(f"{CONFIGMAPS}?watch=1&resourceVersion={version}"):
+                assert event["type"] == "ADDED", event
+                if (name := event["object"]["metadata"]["name"]) == f"{self._prefix}last":
+                    return
+                if name.startswith(self._prefix):
+                    self.seen.append(name)
+        raise AssertionError("the watch ended")
+
+    def goes_on(self) -> None:
+        goal = len(self.acknowledged) + 10
+        until(lambda: len(self.acknowledged) >= goal or any(task.done() for task in self._tasks), "more writes")
+        for task in self._tasks:
+            assert not task.done(), task.exception()
+
+    def check(self, stored: set[str]) -> None:
+        """A write that failed may have been applied, but never twice: that would be a conflict with itself."""
+        acknowledged = set(self.acknowledged)
+        assert [name for name in self.seen if name in acknowledged] == self.acknowledged
+        assert len(set(self.seen)) == len(self.seen)
+        assert set(self.seen) <= stored
+        assert [error for error in self.errors if error.status < 500] == []
+
+
+def upgrade(node: SecureNode) -> None:
+    assert node.status()["version"] == THEN
+    assert node.stop() == 0
+    node.enter = ()
+    node.start()
+    assert node.status()["version"] != THEN
+
+
+def restore(nodes: Sequence[SecureNode], apis: Sequence[Api], backup: Path) -> None:
+    """The apiservers keep running, and must drop what their caches have beyond the backup."""
+    first, second = apis
+    nodes[0].raftkv("backup", backup, "--config", nodes[0].config)
+    before = first.names(CONFIGMAPS)
+    first.create(CONFIGMAPS, "lost")
+    until(lambda: all("lost" in api.names(f"{CONFIGMAPS}?resourceVersion=0") for api in apis), "fresh caches")
+    for node in nodes:
+        node.kill_all()
+    for node in nodes:
+        node.clean_up()
+        shutil.rmtree(node.data)
+        node.raftkv("restore", backup, "--config", node.config)
+    start(nodes)
+
+    def shows_the_backup(api: Api) -> bool:
+        cached = f"{CONFIGMAPS}?resourceVersion=0"
+        return api.server.is_ready() and api.status_of(cached) == 200 and api.names(cached) == before
+
+    until(lambda: all(map(shows_the_backup, apis)), "caches that show the backup")
+    first.create(CONFIGMAPS, "later")
+    assert second.names(CONFIGMAPS) == before | {"later"}
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_through_an_upgrade_kills_and_a_restore(tmp_path: Path, engine: str) -> None:
+    with ExitStack() as stack:
+        nodes = stack.enter_context(released_cluster(tmp_path, engine))
+        files = {"cafile": "ca.pem", "certfile": "apiserver.pem", "keyfile": "apiserver.key"}
+        options = [f"--etcd-{option}={tmp_path / name}" for option, name in files.items()]
+        urls = ",".join(node.url for node in nodes)
+        servers = [stack.enter_context(Apiserver(tmp_path / name, urls, options)) for name in ("one", "two")]
+        apis = [stack.enter_context(closing(Api(server))) for server in servers]
+
+        with Traffic(*servers).running() as forth, Traffic(*reversed(servers)).running() as back:
+            for node in nodes:
+                upgrade(node)
+                forth.goes_on()
+                back.goes_on()
+            nodes[0].raftkv(
+                "settings", "history_revisions=unlimited", "history_bytes=unlimited", *nodes[0].management
+            )
+            for _ in range(KILLS):
+                leader = leader_of(nodes)
+                leader.kill("node")
+                leader.wait_ready()
+                forth.goes_on()
+                back.goes_on()
+        forth.check(apis[1].names(CONFIGMAPS))
+        back.check(apis[0].names(CONFIGMAPS))
+
+        apis[0].create(CONFIGMAPS, "full", data={"v": "x" * (1 << 20)})  # the release refused it
+        restore(nodes, apis, tmp_path / "backup")
+        statuses = [
+            nodes[0].status_for(name, "/v3/kv/range", b'{"key": "YQ=="}') for name in ("apiserver", "stranger")
+        ]
+        assert statuses == [200, 400]  # etcd's "user name is empty"
