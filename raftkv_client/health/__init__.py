@@ -49,7 +49,7 @@ def _member(member: Member, status: Status) -> dict[str, Any]:
         "address": member["address"],
         "role": member["role"] or status.get("role"),
         "reachable": member["reachable"],
-        "lag": member["lag"],
+        "lag": 0 if member["role"] == "leader" else member["lag"],  # its own disk may trail its log
         "answered": bool(status),
         "ready": status.get("ready"),
         "release": status.get("version"),

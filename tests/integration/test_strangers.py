@@ -128,6 +128,7 @@ ROUTES = [
     ("http", "DELETE", "/v1/kv/a"),
     ("http", "GET", "/v1/kv"),
     ("http", "DELETE", "/v1/kv?all=true"),
+    ("http", "GET", "/v1/search"),
     ("http", "GET", "/v1/export"),
     ("http", "POST", "/v1/import"),
     ("http", "POST", "/v1/counters/a"),
@@ -140,6 +141,7 @@ ROUTES = [
         for kind in ("locks", "elections", "semaphores")
         for method in ("GET", "POST", "DELETE")
     ),
+    *(("http", "GET", f"/v1/{kind}") for kind in ("locks", "elections", "semaphores")),
     ("http", "POST", "/v1/txn"),
     ("http", "GET", "/v1/watch"),
     ("http", "GET", "/v1/changes"),
@@ -149,6 +151,8 @@ ROUTES = [
     ("http", "POST", "/v1/revert"),
     ("http", "GET", "/v1/status"),
     ("http", "GET", "/v1/members"),
+    ("http", "GET", "/v1/cluster"),
+    ("http", "GET", "/v1/whoami"),
     ("http", "GET", "/metrics"),
     ("http", "GET", "/version"),
     ("http", "GET", "/openapi.json"),
@@ -168,6 +172,8 @@ ROUTES = [
     ("management", "PUT", "/v1/settings"),
     ("management", "POST", "/v1/leader"),
     ("management", "POST", "/v1/upgrade"),
+    ("management", "GET", "/v1/backup"),
+    ("management", "POST", "/v1/compact"),
     ("management", "GET", "/v1/names"),
     ("management", "POST", "/v1/names/a"),
     ("management", "DELETE", "/v1/names/a"),

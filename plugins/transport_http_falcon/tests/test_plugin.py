@@ -144,7 +144,7 @@ def test_requests_under_way_have_the_time_that_is_configured(tmp_path: Path) -> 
 def test_a_file_of_no_use_is_told_before_a_node_begins(tmp_path: Path, key: str) -> None:
     """The error names the key, and comes before the data directory is created."""
     (tmp_path / "empty").touch()
-    settings = {key: str(tmp_path / "empty")} | ({"tls_key_file": "key"} if key == "tls_cert_file" else {})
+    settings = dict.fromkeys([key, "tls_key_file"] if key == "tls_cert_file" else [key], str(tmp_path / "empty"))
     options: dict[str, Any] = {"node.data_dir": str(tmp_path / "data"), "node.bootstrap": True}
     options |= {f"transport.http.{name}": value for name, value in settings.items()}
     registry = Registry.discover()
