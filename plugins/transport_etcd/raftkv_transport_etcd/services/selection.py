@@ -110,8 +110,8 @@ class Selection:
         return rows
 
     def _check_overtaken(self) -> None:
-        """Raise Unavailable in place of Compacted, unless the request named the revision."""
-        if self._request.revision <= 0:
+        """Raise Unavailable in place of Compacted, if the revision is that of an earlier page, not the request's."""
+        if self._request.revision <= 0 and self.revision:
             raise Unavailable("history was compacted while the range was read; retry", code="overtaken") from None
 
     async def _sorted(self, limit: int) -> AsyncIterator[list[Row]]:
