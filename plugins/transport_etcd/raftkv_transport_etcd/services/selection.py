@@ -104,6 +104,7 @@ class Selection:
         try:
             rows = await pages.read()
         except Compacted:
+            self.revision = self.revision or pages.revision
             self._check_overtaken()
             raise
         self.revision, self.count = self.revision or pages.revision, pages.count
