@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from raftkv_core import commands
 from raftkv_core.commands import decode_record
 from raftkv_core.errors import Compacted, RequestError
 from raftkv_core.interfaces.transport import Store
+from raftkv_core.limits import KEY_BYTES_MAX
 from raftkv_core.values import raise_for_status
 from raftkv_server.auth import LimitedStore
 from raftkv_server.frontend.requests import build_from, only_reads
@@ -16,12 +18,13 @@ from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services import transactions
 from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.rows import add_rows, decoded, fill, is_one_key, key_value
+from raftkv_transport_etcd.services.short_bounds import is_long, shortened
 
 __all__ = ["Keys"]
 
 
 class Keys:
-    """Each write is one command."""
+    """Of the commands for one write, only the last one changes anything."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -40,6 +43,12 @@ class Keys:
         return pb.PutResponse(header=header, prev_kv=key_value(request.key, decode_record(previous)))
 
     async def delete_range(self, store: Store, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
+        if is_long(request):
+            as_txn = pb.TxnRequest(success=[pb.RequestOp(request_delete_range=request)])
+            if (answer := await self._with_short_bounds(store, as_txn)) is not None:
+                response = answer.responses[0].response_delete_range
+                response.header.CopyFrom(answer.header)
+                return response
         if not is_one_key(request.key, request.range_end):
             outcome = raise_for_status(await store.propose(commands.txn([], [transactions.delete(request)])))
             _succeeded, ((deleted, rows),) = outcome.payload
@@ -59,9 +68,28 @@ class Keys:
         command = transactions.command_of(request)
         if not self._node.newest_sent:  # Go's locks wait for ever if their key has revision 1
             await self._node.revision()
-        outcome = await transactions.execute(store.query if only_reads(command) else store.propose, command)
-        header = self._node.header(outcome.revision)
-        return await build_from(outcome.payload, partial(transactions.response_to, request, outcome.payload, header))
+        if only_reads(command):
+            outcome = await transactions.execute(store.query, command)
+        elif len(command) > KEY_BYTES_MAX and (answer := await self._with_short_bounds(store, request)) is not None:
+            return answer
+        else:
+            outcome = await transactions.execute(store.propose, command)
+        return await self._response_to(request, outcome.payload, outcome.revision)
+
+    async def _with_short_bounds(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse | None:
+        """Execute a transaction with long bounds in a way that needs no long keys. None means that nothing was
+        changed, and that it must be sent as it is."""
+        if (guarded := shortened(request)) is None:
+            return None
+        outcome = await transactions.execute(store.propose, commands.txn(*transactions.parts_of(guarded)))
+        is_done, results = outcome.payload
+        if not is_done:
+            return None
+        return await self._response_to(guarded.success[0].request_txn, results[0], outcome.revision)
+
+    async def _response_to(self, request: pb.TxnRequest, payload: Any, revision: int) -> pb.TxnResponse:
+        header = self._node.header(revision)
+        return await build_from(payload, partial(transactions.response_to, request, payload, header))
 
     async def _get_all(self, store: Store, gets: list[pb.RangeRequest]) -> pb.TxnResponse:
         records, info = await store.get_many([each.key for each in gets])

@@ -22,7 +22,7 @@ from raftkv_transport_etcd.services.rows import (
     span_of,
 )
 
-__all__ = ["command_of", "delete", "execute", "plain_gets", "put", "response_to"]
+__all__ = ["command_of", "delete", "execute", "parts_of", "plain_gets", "put", "response_to"]
 
 OPERATIONS_MAX: Final = 128
 """etcd's default. Nested transactions get what the enclosing ones leave."""
@@ -62,7 +62,7 @@ def plain_gets(request: pb.TxnRequest) -> list[pb.RangeRequest]:
 def command_of(request: pb.TxnRequest) -> bytes:
     """Raises InvalidRequest."""
     _count(request, OPERATIONS_MAX)
-    parts = _parts(request)
+    parts = parts_of(request)
     _check_writes(request.success)
     _check_writes(request.failure)
     return commands.txn(*parts)
@@ -96,7 +96,7 @@ def _count(request: pb.TxnRequest, operations_max: int) -> int:
     return total
 
 
-def _parts(request: pb.TxnRequest) -> tuple[list[Compare], list[Operation], list[Operation]]:
+def parts_of(request: pb.TxnRequest) -> tuple[list[Compare], list[Operation], list[Operation]]:
     compares = [made for each in request.compare for made in _compares(each)]
     return compares, [*map(_operation, request.success)], [*map(_operation, request.failure)]
 
@@ -126,7 +126,7 @@ def _operation(each: pb.RequestOp) -> Operation:
         case "request_delete_range":
             return delete(each.request_delete_range)
         case "request_txn":
-            return commands.op_txn(*_parts(each.request_txn))
+            return commands.op_txn(*parts_of(each.request_txn))
     raise InvalidRequest("an operation of the transaction is empty", code="key_not_found")
 
 

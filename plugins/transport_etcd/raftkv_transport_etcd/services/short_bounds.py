@@ -1,0 +1,75 @@
+"""Lets a write name long keys and bounds without raising the store's limits, as long as it puts no long key.
+
+Among short keys, a long bound can be replaced by a short one. The two differ only in the long keys that begin like
+the bound. So the shortened request is nested in a transaction which first compares that there are none. That is right
+also if the limits are raised meanwhile, and released members can execute it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftkv_core.limits import KEY_BYTES_MAX
+from raftkv_server.frontend.requests import above_prefix
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+
+__all__ = ["is_long", "shortened"]
+
+_Place = pb.Compare | pb.RangeRequest | pb.DeleteRangeRequest
+
+
+def is_long(place: _Place) -> bool:
+    """Every store takes an end that directly follows a short key."""
+    return len(place.key) > KEY_BYTES_MAX or place.range_end[KEY_BYTES_MAX:] not in (b"", b"\0")
+
+
+def shortened(request: pb.TxnRequest) -> pb.TxnRequest | None:
+    """Return a transaction whose only operation does what `request` does; if its compares fail, it does nothing.
+    Returns None if the request has no long bound, or needs long keys all the same."""
+    if not any(map(is_long, _places(request))) or any(map(_needs_long_keys, _operations(request))):
+        return None
+    guarded = pb.TxnRequest(success=[pb.RequestOp(request_txn=request)])
+    stems = {stem for place in _places(guarded) if is_long(place) for stem in _shorten(place)}
+    for stem in sorted(stems):
+        guarded.compare.add(key=stem + b"\0", range_end=above_prefix(stem) or b"\0", version=0)
+    return guarded
+
+
+def _shorten(place: _Place) -> list[bytes]:
+    """Make it a range with short bounds and the same short keys. Returns the beginnings of the bounds it replaced."""
+    key, end = place.key, place.range_end
+    start = _above(key)
+    if start is None or not end:
+        place.key = place.range_end = key[:KEY_BYTES_MAX]
+    else:
+        place.key, place.range_end = start, _above(end) or b"\0"
+    return [bound[:KEY_BYTES_MAX] for bound in (key, end) if len(bound) > KEY_BYTES_MAX]
+
+
+def _above(bound: bytes) -> bytes | None:
+    return bound if len(bound) <= KEY_BYTES_MAX else above_prefix(bound[:KEY_BYTES_MAX])
+
+
+def _needs_long_keys(operation: pb.RequestOp) -> bool:
+    """No compare can tell which keys an earlier revision had."""
+    read = operation.request_range
+    return len(operation.request_put.key) > KEY_BYTES_MAX or (read.revision > 0 and is_long(read))
+
+
+def _places(request: pb.TxnRequest) -> Iterator[_Place]:
+    yield from request.compare
+    for each in (*request.success, *request.failure):
+        match each.WhichOneof("request"):
+            case "request_range":
+                yield each.request_range
+            case "request_delete_range":
+                yield each.request_delete_range
+            case "request_txn":
+                yield from _places(each.request_txn)
+
+
+def _operations(request: pb.TxnRequest) -> Iterator[pb.RequestOp]:
+    for each in (*request.success, *request.failure):
+        yield each
+        if each.HasField("request_txn"):
+            yield from _operations(each.request_txn)
