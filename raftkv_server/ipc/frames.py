@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import select
 from collections.abc import Callable
+from functools import cached_property
 from typing import Any, Final, Generic, TypeVar, cast
 
 import msgspec
@@ -114,9 +115,13 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         """Return whether the peer can read nothing more. The kernel knows that before the event loop reports it."""
         if self._transport is None or self._transport.is_closing():
             return True
+        return bool(self._hang_up.poll(0))
+
+    @cached_property
+    def _hang_up(self) -> select.poll:
         hang_up = select.poll()
         hang_up.register(self.descriptor, select.POLLHUP)
-        return bool(hang_up.poll(0))
+        return hang_up
 
     def pause_reading(self, paused: bool) -> None:
         """Stop (or resume) reading, so that the peer notices that this side is behind."""

@@ -134,6 +134,10 @@ class PeerConnection:
         if self._reader.at_eof() or self.closing:
             protocol.eof_received()
 
+    @property
+    def is_encrypted(self) -> bool:
+        return self._tls is not None
+
     def write(self, data: bytes) -> None:
         """Send bytes on a connection that is not closing."""
         self._writer.write(data if self._tls is None else self._tls.encrypt(data))

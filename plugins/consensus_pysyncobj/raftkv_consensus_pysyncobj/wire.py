@@ -108,7 +108,8 @@ class Link:
             self.refusal = ""
             self.lost_disk = False
             self.directory_id = connection.directory_id
-            self.transport, self.write = connection.transport, connection.write
+            self.transport = connection.transport
+            self.write = connection.write if connection.is_encrypted else self.transport.write
             self._wire.on_connected(self.node_id, True)
             with suppress(OSError):
                 await connection.until_closed()
