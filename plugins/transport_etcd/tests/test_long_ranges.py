@@ -7,7 +7,7 @@ from http.client import HTTPConnection
 
 import pytest
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.services import paging, ranges
+from raftkv_transport_etcd.services import paging, ranges, selection
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
@@ -45,6 +45,12 @@ def stalled_range(server, **fields):
     call = client.stream("KV/Range").send(end=True, **ALL, **fields)
     eventually(lambda: unread_bytes(server) > 1 << 20, "a congested answer")
     return call
+
+
+def sort_within(large_bytes, monkeypatch):
+    memory = selection.SortMemory(large_bytes)
+    monkeypatch.setattr(ranges, "Selection", lambda *arguments: selection.Selection(*arguments[:-1], memory))
+    return memory
 
 
 def read_on(call):
@@ -134,8 +140,7 @@ def test_sorting_in_several_scans_gives_the_same_order(serve, monkeypatch, targe
         for limit, least in [(0, 0), (1, 0), (4, 0), (9, 30), (99, 30)]
     ]
     expected = [etcd("KV/Txn", success=[{"request_range": each}]).responses[0].response_range for each in requests]
-    selection = ranges.Selection
-    monkeypatch.setattr(ranges, "Selection", lambda *arguments: selection(*arguments[:-1], 700))
+    sort_within(700, monkeypatch)
     monkeypatch.setattr(paging, "FIRST_ROWS", 5)
     monkeypatch.setattr(paging, "ROWS_MAX", 5)
     for request, wanted in zip(requests, expected, strict=True):
@@ -185,6 +190,26 @@ def test_the_parts_of_a_stream_add_up_to_the_range(server, etcd, fields):
         assert part is parts[-1] or [field.name for field, _value in part.ListFields()] == ["kvs"]
         whole.MergeFrom(part)
     assert whole == etcd("KV/Range", **fields)
+
+
+def test_only_two_sorts_get_much_memory(server, monkeypatch):
+    """A third one scans more often and gives the same rows. Clients that leave give their memory back."""
+    monkeypatch.setattr(paging, "PAGE_BYTES", 64 << 10)
+    memory = sort_within(8 << 20, monkeypatch)
+    by_value = {"key": b"k", "range_end": KEYS[8], "sort_target": "VALUE", "sort_order": "DESCEND"}
+
+    def reads_of_a_sort():
+        before = reads(server)
+        assert [each.key for each in server.grpc()("KV/Range", **by_value, keys_only=True).kvs] == KEYS[7::-1]
+        return reads(server) - before
+
+    alone = reads_of_a_sort()
+    for _ in range(2):
+        server.grpc(reads=False).responses("KV/RangeStream", **by_value)
+    eventually(lambda: unread_bytes(server) > 1 << 20 and len(memory.large_sorts) == 2, "two stalled sorts")
+    assert reads_of_a_sort() > 4 * alone
+    server.hang_up()
+    eventually(lambda: not memory.large_sorts, "the release of their memory")
 
 
 def test_a_stream_waits_for_its_client(server):

@@ -10,6 +10,7 @@ from raftkv_transport_etcd.services import health
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core.errors import Unavailable
 from raftkv_server.auth import Administration
+from raftkv_testing.transport.kit import eventually
 
 SERVING, NOT_SERVING, SERVICE_UNKNOWN = 1, 2, 3
 
@@ -86,6 +87,17 @@ def test_grpc_health_follows_the_node_process(server, etcd, monkeypatch):
     assert next(etcd.responses("Health/Watch", service="other")).status == SERVICE_UNKNOWN
     with pytest.raises(Failed, match="5: raftkv: unknown service"):
         etcd("Health/Check", service="other")
+
+
+def test_health_watches_leave_streams_for_callers_with_a_token(serve):
+    server = serve(streams_max=20)
+    etcd = server.grpc()
+    assert [next(etcd.responses("Health/Watch")).status for _ in range(2)] == [SERVING] * 2
+    with pytest.raises(Failed, match="too many requests"):
+        next(etcd.responses("Health/Watch"))
+    server.hang_up()
+    eventually(lambda: not server.in_use(), "the end of the watches")
+    assert next(server.grpc().responses("Health/Watch")).status == SERVING
 
 
 def test_metrics_need_their_right(server):

@@ -43,6 +43,12 @@ def test_a_search_goes_in_bounded_steps(served: Any, monkeypatch: pytest.MonkeyP
     assert all(step["searched"] <= 6 and len(step["rows"]) <= limit for step in steps)
 
 
+def test_long_keys_shorten_a_step(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(search, "_READ_BYTES", 1_000)
+    served.call(lambda: served.store.set_up(**{f"{number:0400}": b"" for number in range(40)}))
+    assert [step["searched"] for step in pages(served, "/v1/search?contains=x")] == [30, 10]
+
+
 @pytest.mark.parametrize("kind", ["locks", "elections", "semaphores"])
 def test_a_list_has_what_each_name_shows(served: Any, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     """Pages end by names or by claims and miss none. Other keys among the claims hide no name."""

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 from typing import Final
 
-from raftkv_core.errors import InvalidRequest, RaftkvError
+from raftkv_core.errors import InvalidRequest, Overloaded, RaftkvError
 from raftkv_transport_etcd.generated.etcd_pb2 import HealthCheckRequest, HealthCheckResponse
 from raftkv_transport_etcd.services.node import Node
 
@@ -18,8 +18,10 @@ WATCH_INTERVAL_S: Final = 1.0
 
 
 class Health:
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, streams_max: int = 0) -> None:
         self._node = node
+        self._watches_left = max(1, streams_max // 10)
+        """Watches never end, so callers without a token could otherwise take all of the worker's streams."""
 
     async def failure_of(self, check: str) -> str:
         """Run one of `READY_CHECKS`. Returns why it failed; "" if it passed."""
@@ -47,11 +49,17 @@ class Health:
 
     async def watch(self, request: HealthCheckRequest) -> AsyncGenerator[bytes, None]:
         """Yield the status, and then each change of it."""
+        if not self._watches_left:
+            raise Overloaded("this worker has too many watches of its health; use Check, or retry later")
         sent, response = None, HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
-        while True:
-            if not request.service:
-                response = await self.check(request, "")
-            if response != sent:
-                sent = response
-                yield response.SerializeToString()
-            await asyncio.sleep(WATCH_INTERVAL_S)
+        self._watches_left -= 1
+        try:
+            while True:
+                if not request.service:
+                    response = await self.check(request, "")
+                if response != sent:
+                    sent = response
+                    yield response.SerializeToString()
+                await asyncio.sleep(WATCH_INTERVAL_S)
+        finally:
+            self._watches_left += 1

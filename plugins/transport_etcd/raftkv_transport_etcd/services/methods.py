@@ -41,7 +41,7 @@ def methods_of(
     node: Node, authenticator: Authenticator, settings: EtcdSettings, metrics: SharedMetrics
 ) -> list[Method]:
     ranges, keys = Ranges(node, settings.answers_bytes_max), Keys(node)
-    leases, health = Leases(node), Health(node)
+    leases, health = Leases(node), Health(node, settings.streams_max)
     watches, locks = Watches(node, settings, metrics), Locks(node, leases)
     cluster, auth = Cluster(node, settings.client_url), Auth(node, authenticator)
     return [

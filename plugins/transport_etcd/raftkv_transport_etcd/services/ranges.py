@@ -19,7 +19,7 @@ from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node
 from raftkv_transport_etcd.services.rows import add_rows, check_range, encode_rows, fill, is_one_key
 from raftkv_transport_etcd.services.rpc_types import LongRange
-from raftkv_transport_etcd.services.selection import Selection
+from raftkv_transport_etcd.services.selection import Selection, SortMemory
 
 __all__ = ["Ranges"]
 
@@ -32,7 +32,7 @@ RANGE_BYTES_MAX: Final = (2 << 30) - (1 << 10)
 class Ranges:
     def __init__(self, node: Node, answers_bytes_max: int) -> None:
         self._node = node
-        self._sort_bytes = answers_bytes_max // 8
+        self._sort_memory = SortMemory(answers_bytes_max // 8)
         self._room_bytes = answers_bytes_max // 2
         """What the answers of this worker may still keep."""
 
@@ -74,7 +74,7 @@ class Ranges:
         self._node.header(await self._node.local_revision())
 
     def _select(self, store: Store, request: pb.RangeRequest) -> Selection:
-        return Selection(store, request, self._node.newest_sent, self._sort_bytes)
+        return Selection(store, request, self._node.newest_sent, self._sort_memory)
 
     def _summary(self, selection: Selection) -> pb.RangeResponse:
         header = self._node.header(selection.revision)

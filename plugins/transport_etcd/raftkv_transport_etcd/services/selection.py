@@ -17,10 +17,26 @@ from raftkv_transport_etcd.generated.etcd_pb2 import RangeRequest
 from raftkv_transport_etcd.services import paging
 from raftkv_transport_etcd.services.rows import ORDERS, Row, filtered, is_in_key_order, span_of
 
-__all__ = ["Selection"]
+__all__ = ["Selection", "SortMemory"]
 
 ROW_BYTES: Final = 200
 """Memory that a row takes besides its key and value."""
+LARGE_SORTS_MAX: Final = 2
+
+
+class SortMemory:
+    """What the sorts of one worker share. A few may hold twice `large_bytes`; the others make do with two pages, and
+    scan more often. None waits, so a slow client holds up nobody."""
+
+    def __init__(self, large_bytes: int) -> None:
+        self.large_bytes = large_bytes
+        self.small_bytes = min(large_bytes, paging.PAGE_BYTES)
+        self.large_sorts: set[Selection] = set()
+
+    def bytes_for(self, selection: Selection, wanted_bytes: int) -> int:
+        if wanted_bytes > 2 * self.small_bytes and len(self.large_sorts) < LARGE_SORTS_MAX:
+            self.large_sorts.add(selection)
+        return self.large_bytes if selection in self.large_sorts else self.small_bytes
 
 
 class Selection:
@@ -29,12 +45,12 @@ class Selection:
     Iterating raises Unavailable if a compaction removes a revision that the request did not name.
     """
 
-    def __init__(self, store: Store, request: RangeRequest, newest_sent: int, sort_bytes: int) -> None:
-        """A serializable read waits for the revision `newest_sent`. Sorting holds up to twice `sort_bytes`."""
+    def __init__(self, store: Store, request: RangeRequest, newest_sent: int, memory: SortMemory) -> None:
+        """A serializable read waits for the revision `newest_sent`."""
         self._store = store
         self._request = request
         self._newest_sent = newest_sent
-        self._sort_bytes = sort_bytes
+        self._memory = memory
         self._is_descending = request.sort_order == RangeRequest.DESCEND
         self._needs_values = request.sort_target == RangeRequest.VALUE or not request.keys_only
         self._is_in_key_order = is_in_key_order(request)
@@ -62,6 +78,8 @@ class Selection:
         except Compacted:
             self._check_overtaken()
             raise
+        finally:
+            self._memory.large_sorts.discard(self)
         if self._is_in_key_order and not request.count_only:
             self.more = 0 < request.limit < self.count
 
@@ -152,12 +170,13 @@ class Selection:
                 rows = [row for row in rows if self._is_between(last, row, edge)]  # noqa: PLW2901
             run += rows
             size += sum(map(_size_of, rows))
-            if size > 2 * self._sort_bytes:
+            sort_bytes = self._memory.bytes_for(self, size)
+            if size > 2 * sort_bytes:
                 if self._needs_values and not self._defers_values and self._request.sort_target != RangeRequest.VALUE:
                     self._defers_values = True
                     run.clear()
                     return await self._next_run(last)
-                size = await build_from(run, partial(self._shorten, run))
+                size = await build_from(run, partial(self._shorten, run, sort_bytes))
                 edge = run[-1]
         await build_from(run, partial(self._sort, run))
         return run, edge is None
@@ -166,11 +185,11 @@ class Selection:
         """Equal rows stay in the order of their keys, also when descending."""
         rows.sort(key=ORDERS[self._request.sort_target], reverse=self._is_descending)
 
-    def _shorten(self, rows: list[Row]) -> int:
+    def _shorten(self, rows: list[Row], sort_bytes: int) -> int:
         """Keep the first rows, and at least one. Returns their size."""
         self._sort(rows)
         sizes = [*accumulate(map(_size_of, rows))]
-        del rows[bisect_left(sizes, self._sort_bytes) + 1 :]
+        del rows[bisect_left(sizes, sort_bytes) + 1 :]
         return sizes[len(rows) - 1]
 
     def _is_between(self, before: Row | None, row: Row, after: Row | None) -> bool:

@@ -28,6 +28,8 @@ _LIMIT: Final = 100
 _READS_MAX: Final = 10
 _READ_KEYS: Final = 1_000
 """Keys of one read. Other requests are served between the reads of a step."""
+_READ_BYTES: Final = 512 << 10
+"""A read of long keys ends sooner."""
 
 
 class SearchResource(Resource):
@@ -56,7 +58,9 @@ class SearchResource(Resource):
         for _ in range(_READS_MAX):
             if rest is None or len(found) == limit:
                 break
-            page = await req.store.range(*rest, limit=_READ_KEYS, keys_only=True, timeout_s=timeout_s)
+            page = await req.store.range(
+                *rest, limit=_READ_KEYS, bytes_max=_READ_BYTES, keys_only=True, timeout_s=timeout_s
+            )
             for last, record in page.rows:
                 searched += 1
                 if wanted in _folded(last[len(folder) :]):
