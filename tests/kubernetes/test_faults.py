@@ -25,8 +25,8 @@ from raftkv_testing.ports import free_ports
 from tests.etcd.servers import Node, leader_of
 from tests.kubernetes.api import CONFIGMAPS, Api, ApiError, until
 from tests.kubernetes.marks import ENGINES, MARKS
-from tests.robustness.test_upgrade import THEN, released
 from tests.support.apiserver import Apiserver
+from tests.support.old_code import THEN, released
 
 pytestmark = [*MARKS, pytest.mark.needs("kubernetes", "go")]
 

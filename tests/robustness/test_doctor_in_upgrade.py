@@ -9,9 +9,9 @@ import pytest
 from raftkv_core import __version__
 from raftkv_testing.deployment import Deployment
 from tests.robustness.cluster import Cluster
-from tests.robustness.test_upgrade import THEN, released
 from tests.support.commands import run_here
 from tests.support.doctor import findings_of
+from tests.support.old_code import THEN, released
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long, pytest.mark.timeout(900)]
 

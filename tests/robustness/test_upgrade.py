@@ -1,24 +1,13 @@
-"""A cluster of a release is upgraded node by node, while clients write, read and watch.
-
-`tests/released/code-4.tar.xz` is the last release's code, because a clone may lack the commit. It was made so:
-
-    git archive 35d2be9 pyproject.toml raftkv_core 'plugins/*/raftkv_*' plugins/consensus_sidecar_grpc/sidecar \\
-        ':!raftkv_core/testing' ':!*_test.go' ':!*/THIRD-PARTY-LICENSES.txt' | xz -9e > tests/released/code-4.tar.xz
-
-`code-3.tar.xz` is of 1ef6be5, and `code-2.tar.xz` of 4610ecd.
-"""
+"""A cluster of a release is upgraded node by node, while clients write, read and watch."""
 
 from __future__ import annotations
 
 import http.client
 import itertools
 import json
-import shutil
-import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,25 +15,14 @@ from typing import Any
 import pytest
 
 from raftkv_testing.deployment import Answer, Deployment, wait_for
-from tests.released.archives import unpack
 from tests.released.release import JSON, for_gateway
 from tests.robustness.cluster import PATIENCE_S, Cluster, Node
 from tests.robustness.faults import Run
 from tests.robustness.run import Outcome, run
-from tools.go.programs import build
-from tools.sidecar import PROGRAM
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
+from tests.support.old_code import THEN, released
 
 pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb, pytest.mark.timeout(900)]
 Report = Callable[[Outcome], None]
-
-RELEASED = Path(__file__).parent.parent / "released"
-THEN = "then"
-"""The version that the released code reports here, because its real version may equal today's."""
 
 New = Sequence[tuple[str, str, bytes]]
 NEW: Mapping[str, New] = {
@@ -132,31 +110,6 @@ def revoke_many_keys(node: Node) -> int:
     deleted = [each["revision"] for each in changes(node, until, written) if each["key"].startswith(prefix)]
     assert len(deleted) == LEASED_KEYS
     return len(set(deleted))
-
-
-def released(code: str, folder: Path, engine: str) -> tuple[str, ...]:
-    """Return the command prefix that makes a node run the released code."""
-    unpack(RELEASED / f"{code}.tar.xz", folder)
-    project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
-    (folder / "raftkv_core/__init__.py").write_text(f"__version__ = {THEN!r}\n")
-    (folder / "raftkv_server").mkdir()  # a deployment starts `raftkv_server.cli`, which was `raftkv_core.cli`
-    (folder / "raftkv_server/__init__.py").touch()
-    shutil.copy(folder / "raftkv_core/cli/__main__.py", folder / "raftkv_server/cli.py")
-    about = folder / "raftkv.dist-info"
-    about.mkdir()
-    (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: raftkv\nVersion: {project['version']}\n")
-    points = project["entry-points"]["raftkv.v1"]
-    (about / "entry_points.txt").write_text(
-        "[raftkv.v1]\n" + "".join(f"{each} = {points[each]}\n" for each in points)
-    )
-    if engine == "sidecar":
-        plugin = folder / "plugins/consensus_sidecar_grpc"
-        place = plugin / "raftkv_consensus_sidecar_grpc/bin/raftkv-sidecar"
-        program = replace(PROGRAM, module=plugin / "sidecar", stamps={"main.version": project["version"]})
-        place.parent.mkdir()
-        place.symlink_to(build(program))
-    packages = ":".join(map(str, [folder, *(folder / "plugins").iterdir()]))
-    return ("env", f"--chdir={folder}", f"PYTHONPATH={packages}")
 
 
 def restart(run: Run, node: Deployment, enter: tuple[str, ...], new: New) -> None:

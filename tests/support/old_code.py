@@ -1,0 +1,54 @@
+"""Lets a node run the code of a release.
+
+`tests/released/code-4.tar.xz` is the last release's code, because a clone may lack the commit. It was made so:
+
+    git archive 35d2be9 pyproject.toml raftkv_core 'plugins/*/raftkv_*' plugins/consensus_sidecar_grpc/sidecar \\
+        ':!raftkv_core/testing' ':!*_test.go' ':!*/THIRD-PARTY-LICENSES.txt' | xz -9e > tests/released/code-4.tar.xz
+
+`code-3.tar.xz` is of 1ef6be5, and `code-2.tar.xz` of 4610ecd.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+from tests.released.archives import unpack
+from tools.go.programs import build
+from tools.sidecar import PROGRAM
+
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
+
+RELEASED = Path(__file__).parent.parent / "released"
+THEN = "then"
+"""The version that the released code reports here, because its real version may equal today's."""
+
+
+def released(code: str, folder: Path, engine: str) -> tuple[str, ...]:
+    """Return the command prefix that makes a node run the released code."""
+    unpack(RELEASED / f"{code}.tar.xz", folder)
+    project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
+    (folder / "raftkv_core/__init__.py").write_text(f"__version__ = {THEN!r}\n")
+    (folder / "raftkv_server").mkdir()  # a deployment starts `raftkv_server.cli`, which was `raftkv_core.cli`
+    (folder / "raftkv_server/__init__.py").touch()
+    shutil.copy(folder / "raftkv_core/cli/__main__.py", folder / "raftkv_server/cli.py")
+    about = folder / "raftkv.dist-info"
+    about.mkdir()
+    (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: raftkv\nVersion: {project['version']}\n")
+    points = project["entry-points"]["raftkv.v1"]
+    (about / "entry_points.txt").write_text(
+        "[raftkv.v1]\n" + "".join(f"{each} = {points[each]}\n" for each in points)
+    )
+    if engine == "sidecar":
+        plugin = folder / "plugins/consensus_sidecar_grpc"
+        place = plugin / "raftkv_consensus_sidecar_grpc/bin/raftkv-sidecar"
+        program = replace(PROGRAM, module=plugin / "sidecar", stamps={"main.version": project["version"]})
+        place.parent.mkdir()
+        place.symlink_to(build(program))
+    packages = ":".join(map(str, [folder, *(folder / "plugins").iterdir()]))
+    return ("env", f"--chdir={folder}", f"PYTHONPATH={packages}")
