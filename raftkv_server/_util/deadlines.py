@@ -7,12 +7,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from math import inf
 from typing import Any, Final
 
 __all__ = ["Deadlines"]
 
 SWEEP_S: Final = 0.1
-"""Maximum time between checks. It bounds how late a timeout fires, and how long finished futures are kept."""
+"""Maximum time from a new future to the next check. It bounds how late a timeout fires."""
+QUIET_SWEEP_S: Final = 1.0
+"""Maximum time between checks while no future is added, as in an idle worker with its one long poll. It bounds how
+long finished futures are kept."""
 
 Watched = tuple[float, asyncio.Future[Any], Callable[[asyncio.Future[Any]], Exception]]
 
@@ -24,14 +28,15 @@ class Deadlines:
         self._loop = loop
         self._watched: list[Watched] = []
         self._timer: asyncio.TimerHandle | None = None
+        self._due = inf
         self.watch: Callable[[Watched], None] = self._begin
         """Watch `(deadline, future, error)`: if the future is not done at `deadline` (the loop's time), it gets the
-        exception `error(future)`. While the timer is running, this is a plain `list.append`, for speed."""
+        exception `error(future)`. After the first call since a check, this is a plain `list.append`, for speed."""
 
     def _begin(self, first: Watched) -> None:
         self._watched.append(first)
         self.watch = self._watched.append
-        self._arm(first[0])
+        self._arm(min(first[0], self._due, self._loop.time() + SWEEP_S))
 
     def _sweep(self) -> None:
         """Fail the futures that are overdue, and set the timer for the others."""
@@ -47,17 +52,20 @@ class Deadlines:
                 left.append(entry)
         self._watched[:] = left
         if left:
-            self._arm(min([deadline for deadline, _future, _error in left]))
+            self.watch = self._begin
+            self._arm(min(now + QUIET_SWEEP_S, *[deadline for deadline, _future, _error in left]))
         else:
             self.close()
 
     def close(self) -> None:
         """Forget all watched futures. New ones can be added afterwards."""
         self._watched.clear()
-        self.watch = self._begin
+        self.watch, self._due = self._begin, inf
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _arm(self, soonest: float) -> None:
-        self._timer = self._loop.call_at(min(soonest, self._loop.time() + SWEEP_S), self._sweep)
+    def _arm(self, due: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._due = self._loop.call_at(due, self._sweep), due

@@ -65,7 +65,7 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
             ge=1,
             le=1_000,
         ),
-    ] = 5
+    ] = 25
     max_append_entries: Annotated[
         int,
         Meta(description="most entries in one message to a follower, or in one batch for the node", ge=1, le=1_024),

@@ -45,3 +45,28 @@ def test_futures_that_are_done_are_dropped() -> None:
         assert deadlines._timer is None
 
     run_virtual(work())
+
+
+def test_a_long_wait_seldom_wakes_the_process_and_delays_no_other() -> None:
+    """A worker always has a long poll open."""
+
+    async def work() -> None:
+        loop = asyncio.get_running_loop()
+        deadlines, long, short = Deadlines(loop), loop.create_future(), loop.create_future()
+        deadlines.watch((60.0, long, lambda _future: Unavailable("late")))
+        timers = []
+        for _ in range(100):
+            await asyncio.sleep(SWEEP_S / 2)
+            timers.append(deadlines._timer)
+        assert len(set(map(id, timers))) <= 7
+        await asyncio.sleep(2 * SWEEP_S)
+        deadline = loop.time() + 0.01
+        deadlines.watch((deadline, short, lambda _future: Unavailable("late")))
+        with pytest.raises(Unavailable):
+            await short
+        assert deadline <= loop.time() <= deadline + SWEEP_S
+        with pytest.raises(Unavailable):
+            await long
+        assert 60.0 <= loop.time() <= 60.0 + SWEEP_S
+
+    run_virtual(work())

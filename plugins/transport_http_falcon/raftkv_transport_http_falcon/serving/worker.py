@@ -8,7 +8,8 @@ import math
 import signal
 import socket
 import sys
-from typing import Any
+from types import FrameType
+from typing import Any, Final
 
 import uvloop
 from gunicorn.arbiter import Arbiter  # type: ignore[import-untyped]
@@ -20,6 +21,9 @@ from raftkv_transport_http_falcon.serving.app import Site
 
 __all__ = ["HttpWorker"]
 
+TICK_S: Final = 1.0
+"""Between two renewals of the header `Date` and of the sign of life for gunicorn."""
+
 
 class _Server(Server):
     """uvicorn's server without sockets of its own."""
@@ -27,11 +31,21 @@ class _Server(Server):
     def __init__(self, config: Config, manager: ConnectionManager) -> None:
         super().__init__(config)
         self._manager = manager
+        self._signalled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup([])
         if self.started:
             self._manager.start(self.server_state, sockets or [])
+
+    async def main_loop(self) -> None:
+        """Wait for the signal to stop. uvicorn's own loop looks for it ten times a second."""
+        while not await self.on_tick(0):
+            await asyncio.wait([self._signalled], timeout=TICK_S)
+
+    def handle_exit(self, sig: int, frame: FrameType | None) -> None:
+        super().handle_exit(sig, frame)
+        self._signalled.get_loop().call_soon_threadsafe(self._signalled.cancel)  # unlike a result, it may be repeated
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         await self._manager.acceptor.stop()

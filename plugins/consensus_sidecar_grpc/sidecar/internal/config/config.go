@@ -105,7 +105,7 @@ func defaults() *Config {
 		HeartbeatTimeoutMS:   500,
 		ElectionTimeoutMS:    500,
 		LeaderLeaseTimeoutMS: 250,
-		CommitTimeoutMS:      5,
+		CommitTimeoutMS:      25,
 		MaxAppendEntries:     64,
 		DiskTimeoutMS:        5_000,
 		NodePatienceMS:       3_000,

@@ -109,7 +109,7 @@ func (e *Engine) watchNode(ctx context.Context, running *running) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(stallLook):
+		case <-time.After(patience / 10):
 		}
 		busy := running.feeder.Busy()
 		switch {
