@@ -48,6 +48,12 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} is low on space: the whole cluster refuses new data"}
 
+      - alert: RaftkvHistoryFillsDisk
+        expr: raftkv_node_space_history_alarm == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: the history is larger than the space left for writes"}
+
       - alert: RaftkvDiskSlow
         expr: >-
           raftkv_node_figures_consensus_waiting_s > 1 or

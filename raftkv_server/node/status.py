@@ -190,6 +190,7 @@ class NodeStatus:
                 "free_bytes": self.space.free_bytes,
                 "low": self.space.low,
                 "low_bytes": self.space.store_low_bytes,
+                "history_alarm": self.space.history_alarm() is not None,
             },
             "limits": msgspec.to_builtins(config.limits),
             "settings": dict(sorted(machine.settings.items())),
