@@ -14,6 +14,7 @@ from tests.support.apiserver import Apiserver
 def controllers(server: Apiserver) -> Iterator[None]:
     """The block begins when the controllers work."""
     shared = f"--kubeconfig={server.kubeconfig}", "--secure-port=0", "--kube-api-qps=200", "--kube-api-burst=300"
+    patience = "--leader-elect-lease-duration=300s", "--leader-elect-renew-deadline=240s"  # for busy machines
     programs = {
         "kube-controller-manager": (
             f"--root-ca-file={server.folder / 'ca.pem'}",
@@ -24,11 +25,14 @@ def controllers(server: Apiserver) -> Iterator[None]:
         "kube-scheduler": (),
     }
     with ExitStack() as stack:
+        processes = {}
         for program, options in programs.items():
+            command = [program, *shared, *patience, *options]
             with (server.folder / f"{program}.log").open("ab") as log:
-                process = stack.enter_context(subprocess.Popen([program, *shared, *options], stdout=log, stderr=log))
-            stack.callback(process.kill)
+                processes[program] = stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log))
+            stack.callback(processes[program].kill)
         with closing(Api(server)) as api:
             account = "/api/v1/namespaces/default/serviceaccounts/default"
             until(lambda: api.status_of(account) == 200, "the controllers' first work")
         yield
+        assert [program for program, process in processes.items() if process.poll() is not None] == [], "they ended"

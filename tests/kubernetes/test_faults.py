@@ -31,6 +31,7 @@ from tests.support.old_code import THEN, released
 pytestmark = [*MARKS, pytest.mark.needs("kubernetes", "go")]
 
 KILLS = 3
+EVENTS = "/api/v1/namespaces/default/events"
 
 
 class SecureNode(Node):
@@ -176,8 +177,10 @@ def upgrade(node: SecureNode) -> None:
 
 
 def restore(nodes: Sequence[SecureNode], apis: Sequence[Api], backup: Path) -> None:
-    """The apiservers keep running, and must drop what their caches have beyond the backup."""
+    """The apiservers keep running, and must drop what their caches have beyond the backup. An event's lease still
+    expires."""
     first, second = apis
+    first.create(EVENTS, "old", involvedObject={"kind": "Pod", "namespace": "default", "name": "p"}, reason="Test")
     nodes[0].raftkv("backup", backup, "--config", nodes[0].config)
     before = first.names(CONFIGMAPS)
     first.create(CONFIGMAPS, "lost")
@@ -197,6 +200,7 @@ def restore(nodes: Sequence[SecureNode], apis: Sequence[Api], backup: Path) -> N
     until(lambda: all(map(shows_the_backup, apis)), "caches that show the backup")
     first.create(CONFIGMAPS, "later")
     assert second.names(CONFIGMAPS) == before | {"later"}
+    until(lambda: second.status_of(f"{EVENTS}/old") == 404, "the end of the event")
 
 
 @pytest.mark.parametrize("engine", ENGINES)
@@ -205,6 +209,7 @@ def test_through_an_upgrade_kills_and_a_restore(tmp_path: Path, engine: str) -> 
         nodes = stack.enter_context(released_cluster(tmp_path, engine))
         files = {"cafile": "ca.pem", "certfile": "apiserver.pem", "keyfile": "apiserver.key"}
         options = [f"--etcd-{option}={tmp_path / name}" for option, name in files.items()]
+        options.append("--event-ttl=20s")
         urls = ",".join(node.url for node in nodes)
         servers = [stack.enter_context(Apiserver(tmp_path / name, urls, options)) for name in ("one", "two")]
         apis = [stack.enter_context(closing(Api(server))) for server in servers]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import re
@@ -10,6 +11,7 @@ import socketserver
 import subprocess
 import tempfile
 import threading
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -26,8 +28,13 @@ pytestmark = [*MARKS, pytest.mark.needs("go")]
 MODULE = "k8s.io/apiserver@v0.37.2"
 MODULE_SUM = "h1:9Jq73PeHAA0RThpW7ou6lBcO2+SxLcPrAgleONSMUNQ="
 SERVER = Path(__file__).parent / "go" / "server.go"
-PASSED_MIN = {"etcd3": 70, "cacher": 38}
+PASSED_MIN = {"etcd3": 70, "cacher": 135}
 """The least number of passed tests in each package, so that a run that skips them fails."""
+HURRIED = {"TestCompact": "allows 100 ms for each round of writes", "TestGet": "reads a key that lives for 2 s"}
+"""Tests that a busy machine can fail. Only these are repeated."""
+REPEATS_MAX = 10
+SPARES = 2
+"""Stores that are started ahead, because most tests take less time than a start."""
 
 
 def build_tests(package: str, program: Path) -> Path:
@@ -37,7 +44,6 @@ def build_tests(package: str, program: Path) -> Path:
     if not copy.exists():
         module = json.loads(run_go(go, ["mod", "download", "-json", MODULE], program.parent))
         assert module["Sum"] == MODULE_SUM
-        BUILT.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=BUILT) as folder:
             unfinished = Path(shutil.copytree(module["Dir"], Path(folder, "copy")))
             subprocess.run(["chmod", "-R", "u+w", unfinished], check=True)
@@ -51,41 +57,78 @@ def build_tests(package: str, program: Path) -> Path:
     return copy / "pkg/storage" / package
 
 
+class Store(Node):
+    """A node that starts at once, and sooner for lack of the HTTP transport."""
+
+    def __init__(self, parent: Path, engine: str, progress_ms: int = 0) -> None:
+        extra = f"progress_s = {progress_ms / 1_000}\n" if progress_ms else ""
+        folder = Path(tempfile.mkdtemp(dir=parent))
+        super().__init__(folder, consensus=engine, extra=extra, environ={"RAFTKV_TRANSPORT__USE": "etcd"})
+        self.port = self.etcd_port  # it has /readyz too
+        self.start(wait=False)
+
+    def remove(self) -> None:
+        self.clean_up()
+        shutil.rmtree(self.data, ignore_errors=True)  # it is missing if the node did not start
+
+
 @contextmanager
 def stores(folder: Path, engine: str) -> Iterator[str]:
     """Yield the address at which each connection gets a new store."""
+    spares = deque(Store(folder, engine) for _ in range(SPARES))
 
-    class Store(socketserver.StreamRequestHandler):
+    class Handler(socketserver.StreamRequestHandler):
         def handle(self) -> None:
             progress_ms = int(self.rfile.readline())
-            extra = f"progress_s = {progress_ms / 1_000}\n" if progress_ms else ""
-            node = Node(Path(tempfile.mkdtemp(dir=folder)), consensus=engine, extra=extra)
+            store = Store(folder, engine, progress_ms)
+            if not progress_ms:
+                spares.append(store)
+                store = spares.popleft()
             try:
-                node.start()
-                self.wfile.write(f"{node.url}\n".encode())
+                store.wait_ready()
+                self.wfile.write(f"{store.url}\n".encode())
                 self.rfile.read()
             finally:
-                node.clean_up()
-                shutil.rmtree(node.data, ignore_errors=True)  # it is missing if the node did not start
+                store.remove()
 
-    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Store) as server:
-        threading.Thread(target=server.serve_forever).start()
-        try:
-            yield f"127.0.0.1:{server.server_address[1]}"
-        finally:
-            server.shutdown()
+    try:
+        with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
+            threading.Thread(target=server.serve_forever).start()
+            try:
+                yield f"127.0.0.1:{server.server_address[1]}"
+            finally:
+                server.shutdown()
+    finally:
+        for store in spares:
+            store.remove()
 
 
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("package", PASSED_MIN)
 def test_the_suite_passes(tmp_path: Path, package: str, engine: str) -> None:
     program, log = tmp_path / "suite.test", tmp_path / "suite.log"
-    folder = build_tests(package, program)
-    with stores(tmp_path, engine) as address, log.open("wb") as output:
-        command = [program, "-test.v", "-test.parallel=1", "-test.timeout=50m"]
-        environ = {**os.environ, "STORES": address}
-        done = subprocess.run(command, cwd=folder, env=environ, stdout=output, stderr=output, check=False)
-    said = log.read_text(errors="replace")
-    assert re.findall(r"--- FAIL: (\S+)", said) == [], f"see {log}"
-    assert done.returncode == 0, said[-3_000:]
-    assert len(re.findall(r"^--- PASS", said, re.MULTILINE)) >= PASSED_MIN[package]
+    BUILT.mkdir(parents=True, exist_ok=True)
+    with (BUILT / "apiserver.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # the other engine's test would copy and compile the same
+        folder = build_tests(package, program)
+    with stores(tmp_path, engine) as address:
+
+        def run(*options: str) -> set[str]:
+            """Return the tests that failed. A second subtest runs while one waits, or TestGet's key would expire."""
+            command = [program, "-test.v", "-test.parallel=2", "-test.timeout=50m", *options]
+            environ = {**os.environ, "STORES": address}
+            with log.open("ab") as output:
+                start = output.tell()
+                done = subprocess.run(command, cwd=folder, env=environ, stdout=output, stderr=output, check=False)
+            said = log.read_bytes()[start:].decode(errors="replace")
+            failed = set(re.findall(r"^--- FAIL: (\S+)", said, re.MULTILINE))
+            assert re.search("^FAIL$" if failed else "^PASS$", said, re.MULTILINE), said[-3_000:]  # it ran to its end
+            assert done.returncode == bool(failed), said[-3_000:]
+            return failed
+
+        failed = run()
+        for _ in range(REPEATS_MAX):
+            if failed and failed <= HURRIED.keys():
+                failed = run(f"-test.run=^({'|'.join(failed)})$")
+    assert not failed, f"see {log}"
+    assert len(re.findall(rb"^--- PASS", log.read_bytes(), re.MULTILINE)) >= PASSED_MIN[package]

@@ -37,6 +37,8 @@ func RunEtcd(t testing.TB, settings *embed.Config) *kubernetes.Client {
 	client, err := kubernetes.New(clientv3.Config{Endpoints: []string{url}, Logger: zap.NewNop()})
 	must(t, err)
 	t.Cleanup(func() { client.Close() })
+	_, err = client.KV.Get(t.Context(), "none") // connects now, because some tests allow their first call 100 ms
+	must(t, err)
 	lists := recorders.NewKubernetesRecorder(client.Kubernetes) // tests count the reads through these
 	client.Kubernetes, client.KV = lists, recorders.NewKVRecorder(client.KV, lists)
 	return client
