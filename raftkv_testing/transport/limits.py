@@ -9,7 +9,7 @@ from typing import Final
 import pytest
 
 from raftkv_core.errors import RequestError
-from raftkv_testing.transport.kit import Served, TransportKit, eventually, needs
+from raftkv_testing.transport.kit import Client, Served, TransportKit, eventually, needs
 from raftkv_testing.transport.sockets import memory_bytes, recorded
 
 __all__ = ["LimitsContract"]
@@ -26,9 +26,8 @@ class LimitsContract(TransportKit):
     def test_no_more_connections_than_allowed(self, tmp_path: Path) -> None:
         """One more client is refused, and served as soon as another has left."""
         with self.serving(tmp_path, **self.limit(connections=CONNECTIONS)) as served:
-            clients = [served.client() for _ in range(CONNECTIONS)]
-            for client in clients:
-                client.put(b"k", b"v")
+            # The connection that found the transport started may still hold a place.
+            clients = [eventually(lambda: _served_client(served), "an allowed client") for _ in range(CONNECTIONS)]
             assert not _is_served(served), f"{CONNECTIONS} connections are allowed; one more was served"
             clients[0].close()
             eventually(lambda: _is_served(served), "a place that became free is given to the next, which")
@@ -84,10 +83,17 @@ class LimitsContract(TransportKit):
 
 def _is_served(served: Served) -> bool:
     """Return whether a new client is served."""
+    client = _served_client(served)
+    if client:
+        client.close()
+    return client is not None
+
+
+def _served_client(served: Served) -> Client | None:
+    """Return a new client that has been served; None if it was refused."""
     try:
         client = served.client()
         client.put(b"k", b"v")
-        client.close()
     except (RequestError, OSError):
-        return False
-    return True
+        return None
+    return client

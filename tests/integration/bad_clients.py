@@ -131,4 +131,5 @@ def is_readable(connection: socket.socket) -> bool:
 
 
 def memory(node: Deployment) -> int:
-    return sum(worker.memory_info().rss for worker in workers(node))
+    """Return the workers' resident memory without mapped files: LMDB's pages belong to the kernel's cache."""
+    return sum(each.rss - each.shared for each in (worker.memory_info() for worker in workers(node)))

@@ -170,7 +170,7 @@ def test_a_watcher_that_never_reads(small: Deployment) -> None:
     with connect(small) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
         connection.sendall(b"GET /v1/watch?after=0 HTTP/1.1\r\n" + HOST + b"\r\n")
-        for _ in range(40):
+        for _ in range(120):
             assert small.request("PUT", "/v1/kv/unread", bytes(VALUE_BYTES_MAX)).status == 204
         assert memory(small) - before < 128 << 20
         port = connection.getsockname()[1]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import math
 import re
 import socket
 import ssl
@@ -16,6 +17,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from raftkv_transport_http_falcon.api import export
@@ -275,7 +277,8 @@ def test_status(run: Run, served: Any) -> None:
 def test_exit_codes_tell_the_outcome(run: Run, served: Any, error: Exception, code: int) -> None:
     """Exit code 4 means retry, 5 means check first. Standard error has the node's message."""
     served.store.error = error
-    result = run("put", "a", "1", "--timeout", "0.2")
+    with mock.patch("raftkv_client.attempts._pause", return_value=math.inf):  # no retry, and no race with a timeout
+        result = run("put", "a", "1", "--timeout", "60")
     assert (result.returncode, result.stderr.decode()) == (code, f"raftkv: {error}\n")
 
 

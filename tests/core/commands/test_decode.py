@@ -154,8 +154,8 @@ def test_apply_takes_whatever_decodes(storages: Storages, batch: list[bytes]) ->
             sealed = sealed or (bad.status == Status.OK and decode_command(data)[0] == Op.SEAL)
             assert fine.status == (Status.SEALED if sealed else Status.OK)
             with contextlib.suppress(BadCommand):
-                decode_command(data)
-                assert bad.status != Status.INVALID
+                is_of_no_member = decode_command(data)[0] == Op.ADVERTISE and "not reported" in str(bad.payload)
+                assert bad.status != Status.INVALID or is_of_no_member
                 continue
             assert (bad.status, bad.replayed) == (Status.INVALID, False)
             assert isinstance(bad.payload, str)

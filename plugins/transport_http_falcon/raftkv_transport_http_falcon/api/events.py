@@ -16,7 +16,7 @@ from raftkv_transport_http_falcon.api.large import in_parts
 
 __all__ = ["Events", "event", "resume_point"]
 
-CACHE_BYTES_MAX: Final = 16 << 20
+CACHE_BYTES_MAX: Final = 19 << 20
 """The longest event fits: a value and a previous one, in which JSON takes six characters for each byte."""
 CACHE_EVENTS_MAX: Final = 20_000
 
