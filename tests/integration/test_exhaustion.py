@@ -172,7 +172,7 @@ def test_a_watcher_that_never_reads(small: Deployment) -> None:
         connection.sendall(b"GET /v1/watch?after=0 HTTP/1.1\r\n" + HOST + b"\r\n")
         for _ in range(120):
             assert small.request("PUT", "/v1/kv/unread", bytes(VALUE_BYTES_MAX)).status == 204
-        assert memory(small) - before < 128 << 20
+        assert memory(small) - before < 96 << 20
         port = connection.getsockname()[1]
 
         def is_cut_off() -> bool:

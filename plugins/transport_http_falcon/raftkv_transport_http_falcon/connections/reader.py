@@ -140,6 +140,7 @@ class Reader:
         """End the reader, and break its reference cycle with the parser."""
         self.phase = DISCARDING
         self._parser = None
+        self._body = b""
         if self.streamed_body is not None:
             self.streamed_body.abort(
                 Problem(400, "malformed_request", "the client disconnected before the end of the body")
@@ -413,7 +414,8 @@ class Reader:
         self.deadline = 0.0
         body, self._body = self._body, b""
         reserved, self.reserved = self.reserved, 0
-        self._receiver.take(self._scope, bytes(body), keep_alive=self._keep_alive, reserved=reserved)
+        scope, self._scope = self._scope, self._base_scope  # it gets the body, which must end with its request
+        self._receiver.take(scope, bytes(body), keep_alive=self._keep_alive, reserved=reserved)
 
     def _header_too_large(self) -> Problem:
         limits = self._limits
