@@ -1,5 +1,6 @@
 """Clients that break HTTP/2 or ask for too much lose their stream or connection, and others are still served."""
 
+import gc
 import random
 import struct
 from contextlib import suppress
@@ -7,6 +8,7 @@ from contextlib import suppress
 import pytest
 from hpack import Encoder
 from raftkv_transport_etcd.connections import http2
+from raftkv_transport_etcd.connections.exchange import Exchange
 from raftkv_transport_etcd.connections.frames import (
     CONTINUATION,
     DATA,
@@ -167,6 +169,17 @@ def test_tiny_frames_let_other_clients_take_turns(server, monkeypatch):
 
     assert server.call(read_at_once) < 5_000
     eventually(lambda: server.store.commands, "the put")
+
+
+def test_half_a_request_is_freed_when_its_client_leaves(server):
+    """It must not wait for the garbage collector, which a worker runs seldom."""
+    with open_socket(server.address) as client:
+        client.sendall(PREFACE + frame(HEADERS, END_HEADERS, 1, block("KV/Put")) + frame(DATA, 0, 1, bytes(100)))
+        (exchange,) = eventually(
+            lambda: [each for each in gc.get_objects() if Exchange in type(each).__mro__ and each.body == bytes(100)],
+            "its start",
+        )
+    eventually(lambda: not exchange.body, "the release")
 
 
 def test_random_frames_find_no_defect(server, caplog):

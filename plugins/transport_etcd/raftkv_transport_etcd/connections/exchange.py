@@ -186,6 +186,8 @@ class Exchange(ABC):
             return
         self.is_closed = True
         self.worker.open_count -= 1
+        if not self.is_complete and self not in self.worker.running:
+            self.body = b""  # a closed connection may stay in memory until the next garbage collection
         if not self.is_answered:
             self.is_answered = True
             self._interrupt()
