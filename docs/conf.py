@@ -28,6 +28,7 @@ include_patterns = [
     "plugins/consensus_pysyncobj/README.md",
     "plugins/consensus_sidecar_grpc/README.md",
     "plugins/consensus_sidecar_grpc/docs-boundary.md",
+    "plugins/console/README.md",
     "plugins/transport_etcd/README.md",
     "plugins/transport_http_falcon/README.md",
     "**/DESIGN.md",
