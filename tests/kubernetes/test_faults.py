@@ -108,11 +108,10 @@ def start(nodes: Sequence[SecureNode]) -> None:
 
 
 class Traffic:
-    """Creates ConfigMaps at one apiserver, and follows them with a single watch at another."""
+    """Creates ConfigMaps at one apiserver, and follows them with a single watch at another, if there is one."""
 
-    def __init__(self, writer: Apiserver, watcher: Apiserver) -> None:
-        self._writer, self._watcher = writer, watcher
-        self._prefix = f"{writer.folder.name}-"
+    def __init__(self, prefix: str, writer: Apiserver, watcher: Apiserver | None = None) -> None:
+        self._prefix, self._writer, self._watcher = prefix, writer, watcher
         self._stopping = threading.Event()
         self.acknowledged: list[str] = []
         self.errors: list[ApiError] = []
@@ -120,10 +119,12 @@ class Traffic:
 
     @contextmanager
     def running(self) -> Iterator[Traffic]:
-        with closing(Api(self._watcher)) as api:
-            version = api.get(CONFIGMAPS)["metadata"]["resourceVersion"]
-        pool = ThreadPoolExecutor(2)
-        self._tasks = pool.submit(self._write), pool.submit(self._watch, version)
+        pool, self._tasks = ThreadPoolExecutor(2), []
+        if self._watcher:
+            with closing(Api(self._watcher)) as api:
+                version = api.get(CONFIGMAPS)["metadata"]["resourceVersion"]
+            self._tasks.append(pool.submit(self._watch, version))
+        self._tasks.append(pool.submit(self._write))
         try:
             yield self
         finally:
@@ -162,7 +163,8 @@ class Traffic:
     def check(self, stored: set[str]) -> None:
         """A write that failed may have been applied, but never twice: that would be a conflict with itself."""
         acknowledged = set(self.acknowledged)
-        assert [name for name in self.seen if name in acknowledged] == self.acknowledged
+        assert acknowledged <= stored
+        assert not self._watcher or [name for name in self.seen if name in acknowledged] == self.acknowledged
         assert len(set(self.seen)) == len(self.seen)
         assert set(self.seen) <= stored
         assert [error for error in self.errors if error.status < 500] == []
@@ -214,9 +216,21 @@ def test_through_an_upgrade_kills_and_a_restore(tmp_path: Path, engine: str) -> 
         servers = [stack.enter_context(Apiserver(tmp_path / name, urls, options)) for name in ("one", "two")]
         apis = [stack.enter_context(closing(Api(server))) for server in servers]
 
-        with Traffic(*servers).running() as forth, Traffic(*reversed(servers)).running() as back:
+        # A released node that stops says "no leader", at which an apiserver ends its clients' watches.
+        with Traffic("a-", servers[0]).running() as one, Traffic("b-", servers[1]).running() as two:
             for node in nodes:
                 upgrade(node)
+                one.goes_on()
+                two.goes_on()
+        one.check(apis[1].names(CONFIGMAPS))
+        two.check(apis[0].names(CONFIGMAPS))
+        cached = f"{CONFIGMAPS}?resourceVersion=0"
+        until(lambda: all(api.status_of(cached) == 200 and "b-last" in api.names(cached) for api in apis), "caches")
+
+        with Traffic("c-", *servers).running() as forth, Traffic("d-", *reversed(servers)).running() as back:
+            for node in nodes:
+                assert node.stop() == 0
+                node.start()
                 forth.goes_on()
                 back.goes_on()
             nodes[0].raftkv(
