@@ -133,8 +133,8 @@ def test_the_context_holds_the_packages_and_nothing_else() -> None:
         "tools",
     }
     assert {path.parts[0] for path in files} == around
-    names = "__init__.py go/__init__.py go/licenses.py go/programs.py packaging/client_module.py progress.py"
-    needed = {Path("tools", name) for name in (*names.split(), "sidecar.py", "venv.sh")}
+    names = "__init__.py go/__init__.py go/downloads.py go/licenses.py go/programs.py packaging/client_module.py"
+    needed = {Path("tools", name) for name in (*names.split(), "progress.py", "sidecar.py", "venv.sh")}
     assert {path for path in files if path.parts[0] == "tools"} == needed
     assert not [path for path in files if "bin" in path.parts]  # it is built there
     assert not [path for path in files if "tests" in path.parts or "__pycache__" in path.parts]

@@ -24,7 +24,8 @@ from raftkv_testing.deployment import DEADLINE_S
 from tests.support.machines import PATIENT, Machine, empty_machines
 from tools.docs.check import ROOT
 from tools.docs.examples import Reader, blocks, commands
-from tools.go.programs import BUILT
+from tools.go.programs import BUILT, find_go
+from tools.sidecar import MODULE
 
 PAGE = ROOT / "docs/setup.md"
 HOSTS = [f"kv{number}.example.org" for number in (1, 2, 3, 4)]
@@ -99,7 +100,7 @@ def followed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Mac
         prepare_hosts(folder, machines)
         (folder / "bashrc").write_text(f"{UNHURRIED}unset BASH_ENV\n")
         environ = {
-            "PATH": f"{folder / 'bin'}:{os.environ['PATH']}",
+            "PATH": f"{folder / 'bin'}:{find_go(MODULE).path.parent}:{os.environ['PATH']}",  # the Go that built it
             "MACHINES": str(folder),
             "BASH_ENV": str(folder / "bashrc"),
             "XDG_CACHE_HOME": str(BUILT.parent),  # has the Go program
