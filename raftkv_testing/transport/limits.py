@@ -9,8 +9,9 @@ from typing import Final
 import pytest
 
 from raftkv_core.errors import RequestError
-from raftkv_testing.transport.kit import Client, Served, TransportKit, eventually, needs
+from raftkv_testing.transport.kit import Served, TransportKit, eventually, needs
 from raftkv_testing.transport.sockets import memory_bytes, recorded
+from raftkv_testing.transport_client import Client
 
 __all__ = ["LimitsContract"]
 

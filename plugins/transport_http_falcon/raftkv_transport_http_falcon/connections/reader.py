@@ -140,7 +140,7 @@ class Reader:
         """End the reader, and break its reference cycle with the parser."""
         self.phase = DISCARDING
         self._parser = None
-        self._body = b""
+        self._body: bytes | bytearray = b""
         if self.streamed_body is not None:
             self.streamed_body.abort(
                 Problem(400, "malformed_request", "the client disconnected before the end of the body")
@@ -284,7 +284,7 @@ class Reader:
         self._chunked = False
         self._expect = False
         self._upgrading = False
-        self._body: bytes | bytearray = b""
+        self._body = b""
 
     def on_url(self, part: bytes) -> None:
         self._target += part
