@@ -93,9 +93,10 @@ class Acceptor:
         self._listening[-1].add_done_callback(lambda _task: listener.close())
 
     async def stop(self) -> None:
-        """Stop accepting, and end the handshakes."""
+        """Stop accepting, and end the handshakes. A connection without TLS finishes opening, which waits for nobody:
+        if that is cancelled, uvloop may call `connection_made` but never `connection_lost`."""
         tasks = [*self._listening, *self.opening]
-        for task in tasks:
+        for task in self._listening if self._tls is None else tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 

@@ -187,7 +187,7 @@ class MembershipContract(ConsensusKit):
         end = asyncio.get_running_loop().time() + 0.2
         handing = asyncio.ensure_future(old.engine.transfer_leadership(target.node_id, 1.0))
         await asyncio.gather(_read_until(end, old), _write_until(end, target))
-        await asyncio.wait((handing,))
+        await asyncio.gather(handing, return_exceptions=True)  # the cut may make it fail
         cluster.network.heal()
         await (await cluster.leader()).write()
 
