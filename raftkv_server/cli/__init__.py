@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 
 from raftkv_server.cli.errors import ExitCode, report
 
@@ -23,12 +24,23 @@ __all__ = ["main"]
 
 def main(args: Sequence[str] | None = None) -> int:
     """Run `raftkv` with these arguments (the process's own by default) and return the exit code."""
+    words = list(sys.argv[1:] if args is None else args)
     try:
-        from raftkv_server.cli.root import run  # noqa: PLC0415 - the slowest import
+        with _early_signals(words):
+            from raftkv_server.cli.root import run  # noqa: PLC0415 - the slowest import
 
-        status = run(list(sys.argv[1:] if args is None else args))
+            status = run(words)
     except KeyboardInterrupt:
         return ExitCode.INTERRUPTED
     except Exception as error:  # noqa: BLE001  (top level: report instead of a traceback)
         return report(error)
     return status if isinstance(status, int) else ExitCode.OK
+
+
+def _early_signals(words: list[str]) -> AbstractContextManager[None]:
+    """A tool that has renewed a certificate may send SIGHUP while `serve` is still importing its modules."""
+    if next((word for word in words if not word.startswith("-")), None) != "serve":
+        return nullcontext()
+    from raftkv_server.process.signals import surviving_sighup  # noqa: PLC0415 - other commands do not need it
+
+    return surviving_sighup()

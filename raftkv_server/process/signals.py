@@ -14,11 +14,12 @@ import os
 import select
 import signal
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from types import FrameType
 from typing import Final
 
-__all__ = ["Signals"]
+__all__ = ["Signals", "surviving_sighup"]
 
 _READ_BYTES: Final = 4096
 
@@ -34,7 +35,7 @@ class Signals:
         self.reloads = 0
         """How many SIGHUPs have arrived that are no stops."""
         self._can_reload = reloads
-        self._terminals = [descriptor for descriptor in range(3) if os.isatty(descriptor)]
+        self._terminals = _terminals()
 
     def __enter__(self) -> Signals:
         self._wake, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -71,7 +72,30 @@ class Signals:
         self.stops += 1
 
     def _on_hangup(self, _number: int, _frame: FrameType | None) -> None:
-        if self._can_reload and all(map(os.isatty, self._terminals)):  # a closed terminal is none any more
+        if self._can_reload and _terminals() >= self._terminals:
             self.reloads += 1
         else:
             self.stops += 1
+
+
+@contextmanager
+def surviving_sighup() -> Iterator[None]:
+    """Ignore SIGHUP while no `Signals` is in use, unless this process's terminal was closed. Main thread only."""
+    terminals, old = _terminals(), signal.getsignal(signal.SIGHUP)
+
+    def on_hangup(number: int, _frame: FrameType | None) -> None:
+        if not _terminals() >= terminals:
+            signal.signal(number, old)
+            signal.raise_signal(number)
+
+    if old != signal.SIG_IGN:  # respect nohup
+        signal.signal(signal.SIGHUP, on_hangup)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGHUP, old)
+
+
+def _terminals() -> set[int]:
+    """Return the standard descriptors that are terminals. A closed terminal is none any more."""
+    return set(filter(os.isatty, range(3)))

@@ -99,6 +99,29 @@ def test_a_node_starts_and_stops(serve: Serve) -> None:
     assert serve.data.resolved_file.stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.parametrize(("closes", "status"), [(False, 2), (True, -signal.SIGHUP)])
+def test_sighup_ends_the_start_only_if_the_terminal_was_closed(tmp_path: Path, closes: bool, status: int) -> None:
+    """The signal arrives during the imports. A start that goes on finds no configuration, and exits with 2."""
+    code = f"""
+import os, signal, sys
+window, terminal = os.openpty()
+os.dup2(terminal, 0)
+
+def hang_up(event, details):
+    if event == "import" and details[0] == "raftkv_server.cli.root":
+        if {closes}:
+            os.close(window)
+        signal.raise_signal(signal.SIGHUP)
+
+sys.addaudithook(hang_up)
+from raftkv_server.cli import main
+sys.exit(main())
+"""
+    command = [sys.executable, "-c", code, "--debug", "serve", str(tmp_path / "none.toml")]
+    ended = subprocess.run(command, check=False, capture_output=True)
+    assert ended.returncode == status, ended.stderr
+
+
 @pytest.mark.needs("safe_path")
 @pytest.mark.long
 def test_what_lies_in_the_current_folder_is_no_module(
