@@ -63,9 +63,9 @@ groups:
         annotations: {summary: "{{ $labels.instance }} waits for its disk"}
 
       - alert: RaftkvCertificateEnds
-        expr: raftkv_node_figures_tls_certificate_left_seconds < 14 * 86400
+        expr: raftkv_node_figures_tls_certificates_ending > 0
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }}: a certificate or its authority ends within 14 days"}
+        annotations: {summary: "{{ $labels.instance }}: a certificate or its authority ends soon, or has ended"}
 
       - alert: RaftkvDataDiffers
         expr: raftkv_node_figures_digests_differing > 0

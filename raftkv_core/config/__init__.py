@@ -237,7 +237,7 @@ class LimitSettings(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class SecuritySettings(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Names and rights on this node, and its audit log."""
+    """Names and rights on this node, its audit log, and the alarm for its certificates."""
 
     cut_off_s: Annotated[
         float,
@@ -257,6 +257,9 @@ class SecuritySettings(Struct, forbid_unknown_fields=True, kw_only=True):
     audit_prefixes: Annotated[
         list[str], Meta(description="Changes of keys with these prefixes also go to audit_file; values never do.")
     ] = msgspec.field(default_factory=list)
+    certificate_notice_s: Annotated[
+        float, Meta(description="Seconds before the end of this node's certificates at which the alarm begins.", ge=0)
+    ] = 14 * 86_400.0
 
     def __post_init__(self) -> None:
         if 0 < self.cut_off_s < 5:

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 __all__ = ["TlsMonitor"]
 
-NOTICE_S: Final = 14 * 86_400
+AUTHORITY_NOTICE_S: Final = 14 * 86_400
+"""The least notice of an authority's end: no tool replaces one as it does a short-lived certificate."""
 LOG_INTERVAL_S: Final = 3_600.0
 
 
@@ -97,6 +98,14 @@ class TlsMonitor:
     def _ends(self) -> Iterator[tuple[str, float]]:
         return ((f"{table}.{key}", end) for table, found in self._found.items() for key, end in found.ends.items())
 
+    def _ending(self) -> Iterator[tuple[str, float]]:
+        """Yield the ends that are near or past."""
+        notice_s = self._config.security.certificate_notice_s
+        for setting, end in self._ends():
+            is_authority = setting.endswith((MEMBER_KEYS.authority, LISTENER_KEYS.authority))
+            if end - self._now_s() < (max(notice_s, AUTHORITY_NOTICE_S) if is_authority else notice_s):
+                yield setting, end
+
     def expired(self) -> list[str]:
         """Describe each certificate and authority that has expired."""
         return [
@@ -110,8 +119,8 @@ class TlsMonitor:
         paths."""
         soon = [
             f"TLS: {setting} expires on {_date(end)}; replace it, no restart is needed"
-            for setting, end in self._ends()
-            if 0 < end - self._now_s() < NOTICE_S
+            for setting, end in self._ending()
+            if end > self._now_s()
         ]
         unusable = [
             f"TLS: the files of {table} are unusable, so the previous ones stay in use until the node restarts; "
@@ -155,9 +164,11 @@ class TlsMonitor:
         return found
 
     def metrics(self) -> dict[str, int | float]:
-        """Return the time until the first end; nothing without TLS."""
-        ends = [end for _, end in self._ends()]
-        return {"certificate_left_seconds": int(min(ends) - self._now_s())} if ends else {}
+        """Return the time until the first end, and how many ends are near or past; nothing without TLS."""
+        if not (ends := [end for _, end in self._ends()]):
+            return {}
+        left_s = int(min(ends) - self._now_s())
+        return {"certificate_left_seconds": left_s, "certificates_ending": len([*self._ending()])}
 
     def status(self) -> dict[str, Any]:
         """Return the status' `tls`. `members` is "tls", "both", "clear", or "none" without replication."""

@@ -63,7 +63,7 @@ def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
         wait_for(lambda: b"_etcd_" in node.request("GET", "/metrics").body, "the metrics of etcd's transport")
         shown.update(re.findall(r"^# TYPE (\S+) (\w+)", node.request("GET", "/metrics").body.decode(), re.MULTILINE))
     assert dict(re.findall(r"^\| `(raftkv_\w+)` \| (\w+) \|", OPERATIONS, re.MULTILINE)) == shown
-    shown["raftkv_node_figures_tls_certificate_left_seconds"] = "gauge"  # with TLS; test_encryption.py sees it
+    shown["raftkv_node_figures_tls_certificates_ending"] = "gauge"  # with TLS; test_encryption.py sees it
     for name in re.findall(r"raftkv_(?:node|http)_\w+", OPERATIONS + RULES):
         assert name in shown, name
 

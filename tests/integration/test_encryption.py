@@ -203,6 +203,7 @@ def renew_under_another_authority(nodes: list[Member]) -> None:
     assert (
         0 < float(metrics.partition("\nraftkv_node_figures_tls_certificate_left_seconds ")[2].split()[0]) < 4 * 86_400
     )
+    assert float(metrics.partition("\nraftkv_node_figures_tls_certificates_ending ")[2].split()[0]) > 0
     for node in nodes:
         authority.issue(node.folder)
     for pid in pids[0]:  # as `systemctl kill` does

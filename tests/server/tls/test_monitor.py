@@ -59,7 +59,10 @@ def test_good_files_and_no_files_need_no_action(tmp_path: Path, monitor: Any) ->
     assert secure.alarms() == secure.warnings() == plain.alarms() == plain.warnings() == []
     assert (secure.status()["members"], plain.status()["members"]) == ("tls", "clear")
     assert [each["setting"] for each in secure.status()["certificates"]] == [MEMBER, AUTHORITY_KEY, LISTENER]
-    assert secure.metrics() == {"certificate_left_seconds": pytest.approx(90 * DAY_S, abs=3_600)}
+    assert secure.metrics() == {
+        "certificate_left_seconds": pytest.approx(90 * DAY_S, abs=3_600),
+        "certificates_ending": 0,
+    }
     assert plain.metrics() == {}
 
 
@@ -93,10 +96,22 @@ def test_the_end_is_announced_14_days_ahead_until_the_renewal(tmp_path: Path, mo
     now[0] += 14 * DAY_S
     assert node.alarms()[0].startswith(f"TLS: {LISTENER} expired on")
     assert node.metrics()["certificate_left_seconds"] < 0
+    assert node.metrics()["certificates_ending"] == 1
     AUTHORITY.issue(tmp_path)
     node.poll(logger)
     assert node.alarms() == []
     assert logger.calls[-1].args == ("new TLS files are in use",)
+
+
+def test_a_short_lived_certificate_takes_a_shorter_notice(tmp_path: Path, monitor: Any) -> None:
+    """Its authority's end is still announced 14 days ahead."""
+    now, notice = [time.time()], "security.certificate_notice_s = 3600"
+    node = monitor(None, AUTHORITY.issue(tmp_path, days=1), notice, lambda: now[0])
+    assert (node.alarms(), node.metrics()["certificates_ending"]) == ([], 0)
+    now[0] += DAY_S - 1_800
+    assert (len(node.alarms()), node.metrics()["certificates_ending"]) == (1, 1)
+    (alarm,) = monitor(None, Authority(days=13).issue(tmp_path, days=1), notice).alarms()
+    assert f"{AUTHORITY_KEY} expires on" in alarm
 
 
 def test_the_end_of_an_authority_counts_only_if_it_is_needed(tmp_path: Path, monitor: Any) -> None:
