@@ -67,19 +67,21 @@ def _print_table(rows: list[PluginRow]) -> None:
     from rich.table import Table  # noqa: PLC0415
     from rich.text import Text  # noqa: PLC0415
 
+    console = Console(highlight=False)
+    if console.is_terminal:
+        rows = _folded(rows)
+    else:
+        console.width = 1_000  # a pipe has no width, and wrapped or merged rows are hard to parse
     table = Table(box=None, pad_edge=False)
     for title in ("kind", "name", "distribution", "version", "status", "capabilities"):
         table.add_column(title, overflow="fold")
     faults = []
-    for row in _folded(rows):
+    for row in rows:
         status = Text(row.status, style=_COLOURS.get(row.status, "red"))
         capabilities = Text(" ".join(row.capabilities) or "-")
         table.add_row(row.kind, Text(row.name), row.distribution, row.version, status, capabilities)
         if row.reason:
             faults.append(f"{row.kind} {row.name} ({row.distribution}): {row.reason}")
-    console = Console(highlight=False)
-    if not console.is_terminal:
-        console.width = 1_000  # a pipe has no width, and wrapped lines are hard to parse
     console.print(table)
     if faults:
         console.print()

@@ -196,7 +196,8 @@ def test_plugins_shows_what_works_and_what_does_not(outside: Outside) -> None:
     assert result.returncode == 0
     table, _, reasons = result.stdout.partition("\n\n")
     rows = {tuple(line.split()[:2]): line.split() for line in table.splitlines()}
-    assert rows["storage", "memory"][2] == "raftkv"
+    assert rows["storage", "memory"][2] == rows["command", "serve"][2] == "raftkv"
+    assert table.index("distribution") < 40, "no long cell widens the column of names"
     assert rows["consensus", "solo"][-3:] == ["lease_reads", "linearizable_reads", "simulatable"]
     assert rows["plugin", "broken"][2:5] == ["raftkv-broken", "1.5", "broken"]
     assert rows["plugin", "newer"][4] == "outdated"
