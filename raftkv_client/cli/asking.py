@@ -170,9 +170,13 @@ class CliClient(Client):
             if why := diagnose(nodes.current, error):
                 raise client.InvalidRequest(why) from error
             where = " or ".join(self.urls)
+            is_chosen = where not in (DEFAULT_URL, MANAGEMENT_URL) or any(
+                os.environ.get(name) for name in ("RAFTKV_URL", "RAFTKV_MANAGEMENT_URL")
+            )
+            remedy = "check that it runs" if is_chosen else "start one with `raftkv up`"
             raise client.Unavailable(
-                f"nothing answers at {where} ({error}); start a node with `raftkv up`, or give the address of one: "
-                f"`{self._example}`"
+                f"nothing answers at {where} ({error}); a node that is starting needs a few seconds. Otherwise "
+                f"{remedy}, or give another address: `{self._example}`"
             ) from error
         return self
 

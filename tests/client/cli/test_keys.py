@@ -128,6 +128,24 @@ def test_a_host_that_nobody_could_look_up_is_named(words: tuple[str, ...], examp
     assert example in result.stderr
 
 
+@pytest.mark.parametrize(
+    ("words", "environ", "is_new"),
+    [
+        (("put", "a", "1"), {}, True),
+        (("settings",), {}, True),
+        (("put", "a", "1", "--url", "http://127.0.0.1:1"), {}, False),
+        (("settings",), {"RAFTKV_URL": "http://127.0.0.1:1"}, False),
+    ],
+)
+def test_raftkv_up_is_suggested_only_without_an_address(
+    words: tuple[str, ...], environ: dict[str, str], is_new: bool
+) -> None:
+    """A user who has set an address has a cluster, which may still be starting."""
+    with mock.patch("socket.getaddrinfo", side_effect=ConnectionRefusedError):  # nothing goes to the default address
+        said = run_here(*words, environ=environ).stderr
+    assert (b"is starting" in said, b"`raftkv up`" in said) == (True, is_new)
+
+
 def test_a_value_that_is_too_large_is_refused_by_name(run: Run) -> None:
     """The refusal arrives while the value is still being sent, and is shown anyway."""
     for _ in range(5):
