@@ -25,9 +25,10 @@ def doctor(connect: Connect, context: typer.Context, *, config: Config = None, a
 
     Looks at quorum, lag, digests, disks, certificates, listeners, releases and
     cluster.members, and tries each URL. Exits with 0 if nothing needs action, and
-    with 1 if something does. Needs an admin's token for all checks.
+    with 1 if something does or could not be checked. All checks need an admin's token.
     """
-    found = report(ask_locally(context, config)) if config else report(*ask_every_url(connect))
+    survey, more = (ask_locally(context, config), []) if config else ask_every_url(connect)
+    found = report(survey, more, needs_all=True)
     if as_json:
         typer.echo(json.dumps(found, indent=2))
     else:

@@ -61,16 +61,22 @@ def ask_node(db: CliClient, *, needs_right: bool = False) -> Survey:
 
 def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
     """Ask each URL for its node's status, and the best of these nodes about all members. Also returns what is wrong
-    with the URLs. Raises the first error if no node answers at all."""
+    with the URLs. If no node sends its status, raises an error, preferably that of a node that answered."""
     answers = _statuses_by_url(connect)
     statuses = {url: answer for url, answer in answers.items() if not isinstance(answer, ClientError)}
     errors = {url: answer for url, answer in answers.items() if isinstance(answer, ClientError)}
     findings = [_failed(url, error) for url, error in errors.items()]
     if not statuses:
         if not any(_has_no_leader(error) for error in errors.values()):
-            raise next(iter(errors.values()))
+            error = min(errors.values(), key=lambda each: isinstance(each, Unavailable))
+            if isinstance(error, Unavailable) and len(errors) > 1:
+                raise Unavailable(f"all {len(errors)} URLs fail; {error}", code=error.code) from error
+            raise error
         summary = "no node that answers has a leader: writes and default reads fail, and tokens cannot be checked"
-        remedy = "Start the nodes that are down. To see more without a token, ask on a member's machine"
+        remedy = (
+            "Start the nodes that are down, and give them a few seconds to elect a leader. To see more without a "
+            "token, ask on a member's machine"
+        )
         quorum = Finding("quorum", "critical", None, summary, remedy, "raftkv doctor --config FILE")
         return Survey("", {}, []), [quorum, *findings]
     histories = Counter(status.get("history_id") for status in statuses.values())
@@ -129,7 +135,10 @@ def _has_no_leader(error: ClientError) -> bool:
 
 
 def _failed(url: str, error: ClientError) -> Finding:
-    remedy = "Start that node, or repair its listener. If it is no member any more, take its URL out of RAFTKV_URL"
+    remedy = (
+        "Wait if that node is starting; otherwise start it, or repair its listener. If it is no member any more, "
+        "take its URL out of RAFTKV_URL"
+    )
     if _has_no_leader(error):
         summary = f"the node at {url} has no contact with a leader, so it refuses tokens"
         remedy = "It serves again once it reaches a leader"

@@ -18,11 +18,14 @@ from raftkv_client.health.survey import SEVERITIES, Finding, Member, Status, Sur
 __all__ = ["Finding", "Survey", "report", "size"]
 
 
-def report(survey: Survey, more: Iterable[Finding] = ()) -> dict[str, Any]:
-    """Return the document of `/v1/cluster`. `more`: findings that only the caller can make."""
+def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = False) -> dict[str, Any]:
+    """Return the document of `/v1/cluster`. `more`: findings that only the caller can make. With `needs_all`, a
+    check that could not be made is a warning."""
     findings = [*more]
     if survey.statuses:
         findings = [*cluster_checks.findings(survey), *node_checks.findings(survey), *findings]
+    if needs_all:
+        findings = [each._replace(severity="warning") if each.check == "not_checked" else each for each in findings]
     checks = list(dict.fromkeys(finding.check for finding in findings))
     findings.sort(key=lambda finding: (SEVERITIES.index(finding.severity), checks.index(finding.check)))
     own, newest = survey.own, max(survey.statuses.values(), key=lambda each: each.get("revision", 0), default={})

@@ -21,7 +21,8 @@ SYNCS_MIN: Final = 20
 _GROWTH_REFUSED: Final = "only deletes and locks are accepted"
 _TLS: Final = "TLS: "
 _MEMBERS_IN_CLEAR: Final = "TLS: clients use it, but members"
-"""These three begin sentences in a node's alarms and warnings."""
+_LAST_ADMIN: Final = "the last admin's token"
+"""These four begin sentences in a node's alarms and warnings."""
 
 
 def findings(survey: Survey) -> Iterator[Finding]:
@@ -30,6 +31,7 @@ def findings(survey: Survey) -> Iterator[Finding]:
         yield from _readiness(node_id, status, survey)
         for check in (_space, _sync_times, _listeners, _warnings):
             yield from check(node_id, status)
+    yield from _last_admin(survey)
     yield from _alarms(survey)
     yield from _gaps(survey)
 
@@ -88,14 +90,22 @@ def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
 
 
 def _warnings(node_id: str, status: Status) -> Iterator[Finding]:
-    """Pass on the risks that the node found in its configuration, except those that `_listeners` reports."""
-    reported = list(status.get("insecure_listeners", ()))
+    """Pass on the risks that the node found in its configuration, except those that other checks report."""
+    reported = [_LAST_ADMIN, *status.get("insecure_listeners", ())]
     if any(each["name"] == "raft" for each in status.get("exposed_listeners", ())):
         reported.append(_MEMBERS_IN_CLEAR)
     for warning in status.get("warnings", ()):
         if not any(text in warning for text in reported):
             remedy, command = "Correct it on that machine, and check the result there", "raftkv config check FILE"
             yield Finding("configuration", "warning", node_id, f"{warning} (on {node_id})", remedy, command)
+
+
+def _last_admin(survey: Survey) -> Iterator[Finding]:
+    """All members know the same tokens, so one finding is enough."""
+    warnings = (warning for status in survey.answers.values() for warning in status.get("warnings", ()))
+    if summary := next((warning for warning in warnings if warning.startswith(_LAST_ADMIN)), None):
+        remedy = "Make another one. After that date, this needs --config on a member's machine"
+        yield Finding("admin_token", "warning", None, summary, remedy, "raftkv token add NAME --admin")
 
 
 def _alarms(survey: Survey) -> Iterator[Finding]:
@@ -128,7 +138,7 @@ def _gaps(survey: Survey) -> Iterator[Finding]:
     """Say what could not be checked, so that silence is not taken for health."""
     if survey.own.get("digest") == "":
         summary = "digests, listeners and the configuration were not checked"
-        yield Finding("not_checked", "note", None, summary, "Only an admin may see them")
+        yield Finding("not_checked", "note", None, summary, "Only an admin may see them; use an admin's token")
     without_status = [each for each in survey.voters if each not in survey.away and not survey.statuses.get(each)]
     if mute := [each for each in without_status if each in survey.statuses or not survey.has_asked_all]:
         summary = f"{listed(mute)} sent no status, so disk, data and listeners were not checked there"

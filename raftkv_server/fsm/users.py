@@ -104,6 +104,15 @@ class Users:
         """Return the token with the earliest end, and its user; None if no token has an end."""
         return min(self._expiring.items(), key=lambda each: each[1].expires_s, default=None)
 
+    def admins_end_s(self) -> int | None:
+        """Return when the last token of any admin ends; None if an admin has a credential without an end, or if none
+        has a token."""
+        if not self._expiring:
+            return None
+        admins = [known for known in self._users.values() if known.admin]
+        ends = [token.expires_s for known in admins for token in known.tokens]
+        return max(ends) if ends and all(ends) and not any(known.subject for known in admins) else None
+
     def add(  # noqa: PLR0917 - in the order of the encoding
         self,
         name: str,

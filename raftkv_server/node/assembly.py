@@ -50,7 +50,7 @@ from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.server import NodeServer, Services
-from raftkv_server.node.status import NodeStatus, exposed_listeners
+from raftkv_server.node.status import NodeStatus, exposed_listeners, needs_named_admin
 from raftkv_server.node.storage.checks import (
     check_core_log,
     check_engine,
@@ -347,6 +347,8 @@ class Assembly:
             replaying=lambda: not self.started,
             lag_monitor=self.lag_monitor,
             tls=TlsMonitor(config, self.env.registry, self.env.now_s),
+            needs_named_admin=needs_named_admin(config, self.env.registry),
+            now_s=self.env.now_s,
         )
         self.sealing = Sealing(machine, self.proposer.propose, partial(self.env.random_bytes, 16))
         self.pause_detector = PauseDetector(self.env.clock.boottime)

@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -28,7 +28,9 @@ from raftkv_server.process.build_info import installed_commit
 from raftkv_server.process.python_build import this_python
 from raftkv_server.tls.monitor import TlsMonitor
 
-__all__ = ["NodeStatus", "exposed_listeners"]
+__all__ = ["NodeStatus", "exposed_listeners", "needs_named_admin"]
+
+ADMIN_NOTICE_S: Final = 14 * 86_400
 
 
 def exposed_listeners(config: Config, registry: Registry) -> list[dict[str, Any]]:
@@ -58,6 +60,16 @@ def exposed_listeners(config: Config, registry: Registry) -> list[dict[str, Any]
     return found
 
 
+def needs_named_admin(config: Config, registry: Registry) -> bool:
+    """Whether only names get in at a management listener. A token in a file is an admin's, and never expires."""
+    managing = {transport for transport, listener in listeners(config, registry) if listener.name == "management"}
+    return any(
+        each.settings.get("access") == "names" and not any(map(each.settings.get, ("token_file", "join_token_file")))
+        for each in config.transports
+        if each.name in managing
+    )
+
+
 @dataclass
 class NodeStatus:
     """Collects the status on each call."""
@@ -78,6 +90,9 @@ class NodeStatus:
     """Whether the engine is still starting."""
     lag_monitor: LagMonitor
     tls: TlsMonitor
+    needs_named_admin: bool
+    now_s: Callable[[], float]
+    """The time of day."""
     why_not_joined: Callable[[], str] = lambda: ""
     """Returns why a member refuses to let this node join, or ""."""
 
@@ -145,6 +160,13 @@ class NodeStatus:
             alarms.append(alarm)
         return alarms + self.tls.alarms()
 
+    def _last_admin(self) -> list[str]:
+        """This is no alarm, because anybody may read those."""
+        end_s = self.machine.users.admins_end_s() if self.needs_named_admin else None
+        if end_s is None or end_s - self.now_s() >= ADMIN_NOTICE_S:
+            return []
+        return [f"the last admin's token expires on {time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime(end_s))}"]
+
     def __call__(self) -> dict[str, Any]:
         machine, status, config = self.machine, self.engine.status(), self.config
         reasons = self.reasons()
@@ -179,7 +201,7 @@ class NodeStatus:
             "reasons": reasons,
             "sealed": self._sealed(),
             "alarms": self._alarms(),
-            "warnings": [*self.warnings, *self.tls.warnings()],
+            "warnings": [*self.warnings, *self.tls.warnings(), *self._last_admin()],
             "members": msgspec.to_builtins(self.engine.member_statuses()),
             "configured_members": [
                 {"node_id": node_id, "address": address} for node_id, address in config.cluster.members.items()

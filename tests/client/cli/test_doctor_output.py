@@ -91,11 +91,32 @@ def test_the_number_of_members(served: Any, count: int, code: int, severities: l
 
 @pytest.mark.parametrize(("form", "severity"), [(4, "note"), (5, "warning")])
 def test_a_member_without_a_status(served: Any, form: int, severity: str) -> None:
-    """Only a member of an older release has a good reason to send none."""
+    """Only a member of an older release has a good reason to send none. The doctor vouches for neither."""
     cluster = Cluster(served)
     cluster.statuses["node1"]["format"] = form
     cluster.statuses["node3"] = {}
-    assert ("not_checked", severity, None) in cluster.findings()
+    assert ("not_checked", "warning", None) in cluster.findings()
+    shown = json.loads(cluster.run("status", "--json")[1])["cluster"]["findings"]
+    assert [each["severity"] for each in shown if each["check"] == "not_checked"] == [severity]
+
+
+def test_the_doctor_fails_if_it_may_not_see_everything(served: Any) -> None:
+    """An open listener would be hidden from this caller. `status` does not take that for a fault of the cluster."""
+    cluster = Cluster(served)
+    for status in cluster.statuses.values():
+        status["digest"] = ""
+    assert (cluster.run("doctor")[0], cluster.findings()) == (1, [("not_checked", "warning", None)])
+    assert json.loads(cluster.run("status", "--json")[1])["cluster"]["state"] == "ok"
+
+
+def test_without_any_status_the_error_of_a_node_that_answers_comes_first(served: Any) -> None:
+    """If none answers, the error says that all were tried, and that they may be starting."""
+    away = "http://127.0.0.1:1"
+    ended = run_here("doctor", environ={"RAFTKV_URL": f"{away},http://127.0.0.1:{served.management.port}"})
+    assert b"nothing answers" not in ended.stderr
+    assert b":%d" % served.management.port in ended.stderr
+    ended = run_here("doctor", environ={"RAFTKV_URL": f"{away},http://127.0.0.1:2"})
+    assert (ended.returncode, b"all 2 URLs fail" in ended.stderr, b"is starting" in ended.stderr) == (4, True, True)
 
 
 def test_a_member_at_another_address(served: Any) -> None:

@@ -19,11 +19,13 @@ from raftkv_client.health import Survey, report
 from raftkv_core import commands
 from raftkv_core.config import load_config
 from raftkv_core.registry import Registry
+from raftkv_server.auth import Administration
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.status import exposed_listeners
 from raftkv_server.node.storage.sync_times import POLLS_KEPT, RecentSyncs
 from raftkv_server.node.survey import describe
 from raftkv_server.process.datadir import DataDirectory
+from raftkv_server.tls.monitor import TlsMonitor
 from tests.support.certificates import Authority
 
 pytestmark = [pytest.mark.http, pytest.mark.lmdb]
@@ -124,6 +126,37 @@ def test_the_listener_for_members(tmp_path: Path, has_tls: bool) -> None:
     exposed = exposed_listeners(configuration(tmp_path, lines), Registry.discover())
     found = judged({"node1": {"leader": "node1", "exposed_listeners": exposed}})
     assert list(found) == ([] if has_tls else [("open_listener", "critical"), ("clear_text", "warning")])
+
+
+@pytest.mark.pysyncobj
+def test_members_that_accept_clear_text(tmp_path: Path) -> None:
+    """Some of their connections may be in clear text until the setting goes, even if all of them have TLS."""
+    lines = 'consensus.use = "pysyncobj"\nconsensus.pysyncobj.tls_accept_clear_text = true\n'
+    lines += "".join(f'consensus.pysyncobj.{key} = "{path}"\n' for key, path in Authority().issue(tmp_path).items())
+    warnings = TlsMonitor(configuration(tmp_path, lines), Registry.discover()).warnings()
+    found = judged({"node1": {"leader": "node1", "warnings": warnings}})
+    assert "tls_accept_clear_text lets members talk in clear text" in found["configuration", "warning"]
+
+
+@pytest.mark.parametrize("has_file", [False, True])
+def test_the_end_of_the_last_admins_token(examine: Examine, tmp_path: Path, has_file: bool) -> None:
+    """It is announced two weeks ahead, unless another admin's token lasts longer, or a token file lets one in."""
+    (tmp_path / "tokens").write_text("a-token-in-a-file-that-is-long-enough\n")
+    lines = 'transport.http.access = "names"\n' + has_file * f'transport.http.token_file = "{tmp_path}/tokens"'
+
+    async def add_tokens(parts: Any) -> None:
+        async def is_reported(name: str, days: int | None, *, admin: bool = True) -> bool:
+            await Administration(parts.store).add(name, admin=admin, ttl_s=days and days * 86_400)
+            return ("admin_token", "warning") in judged(await parts.store.statuses())
+
+        assert not await is_reported("team", 1, admin=False)
+        assert await is_reported("boss", 13) != has_file
+        assert await is_reported("team", None, admin=False) != has_file
+        for days in (15, None):
+            assert not await is_reported("deputy", days)
+            await Administration(parts.store).remove("deputy")
+
+    assert list(examine(lines, add_tokens)) == ([] if has_file else [("admin_token", "warning")])
 
 
 def test_other_warnings_and_alarms_are_passed_on(examine: Examine) -> None:
