@@ -104,7 +104,7 @@ class Layout:
             return Path(self.socket_file.read_text(encoding="utf-8").strip())
         except FileNotFoundError:
             raise Unavailable(
-                f"no node runs on {self.path}; start it with: raftkv serve CONFIG", code="node_away"
+                f"no node runs on {self.path}; unless it is starting, run: raftkv serve CONFIG", code="node_away"
             ) from None
 
     def write_running(self, path: Path, data: bytes) -> None:
