@@ -242,6 +242,7 @@ class Assembly:
             members=self._member_ids,
             away=self._away_ids,
             directories=[data.log] if snapshot_file is None else [data.log, data.streams],
+            is_durable=snapshot_file is None,
             low_bytes=config.limits.space_low_bytes,
             store_low_bytes=low_bytes,
             logger=logger,

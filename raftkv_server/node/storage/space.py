@@ -136,6 +136,7 @@ class SpaceMonitor:
         members: Callable[[], Iterable[str]],
         away: Callable[[], Iterable[str]],
         directories: Sequence[Path],
+        is_durable: bool,
         low_bytes: int,
         store_low_bytes: int,
         logger: Any,
@@ -144,8 +145,8 @@ class SpaceMonitor:
     ) -> None:
         """`members` returns the current members; the store also has the last reports of former ones. `away` returns
         the members that this node cannot reach. `directories` are the other places it writes to, such as its log.
-        `low_bytes` is the threshold there, and `store_low_bytes` that of storage. `committer` knows how much has been
-        logged."""
+        Unless storage `is_durable`, they hold its snapshot file too. `low_bytes` is the threshold there, and
+        `store_low_bytes` that of storage. `committer` knows how much has been logged."""
         self._machine = machine
         self._storage = storage
         self._propose = propose
@@ -153,6 +154,7 @@ class SpaceMonitor:
         self._members = members
         self._away = away
         self._directories = directories
+        self._is_durable = is_durable
         self._low_bytes = low_bytes
         self.store_low_bytes = store_low_bytes
         self._logger = logger
@@ -179,7 +181,7 @@ class SpaceMonitor:
         self._lacking_bytes = 0
         """How much must be freed until space is no longer low, in the place that lacks most."""
         self._room_bytes = 0
-        """How much may be written until space is low."""
+        """How much the history may grow until space is low."""
 
     def on_leadership(self, leads: bool) -> None:
         self._leads = leads
@@ -235,7 +237,9 @@ class SpaceMonitor:
         places += [(self._free(directory), self._low_bytes) for directory in self._directories]
         self.free_bytes = min(free for free, _low in places)
         self._lacking_bytes = max(int(low * _RECOVERED) - free for free, low in places)
-        self._room_bytes = min(free - low for free, low in places)
+        in_storage, *on_disks = (free - low for free, low in places)
+        for_files = [] if self._is_durable else [room // 2 for room in on_disks]  # the snapshot file, and the next one
+        self._room_bytes = min([in_storage, *for_files])
         was = self.low
         self.low = any(free < low * (_RECOVERED if was else 1) for free, low in places)
         if self.low and not was:

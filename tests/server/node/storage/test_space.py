@@ -46,7 +46,7 @@ class Store(MemoryStorage):
 
 
 class Bench:
-    def __init__(self, tape: Any, logger: Any, *, low_bytes: int = 1_000) -> None:
+    def __init__(self, tape: Any, logger: Any, *, low_bytes: int = 1_000, is_durable: bool = True) -> None:
         self.tape = tape
         self.storage = Store(Path(), None)
         self.machine = StateMachine(self.storage)
@@ -64,6 +64,7 @@ class Bench:
             members=lambda: self.members,
             away=lambda: self.away,
             directories=[Path("log")],
+            is_durable=is_durable,
             low_bytes=low_bytes,
             store_low_bytes=low_bytes,
             logger=logger,
@@ -365,6 +366,25 @@ def test_a_history_that_outgrows_the_room_raises_an_alarm(
     virtual(work())
 
 
+@pytest.mark.parametrize(("is_durable", "is_raised"), [(True, False), (False, True)], ids=["log", "snapshot file"])
+def test_the_alarm_counts_only_disks_that_hold_the_history(
+    virtual: Virtual, tape: Any, logger: Any, is_durable: bool, is_raised: bool
+) -> None:
+    """No compaction makes room for the log. A snapshot file needs room twice, for itself and for the next one."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger, is_durable=is_durable)
+        puts = [commands.put(b"a", bytes(1_000))] * 10
+        bench.machine.apply(tape.index, [tape.entry(commands.settings({"history_bytes": 1 << 62}), *puts)])
+        bench.storage.free = 1 << 30
+        for room_bytes in (bench.machine.history_bytes // 2, bench.machine.history_bytes * 3 // 2):
+            bench.disk_free = 1_000 + room_bytes
+            bench.space.measure()
+            assert (bench.space.history_alarm() is not None) == is_raised
+
+    virtual(work())
+
+
 def test_there_is_no_compaction_while_there_is_space(virtual: Virtual, tape: Any, logger: Any) -> None:
     """History is kept as the settings say."""
 
@@ -393,6 +413,7 @@ def test_nothing_is_reported_before_genesis(virtual: Virtual, storage: MemorySto
             members=lambda: ["n"],
             away=lambda: [],
             directories=[],
+            is_durable=True,
             low_bytes=0,
             store_low_bytes=0,
             free=free_bytes,
