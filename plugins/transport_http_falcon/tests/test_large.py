@@ -17,6 +17,8 @@ from raftkv_transport_http_falcon.api.documents import decode_json, decode_msgpa
 
 from plugins.transport_http_falcon.tests.test_watch import watching
 from raftkv_core.interfaces.transport import Change, ChangesPage
+from raftkv_core.limits import LARGE_VALUE_BYTES_MAX, LONG_KEY_BYTES_MAX
+from raftkv_core.values import Record
 from raftkv_server.reads import pacing
 
 GETS = b'{"then": [{"op": "get", "key": "a", "end": "z"}, {"op": "get", "key": "none"}]}'
@@ -69,6 +71,21 @@ def test_a_large_revision_is_encoded_once_and_in_steps(monkeypatch: pytest.Monke
         assert (body.count(b"event: delete\n"), body.count(b"id: 7\n")) == (10_000, 1)
     assert encoded.total() == 10_000
     assert max(encoded.values()) < 2_000
+
+
+def test_the_longest_event_is_kept_for_the_next_watcher() -> None:
+    """Each would otherwise encode it again."""
+    record = Record(1, 1, 1, 0, b"\1" * LARGE_VALUE_BYTES_MAX)
+    page = ChangesPage([Change(2, 0, b"\1" * LONG_KEY_BYTES_MAX, record, record)], 2)
+
+    async def work() -> None:
+        shared = events.Events()
+        first = await shared.of(page, with_previous=True)
+        assert sum(map(len, first)) > 12 * LARGE_VALUE_BYTES_MAX
+        is_kept = await shared.of(page, with_previous=True) is first
+        assert is_kept
+
+    asyncio.run(work())
 
 
 @pytest.mark.parametrize("count", [8, pytest.param(150, marks=pytest.mark.long)])
