@@ -43,6 +43,8 @@ class Configuration:
                 for name, value in msgspec.structs.asdict(settings).items()
                 if name not in _NOT_PASSED_ON and not name.startswith("tls_")
             },
+            # Raft's heartbeats may be rarer than a short lease, which then lives on these messages alone.
+            "commit_timeout_ms": settings.commit_timeout_ms or min(25, settings.leader_lease_timeout_ms // 10),
         }
 
     def line(self, *, session: str, cluster_id: bytes, sidecar_address: str, node_address: str) -> bytes:

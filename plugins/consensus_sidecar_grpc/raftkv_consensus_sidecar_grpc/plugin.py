@@ -61,11 +61,12 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     commit_timeout_ms: Annotated[
         int,
         Meta(
-            description="milliseconds without new entries after which a leader repeats its commit index",
-            ge=1,
+            description="milliseconds without new entries after which a leader repeats its commit index; 0: a tenth "
+            "of leader_lease_timeout_ms, and at most 25",
+            ge=0,
             le=1_000,
         ),
-    ] = 25
+    ] = 0
     max_append_entries: Annotated[
         int,
         Meta(description="most entries in one message to a follower, or in one batch for the node", ge=1, le=1_024),

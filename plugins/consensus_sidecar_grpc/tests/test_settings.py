@@ -125,6 +125,19 @@ def test_chosen_values_reach_the_sidecar(context: ConsensusContext) -> None:
     assert sent["tls"] == {"certificate": "node.pem", "key": "node.key", "authority": "ca.pem"}
 
 
+@pytest.mark.parametrize(
+    ("table", "sent_ms"),
+    [
+        ({"leader_lease_timeout_ms": 20}, 2),
+        ({"leader_lease_timeout_ms": 500}, 25),
+        ({"leader_lease_timeout_ms": 20, "commit_timeout_ms": 7}, 7),
+    ],
+)
+def test_an_idle_leader_renews_a_short_lease(context: ConsensusContext, table: dict[str, int], sent_ms: int) -> None:
+    """It would otherwise step down between two heartbeats."""
+    assert line(context, msgspec.convert(table, SidecarSettings))["commit_timeout_ms"] == sent_ms
+
+
 def test_defaults_are_the_sidecars(context: ConsensusContext) -> None:
     """The table in docs-boundary.md has the same defaults."""
     sent = line(context, SidecarSettings())
