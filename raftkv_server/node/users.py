@@ -14,8 +14,8 @@ from typing import Final
 
 from raftkv_core import commands
 from raftkv_core.interfaces.transport import NamesNews
-from raftkv_core.values import Outcome
 from raftkv_server.fsm.state import StateMachine
+from raftkv_server.node.writes.own_commands import OwnCommands, Propose
 
 __all__ = ["UserPublisher"]
 
@@ -38,7 +38,7 @@ class UserPublisher:
     def __init__(
         self,
         machine: StateMachine,
-        propose: Callable[[bytes, float], asyncio.Future[Outcome]],
+        propose: Propose,
         *,
         node_id: str,
         members: Callable[[], Sequence[str]],
@@ -49,7 +49,7 @@ class UserPublisher:
         """`now` is the boot time. `confirmed_at` returns the boot time before which all acknowledged writes are
         applied here; None if there is none yet. A `cut_off_s` of 0 trusts them for ever."""
         self._machine = machine
-        self._propose = propose
+        self._reports = OwnCommands(propose, TIMEOUT_S)
         self._node_id = node_id
         self._members = members
         self._now = now
@@ -60,7 +60,6 @@ class UserPublisher:
         """The number of the change that each worker enforces, and when it said so."""
         self._number = machine.users.number
         self._asking: set[asyncio.Future[None]] = set()
-        self._is_reporting = False
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
         """Implement `Store.names`."""
@@ -120,13 +119,8 @@ class UserPublisher:
         if number != self._number:
             self._number = number
             self.answer_now()
-        if self._is_reporting or machine.users_seen.get(self._node_id, 0) >= number or not machine.accepts_commands:
+        seen = machine.users_seen.get(self._node_id, 0)
+        if self._reports.in_flight or seen >= number or not machine.accepts_commands:
             return
-        if (enforced := self._enforced()) > machine.users_seen.get(self._node_id, 0) and len(self._members()) > 1:
-            self._is_reporting = True
-            self._propose(commands.names_seen(self._node_id, enforced), TIMEOUT_S).add_done_callback(self._reported)
-
-    def _reported(self, outcome: asyncio.Future[Outcome]) -> None:
-        self._is_reporting = False
-        if not outcome.cancelled() and outcome.exception() is None:  # after a failure, the next poll reports again
-            self.poll()
+        if (enforced := self._enforced()) > seen and len(self._members()) > 1:
+            self._reports.send(commands.names_seen(self._node_id, enforced), lambda _outcome: self.poll())

@@ -12,14 +12,12 @@ returns reports its current state.
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from raftkv_core import commands
-from raftkv_core.commands import Outcome
 from raftkv_core.commands.cluster_settings import DEFAULTS
 from raftkv_core.config import LimitSettings
 from raftkv_core.interfaces.storage import Storage
@@ -28,11 +26,11 @@ from raftkv_server.fsm.sizes import held_by, to_report
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.storage.committer import Committer
 from raftkv_server.node.storage.snapshot_file import SnapshotFile
+from raftkv_server.node.writes.own_commands import OwnCommands, Propose
 from raftkv_server.wal import DurableLog
 
 __all__ = ["Reserves", "SpaceMonitor", "commit_bytes_max", "low_bytes_of", "queue_bytes_max"]
 
-TIMEOUT_S: Final = 10.0
 AWAY_POLLS: Final = 60
 """Successive polls in which a member that is low on space was unreachable, before growth no longer waits for it. A
 restart, which frees no space, takes less. It is not in seconds, because a leader that was suspended has not missed
@@ -130,7 +128,7 @@ class SpaceMonitor:
         self,
         machine: StateMachine,
         storage: Storage,
-        propose: Callable[[bytes, float], asyncio.Future[Outcome]],
+        propose: Propose,
         *,
         node_id: str,
         members: Callable[[], Iterable[str]],
@@ -149,7 +147,9 @@ class SpaceMonitor:
         `store_low_bytes` that of storage. `committer` knows how much has been logged."""
         self._machine = machine
         self._storage = storage
-        self._propose = propose
+        self._reports = OwnCommands(propose)
+        self._withdrawals = OwnCommands(propose)
+        self._compactions = OwnCommands(propose)
         self._node_id = node_id
         self._members = members
         self._away = away
@@ -163,8 +163,6 @@ class SpaceMonitor:
         self._measured_at_bytes = 0
         """`committer.logged_bytes` at the last measurement."""
         self._check_every_bytes = store_low_bytes // MEASUREMENTS_MIN or sys.maxsize  # 0: it is never low
-        self._reporting = False
-        self._compacting = False
         self._leads = False
         self._missed: dict[str, int] = {}
         """For each member that is low on space: successive polls, as the leader, in which it was unreachable."""
@@ -238,7 +236,7 @@ class SpaceMonitor:
         self.free_bytes = min(free for free, _low in places)
         self._lacking_bytes = max(int(low * _RECOVERED) - free for free, low in places)
         in_storage, *on_disks = (free - low for free, low in places)
-        for_files = [] if self._is_durable else [room // 2 for room in on_disks]  # the snapshot file, and the next one
+        for_files = [] if self._is_durable else [room // 2 for room in on_disks]  # a snapshot file, and the next
         self._room_bytes = min([in_storage, *for_files])
         was = self.low
         self.low = any(free < low * (_RECOVERED if was else 1) for free, low in places)
@@ -261,7 +259,7 @@ class SpaceMonitor:
             self._live_bytes_max = machine.state.live_bytes + max(self.store_low_bytes, LOW_BYTES_MIN) // 2
         self._is_low_reported = any(report.low_space for report in machine.members.values())
         self.may_refuse = self.low or self._is_low_reported
-        is_well = machine.accepts_commands and not self.may_refuse and not self._reporting
+        is_well = machine.accepts_commands and not self.may_refuse and not self._reports.in_flight
         self._committer.check_at_bytes = self._measured_at_bytes + self._check_every_bytes if is_well else 0
 
     def check(self) -> None:
@@ -286,16 +284,9 @@ class SpaceMonitor:
             return
         reported = self._machine.members.get(self._node_id)
         formats = FORMATS_REPORTED + to_report(held_by(self._storage))
-        if self._reporting or (reported is not None and reported[:2] == (formats, self.low)):
+        if self._reports.in_flight or (reported is not None and reported[:2] == (formats, self.low)):
             return
-        self._reporting = True
-
-        def ended(outcome: asyncio.Future[Outcome]) -> None:
-            self._reporting = False
-            _succeeded(outcome)
-
-        command = commands.report(self._node_id, formats, low_space=self.low)
-        self._propose(command, TIMEOUT_S).add_done_callback(ended)
+        self._reports.send(commands.report(self._node_id, formats, low_space=self.low))
 
     def _report_away(self) -> None:
         """As the leader, withdraw the reports of members that went away while low on space. Otherwise they would
@@ -309,25 +300,14 @@ class SpaceMonitor:
             if polls % AWAY_POLLS == 0:  # repeated in case it fails
                 self._logger.warning("a member that was low on space is away: growth goes on", member=node_id)
                 command = commands.report(node_id, self._machine.members[node_id].formats, low_space=False)
-                self._propose(command, TIMEOUT_S).add_done_callback(_succeeded)
+                self._withdrawals.send(command)
 
     def compact(self) -> None:
         """As the leader, compact history while growth is refused, because deletes free space only then."""
         machine = self._machine
-        if self._compacting or not self._leads or machine.compacted >= machine.revision:
+        if self._compactions.in_flight or not self._leads or machine.compacted >= machine.revision:
             return
         if not machine.accepts_commands or not self.growth_refused():
             return
-        self._compacting = True
-
-        def ended(outcome: asyncio.Future[Outcome]) -> None:
-            self._compacting = False
-            if _succeeded(outcome):
-                self.compact()  # for keys deleted meanwhile
-
-        self._propose(commands.compact(machine.revision), TIMEOUT_S).add_done_callback(ended)
-
-
-def _succeeded(outcome: asyncio.Future[Outcome]) -> bool:
-    """Return whether the proposal succeeded. A failure needs no handling, because the next poll proposes it again."""
-    return not outcome.cancelled() and outcome.exception() is None
+        # Then again, for keys deleted meanwhile.
+        self._compactions.send(commands.compact(machine.revision), lambda _outcome: self.compact())

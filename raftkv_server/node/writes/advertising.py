@@ -5,19 +5,15 @@ Nothing is published unless a transport asks for it, because the first such comm
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Collection, Sequence
-from typing import Final
 
 from raftkv_core import commands
 from raftkv_core.commands.operations import Op, format_of
 from raftkv_core.errors import RequestError
-from raftkv_core.values import Outcome
 from raftkv_server.fsm.state import StateMachine
+from raftkv_server.node.writes.own_commands import OwnCommands, Propose
 
 __all__ = ["Advertiser"]
-
-TIMEOUT_S: Final = 10.0
 
 
 class Advertiser:
@@ -26,7 +22,7 @@ class Advertiser:
     def __init__(
         self,
         machine: StateMachine,
-        propose: Callable[[bytes, float], asyncio.Future[Outcome]],
+        propose: Propose,
         *,
         node_id: str,
         transports: Collection[str],
@@ -35,13 +31,12 @@ class Advertiser:
     ) -> None:
         """`transports` are the configured ones; the URLs of any other are withdrawn."""
         self._machine = machine
-        self._propose = propose
+        self._commands = OwnCommands(propose)
         self._node_id = node_id
         self._transports = transports
         self._members = members
         self._check_format = check_format
         self._wanted: dict[str, tuple[str, ...]] = {}
-        self._is_proposing = False
 
     def advertise(self, transport: str, urls: Sequence[str]) -> None:
         """Implement `Store.advertise`."""
@@ -60,7 +55,7 @@ class Advertiser:
     def poll(self) -> None:
         """Propose the next difference between the wanted and the published URLs, if all members can read it."""
         report = self._machine.members.get(self._node_id)
-        if report is None or not (self._wanted or report.urls) or self._is_proposing:
+        if report is None or not (self._wanted or report.urls) or self._commands.in_flight:
             return
         wanted = {**{name: () for name in report.urls if name not in self._transports}, **self._wanted}
         transport = next((name for name, urls in wanted.items() if report.urls.get(name, ()) != urls), None)
@@ -70,11 +65,4 @@ class Advertiser:
             self._check_format(format_of(Op.ADVERTISE))
         except RequestError:
             return  # a later poll tries again
-        self._is_proposing = True
-        command = commands.advertise(self._node_id, transport, wanted[transport])
-        self._propose(command, TIMEOUT_S).add_done_callback(self._ended)
-
-    def _ended(self, outcome: asyncio.Future[Outcome]) -> None:
-        self._is_proposing = False
-        if not outcome.cancelled():
-            outcome.exception()  # a failure needs no handling, because the next poll proposes it again
+        self._commands.send(commands.advertise(self._node_id, transport, wanted[transport]))

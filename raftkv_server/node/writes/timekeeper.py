@@ -6,7 +6,6 @@ quiet night does not get the time of the evening. Writes never wait for it.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from math import inf
 from typing import Final
@@ -14,15 +13,14 @@ from typing import Final
 from raftkv_core import commands
 from raftkv_core.interfaces.consensus import Clock
 from raftkv_core.limits import TIME_MS_MAX
-from raftkv_core.values import Outcome
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.times import TIMES_FORM
+from raftkv_server.node.writes.own_commands import OwnCommands, Propose
 
 __all__ = ["Timekeeper"]
 
 INTERVAL_S: Final = 1.0
 """Least time between two `time` commands."""
-TIMEOUT_S: Final = 10.0
 
 
 class Timekeeper:
@@ -32,7 +30,7 @@ class Timekeeper:
     def __init__(
         self,
         machine: StateMachine,
-        propose: Callable[[bytes, float], asyncio.Future[Outcome]],
+        propose: Propose,
         *,
         clock: Clock,
         now_s: Callable[[], float],
@@ -40,7 +38,7 @@ class Timekeeper:
     ) -> None:
         """`now_s` returns the seconds since 1970. It only supplies the times, and `clock` decides when one is due."""
         self._machine = machine
-        self._propose = propose
+        self._commands = OwnCommands(propose)
         self._clock = clock
         self._now_s = now_s
         self._can_raise_format = can_raise_format
@@ -54,7 +52,6 @@ class Timekeeper:
         self._seen_s = 0.0
         """When this process first saw the revision `_seen`."""
         self._due_s = -inf
-        self._in_flight = False
 
     def poll(self, *, is_stopping: bool = False) -> None:
         """Propose a time if changes lack one and it is due. A node that stops does not wait until then."""
@@ -67,22 +64,13 @@ class Timekeeper:
             if not has_times and self._clock.boottime() >= self._due_s:  # a new cluster may wait long for a member
                 self._unseen, self._due_s = max(self._unseen, self._seen), self._clock.boottime() + INTERVAL_S
             self._seen, self._seen_s = machine.revision, self._now_s()
-        if not self.leads or self._in_flight or not machine.accepts_commands:
+        if not self.leads or self._commands.in_flight or not machine.accepts_commands:
             return
         if not has_times:
             if machine.is_new_cluster and self._can_raise_format():
-                self._send(commands.format_5())
+                self._commands.send(commands.format_5())
         elif self._seen > machine.times.revision and (is_stopping or self._clock.boottime() >= self._due_s):
             self._due_s = self._clock.boottime() + INTERVAL_S
             after = max(self._unseen, machine.times.revision, machine.identity.base_revision)
             time_ms = min(max(0, int(self._seen_s * 1_000)), TIME_MS_MAX)
-            self._send(commands.time(min(after, self._seen), self._seen, time_ms))
-
-    def _send(self, command: bytes) -> None:
-        self._in_flight = True
-        self._propose(command, TIMEOUT_S).add_done_callback(self._ended)
-
-    def _ended(self, outcome: asyncio.Future[Outcome]) -> None:
-        self._in_flight = False
-        if not outcome.cancelled():
-            outcome.exception()  # a failure needs no handling, because a later poll proposes it again
+            self._commands.send(commands.time(min(after, self._seen), self._seen, time_ms))

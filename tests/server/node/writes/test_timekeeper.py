@@ -52,7 +52,7 @@ class Leader:
         self.proposed.append(command[1])
         (outcome,) = self.node.do(command, history=self.node.machine.history_id)
         assert not outcome.status
-        return _Done()
+        return _Done(outcome)
 
     def report(self, member: str, formats: tuple[int, ...]) -> None:
         self.node.do(c.report(member, formats, low_space=False))
@@ -77,6 +77,9 @@ class Leader:
 
 class _Done:
     """A finished future that needs no event loop."""
+
+    def __init__(self, outcome: c.Outcome) -> None:
+        self.result = lambda: outcome
 
     def add_done_callback(self, callback: Any) -> None:
         callback(self)

@@ -1,0 +1,36 @@
+"""Proposes commands that the node makes itself. A failure needs no handling: a later poll proposes it again."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from raftkv_core.values import Outcome
+
+__all__ = ["OwnCommands", "Propose"]
+
+TIMEOUT_S: Final = 10.0
+
+Propose = Callable[[bytes, float], asyncio.Future[Outcome]]
+"""Takes a command and its timeout in seconds."""
+
+
+class OwnCommands:
+    """The commands of one task."""
+
+    def __init__(self, propose: Propose, timeout_s: float = TIMEOUT_S) -> None:
+        self._propose = propose
+        self._timeout_s = timeout_s
+        self.in_flight = 0
+
+    def send(self, command: bytes, on_applied: Callable[[Outcome], None] = lambda _outcome: None) -> None:
+        """When `on_applied` is called, the command is no longer in flight. Its outcome may be a refusal."""
+
+        def ended(outcome: asyncio.Future[Outcome]) -> None:
+            self.in_flight -= 1
+            if not outcome.cancelled() and outcome.exception() is None:
+                on_applied(outcome.result())
+
+        self.in_flight += 1
+        self._propose(command, self._timeout_s).add_done_callback(ended)
