@@ -45,15 +45,16 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     keys: Sequence[bytes], values: Sequence[bytes], buffer: WriteBuffer, state: State, leases: Leases, tag: bytes
 ) -> bool:
     """Execute the puts of a transaction. The caller advances the revision. Returns False without doing anything if a
-    put may have to be refused, or if scans depend on the known keys. `tag` is that of their principal, or b""."""
-    count, layer = len(keys), buffer.unordered()
-    if layer is None or count > COMMAND_KEYS_MAX or len(set(keys)) < count:
+    put may have to be refused. `tag` is that of their principal, or b""."""
+    count = len(keys)
+    if count > COMMAND_KEYS_MAX or len(set(keys)) < count:
         return False
     tkeys = [KEY_PREFIX + key for key in keys]
     replaced = buffer.get_many("kv", tkeys)
     replaced_bytes = sum(map(len, replaced.values()))
     if replaced_bytes > COMMAND_REPLACED_BYTES_MAX:
         return False
+    layer = buffer.layer_for(tkeys)
     revision, places = state.revision + 1, _PLACES[:count]
     at = CHANGE_KEY.pack(revision, 0)[:-4]
     mark = HAS_ATTRIBUTES if tag else 0

@@ -27,13 +27,14 @@ from raftkv_core.commands.records import (
     POINTER,
     RECORD_HEAD,
     decode_pointer,
+    table_key,
 )
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET, SEQUENCED_HEAD
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Outcome, Status, new
 from raftkv_server.fsm.idempotency import IdempotencyTable
 from raftkv_server.fsm.leases import Leases
-from raftkv_server.fsm.storage.buffer import ROW_COST_BYTES, Layer, WriteBuffer
+from raftkv_server.fsm.storage.buffer import ROW_COST_BYTES, WriteBuffer
 from raftkv_server.fsm.storage.compaction import HistoryBound
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, State
 from raftkv_server.fsm.users import Principal
@@ -63,9 +64,6 @@ def apply_put_run(  # noqa: PLR0917 - a single call for a run
     """Execute the encoded commands from position `start` up to the first that is not a plain put. Returns their
     outcomes. `idempotency` is None if the format has no sequence numbers, and `principals` empty if it has no
     users."""
-    layer = buffer.unordered()
-    if layer is None:
-        return []
     first = state.revision + 1
     keys: list[bytes] = []
     values: list[bytes] = []
@@ -90,7 +88,7 @@ def apply_put_run(  # noqa: PLR0917 - a single call for a run
         marks.append(HAS_ATTRIBUTES if principal else 0)
     if not keys:
         return []
-    _put_keys(keys, values, marks, buffer, layer, state, leases, bound, settings)
+    _put_keys(keys, values, marks, buffer, state, leases, bound, settings)
     return [new(Outcome, (_OK, revision, None, False)) for revision in range(first, state.revision + 1)]
 
 
@@ -99,7 +97,6 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
     values: Sequence[bytes],
     marks: Sequence[int],
     buffer: WriteBuffer,
-    layer: Layer,
     state: State,
     leases: Leases,
     bound: HistoryBound,
@@ -107,6 +104,7 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
 ) -> None:
     """Put each key in its own revision, and update the compacted revision. `marks` are the records' flags, and
     `values` all that follows their heads."""
+    layer = buffer.layer_for(map(table_key, keys))
     kv, changes, following = layer.tables["kv"], layer.tables["changes"], layer.tables["next"]
     history_revisions, history_bytes = settings["history_revisions"], settings["history_bytes"]
     pending_bytes = 0

@@ -12,10 +12,10 @@ so no layer has to be written early.
 from __future__ import annotations
 
 import sys
-from bisect import bisect_left, insort
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Any, Final, Protocol
 
 from raftkv_core.errors import StorageError
@@ -36,9 +36,8 @@ MISSING: Final[Any] = object()
 ROW_COST_BYTES: Final = 150
 """Memory that a pending row takes in addition to its bytes: dictionary slot and object headers."""
 
-PUT_TABLES: Final = frozenset(("kv", "changes", "next", "dedupe"))
-"""Tables in which a put of a key leaves rows, including puts with a sequence number, unless the key was deleted
-before."""
+INSERTED_KEYS_MAX: Final = 256
+"""With more new keys, sorting all again is cheaper than inserting each."""
 
 GAP_ROWS_MIN: Final = 16
 """Shortest run of deleted rows worth remembering."""
@@ -61,7 +60,7 @@ class CommandRefused(Exception):
 class Layer:
     """Pending rows by table (None marks a deleted row), and the state after the last one."""
 
-    __slots__ = ("is_ordered", "ordered", "pending_bytes", "state", "tables")
+    __slots__ = ("ordered", "pending_bytes", "state", "tables")
 
     def __init__(self) -> None:
         self.tables: Rows = {table: {} for table in TABLES}
@@ -69,9 +68,7 @@ class Layer:
         self.state: State | None = None
         """Set when the layer's commit begins."""
         self.ordered: dict[str, list[bytes]] = {}
-        """Sorted keys of the tables that were scanned."""
-        self.is_ordered = False
-        """Whether the keys of a table that plain puts write to are kept sorted."""
+        """The sorted keys that tables had at their last scan. Newer keys are the last ones in `tables`."""
 
     def forget(self, table: str, key: bytes, before: Any) -> None:
         """Undo a `put`: restore `before`, or remove the row if that is MISSING. `pending_bytes` remains an upper
@@ -79,22 +76,21 @@ class Layer:
         rows = self.tables[table]
         if before is MISSING:
             del rows[key]
-            if table in self.ordered:
-                keys = self.ordered[table]
-                del keys[bisect_left(keys, key)]
+            keys = self.ordered.get(table, [])
+            del keys[bisect_left(keys, key) : bisect_right(keys, key)]
         else:
             rows[key] = before
 
     def keys_between(self, table: str, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Iterate over the pending keys in the range, ascending. Keys are produced on demand, so a transaction that
-        wants one row of a long range pays for one. The table's keys are sorted at the first call, and kept sorted
-        from then on."""
-        if not self.tables[table]:
-            return iter(())
-        keys = self.ordered.get(table)
-        if keys is None:
-            keys = self.ordered[table] = sorted(self.tables[table])
-            self.is_ordered = self.is_ordered or table in PUT_TABLES
+        wants one row of a long range pays for one. New keys are sorted in here, so puts cost no more after a scan."""
+        rows, keys = self.tables[table], self.ordered.setdefault(table, [])
+        if (count := len(rows) - len(keys)) > INSERTED_KEYS_MAX:
+            keys += islice(reversed(rows), count)
+            keys.sort()
+        elif count:
+            for key in islice(reversed(rows), count):
+                insort(keys, key)
         last = len(keys) if end is None else bisect_left(keys, end)
         return map(keys.__getitem__, range(bisect_left(keys, start), last))
 
@@ -141,10 +137,7 @@ class WriteBuffer:
         """Set a pending row; None deletes it."""
         layer = self._filling
         rows = layer.tables[table]
-        before = rows.get(key, MISSING)
-        self._undo.append((table, key, before))
-        if before is MISSING and table in layer.ordered:
-            insort(layer.ordered[table], key)
+        self._undo.append((table, key, rows.get(key, MISSING)))
         rows[key] = row
         layer.pending_bytes += len(key) + ROW_COST_BYTES + (0 if row is None else len(row))
         if self._gap_starts and row is not None and table == "kv":
@@ -167,12 +160,13 @@ class WriteBuffer:
         """Iterate over the rows put since the last commit began. Rows of new keys come in reverse order."""
         return reversed(self._filling.tables[table].items())
 
-    def unordered(self) -> Layer | None:
-        """Return the filling layer for adding many rows directly to its `PUT_TABLES`. The caller must never undo
-        them, and must add their size to `pending_bytes`. Returns None while scans depend on the known keys; then each
-        row must be `put`."""
-        filling = self._filling
-        return None if self._gap_starts or filling.is_ordered else filling
+    def layer_for(self, keys: Iterable[bytes]) -> Layer:
+        """Return the filling layer for adding many rows directly: to `kv` under these keys, and to the history. The
+        caller must never undo them, and must add their size to `pending_bytes`."""
+        if self._gap_starts:
+            for key in keys:
+                self._gaps.fill(key)
+        return self._filling
 
     def scan(self, table: str, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the rows with start <= key < end, ascending, including pending ones. Do not write while
@@ -184,7 +178,7 @@ class WriteBuffer:
     def keys(self, start: bytes, end: bytes, *, with_deleted: bool) -> Iterator[tuple[bytes, bytes, bool]]:
         """Iterate over keys with their records and True, ascending. `with_deleted` adds deleted keys, with their
         tombstones and False."""
-        if end == start + b"\0":  # one key; a scan would make plain puts keep their keys sorted
+        if end == start + b"\0":  # one key; a scan would sort all pending keys
             row = self.get("kv", start)
             found = self.get("tombstones", start) if row is None and with_deleted else row
             return iter(() if found is None else ((start, found, row is not None),))

@@ -93,6 +93,7 @@ def small_bounds(*, keys: int = 6, size: int = 700, tick_removes: int = 2, trim_
         mock.patch.object(remembered_module, "EXPIRED_KEYS_MAX", tick_removes),
         mock.patch.object(state_module, "TRIM_ROWS_MIN", trim_rows),
         mock.patch.object(buffer_module, "GAP_ROWS_MIN", 1),
+        mock.patch.object(buffer_module, "INSERTED_KEYS_MAX", 2),
     ):
         yield
 

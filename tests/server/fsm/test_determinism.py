@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from functools import partial
 from itertools import cycle
 from typing import Any
@@ -14,7 +15,7 @@ from hypothesis import strategies as st
 from raftkv_core import commands
 from raftkv_core.commands import Outcome
 from raftkv_core.commands.records import decode_change
-from raftkv_server.fsm.storage.buffer import WriteBuffer
+from raftkv_server.fsm import apply
 from tests.server.fsm.checks import Pending, dump, logical
 from tests.server.fsm.harness import Node, Storages, genesis, small_bounds
 from tests.server.fsm.strategies import (
@@ -52,6 +53,11 @@ transactions = weighted(
 )
 schedules = st.lists(st.tuples(st.booleans(), interruptions), min_size=1, max_size=15)
 """For each command: whether the next joins its entry, and what happens after it. Repeated as often as needed."""
+
+
+def one_by_one() -> AbstractContextManager[object]:
+    """Apply each put like any other command."""
+    return mock.patch.multiple(apply, apply_put_run=lambda *_: [], bulk_put=lambda *_: False)
 
 
 def make(first: dict[str, int], plan: list[tuple[Any, int]]) -> list[tuple[Command, int]]:
@@ -167,7 +173,7 @@ def test_puts_that_share_an_entry_leave_what_single_ones_do(
         outcomes = []
         for start in range(0, len(sent), at_once):
             outcomes += together.do(*sent[start : start + at_once])
-        with mock.patch.object(WriteBuffer, "unordered", return_value=None):  # apply each put separately
+        with one_by_one():
             assert [outcome for command in sent for outcome in alone.do(command)] == outcomes
         assert logical(Pending(together.machine)) == logical(Pending(alone.machine))
         assert together.machine.pending_bytes == alone.machine.pending_bytes
@@ -183,7 +189,7 @@ def test_puts_of_a_transaction_come_to_the_same_at_once(storages: Storages, sent
             node.do(commands.lease_grant(1, 60_000))
         for number, command in enumerate(sent):
             outcomes = together.do(command)
-            with mock.patch.object(WriteBuffer, "unordered", return_value=None):
+            with one_by_one():
                 assert alone.do(command) == outcomes
             if number == commit:
                 together.commit()

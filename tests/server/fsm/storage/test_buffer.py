@@ -14,6 +14,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Status
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import ReadTransaction, Storage
+from raftkv_server.fsm.apply import Applier
 from raftkv_server.fsm.storage import buffer as buffer_module
 from raftkv_server.fsm.storage.buffer import Layer, WriteBuffer
 from raftkv_server.fsm.storage.meta import State
@@ -33,8 +34,8 @@ steps = weighted(
 
 @pytest.fixture(autouse=True, scope="module")
 def every_gap_is_remembered() -> Iterator[None]:
-    """Make the buffer remember even the shortest gaps."""
-    with mock.patch.object(buffer_module, "GAP_ROWS_MIN", 1):
+    """Make the buffer remember even the shortest gaps, and sort new keys in by both methods."""
+    with mock.patch.multiple(buffer_module, GAP_ROWS_MIN=1, INSERTED_KEYS_MAX=2):
         yield
 
 
@@ -196,6 +197,22 @@ def test_a_transaction_reads_what_the_same_entry_wrote_before_and_after_a_commit
         begun.do(commands.put(b"a", b""), commands.delete(b"b"))
         begun.end_commit()
         assert keys_seen() == [b"a", b"c", b"d"]
+
+
+def test_a_scan_does_not_slow_down_later_puts(begun: Node) -> None:
+    """Each lock scans a range. Puts are still applied together after that, and the next scan finds them, even where
+    the last one found only deleted keys."""
+    names = [b"%d" % number for number in range(8)]
+    reader = commands.txn([], [commands.op_get(b"0", b"9")])
+    begun.do(commands.put(b"5", b""), commands.delete(b"5"))
+    for write, expected in (
+        ([commands.put(name, b"") for name in names[4:]], names[4:]),
+        ([commands.delete(b"0", b"9"), reader, commands.txn([], commands.op_puts(names, names))], names),
+    ):
+        begun.do(reader)
+        with mock.patch.object(Applier, "_write", side_effect=AssertionError("a put was applied on its own")):
+            begun.do(*write)
+        assert [key for key, _row in begun.do(reader)[0].payload[1][0]] == expected
 
 
 def test_deleted_keys_are_stepped_over_once(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:

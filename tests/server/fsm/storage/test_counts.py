@@ -18,14 +18,15 @@ KEYS = [b"%02d" % number for number in range(40)]
 
 
 def test_counts_agree_with_a_model(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One counter serves old and new views, at any kept revision, between puts, deletes and compactions."""
+    """One counter serves old and new views, at any kept revision, between puts, deletes, compactions and
+    installed snapshots."""
     for name, value in {"REMEMBERED_KEYS_MIN": 1, "CHANGE_COST_KEYS": 1, "BATCH_KEYS_MIN": 2}.items():
         monkeypatch.setattr(counts, name, value)
     random, counter = Random(1), counts.RangeCounter()
     states: list[set[bytes]] = [set()]
     compacted = 0
     with ExitStack() as stack:
-        views = []
+        views: list[Any] = []
         for _ in range(80):
             put, deleted = random.sample(KEYS, random.randint(1, 4)), random.sample(KEYS, random.randint(0, 2))
             begun.do(commands.txn([], [*commands.op_puts(put, put), *map(commands.op_delete, deleted)]))
@@ -34,6 +35,10 @@ def test_counts_agree_with_a_model(begun: Node, monkeypatch: pytest.MonkeyPatch)
                 compacted = random.randint(max(compacted, len(states) - 3), len(states) - 1)
                 begun.do(commands.compact(compacted))
             begun.commit()
+            if random.random() < 0.1:
+                stack.close()
+                views.clear()
+                begun.install(begun.stream())
             views = [*views[-3:], (stack.enter_context(begun.storage.read()), compacted, len(states) - 1)]
             for _ in range(random.choice([0, 0, 8])):
                 txn, oldest, newest = random.choice(views)
