@@ -21,7 +21,7 @@ from raftkv_server.ipc.acknowledged import IndexReader
 from raftkv_server.ipc.messages import Call
 from raftkv_server.locks import Claims, HolderInfo
 from raftkv_server.node.storage import committer
-from raftkv_server.reads import feed
+from raftkv_server.reads import feed, revision_notifier
 
 
 class Bench:
@@ -68,6 +68,7 @@ def bench(start_node: Any, layout: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     """`async with bench() as at`. A wait for the pause between commits would never end."""
     monkeypatch.setattr(committer, "WATCHED_PAUSE_S", 3_600.0)
     monkeypatch.setattr(feed, "LINGER_S", 3_600.0)
+    monkeypatch.setattr(revision_notifier, "LINGER_S", 3_600.0)  # its end is a message, which tests would count
 
     @asynccontextmanager
     async def start() -> AsyncIterator[Bench]:
