@@ -62,6 +62,8 @@ def examine(tmp_path: Path, logger: Any, run: Any, eventually: Any) -> Examine:
                 await eventually(lambda: not node.parts.status.reasons())
                 if stage is not None:
                     await stage(node.parts)
+                # A sync that is under way would be a finding on a slow machine.
+                await eventually(lambda: not node.parts.engine.status().figures["waiting_s"])
                 return judged(await node.parts.store.statuses(), await node.parts.store.members())
             finally:
                 stop = asyncio.Event()

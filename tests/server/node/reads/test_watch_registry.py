@@ -103,7 +103,8 @@ def test_a_change_is_read_once_and_wakes_only_its_watches(run: Run, connected: A
                 read.append(after)
                 return await changes(after, **options)
 
-            watches = [store.watch(0, start=b"%d/" % (n % 100), end=b"%d0" % (n % 100)) for n in range(300)]
+            folders = [b"%d" % (n % 100) for n in range(300)]
+            watches = [store.watch(0, start=each + b"/", end=each + b"0", heartbeat_s=3_600.0) for each in folders]
             pages = [asyncio.ensure_future(anext(watch)) for watch in watches]
             await eventually(lambda: len([*node.parts.watched.ranges]) == 100)
             await eventually(lambda: all(watch.since is not None for watch in store._client.feed._all()))
