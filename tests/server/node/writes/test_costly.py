@@ -16,7 +16,7 @@ from raftkv_server.fsm.storage.meta import State
 from raftkv_server.node.writes.batches import Batch
 from raftkv_server.node.writes.costly import COST_MAX, COST_MIN, cost_of
 from raftkv_server.node.writes.proposer import LINGER_S
-from tests.server.node.conftest import Run
+from tests.server.node.conftest import TIMEOUT_S, Run
 from tests.server.node.writes.test_proposer import Bench, ticks
 
 PUT = c.op_put(b"a", b"")
@@ -140,7 +140,7 @@ def test_a_put_does_not_wait_for_thirty_large_transactions(run: Run, connected: 
     async def work() -> None:
         async with connected() as (_node, store):
             await store.propose(c.put(b"pub/1", b""))
-            heavy = [store.propose(c.txn([ALL_EXIST] * 128, [PUT])) for _ in range(30)]
+            heavy = [store.propose(c.txn([ALL_EXIST] * 128, [PUT]), timeout_s=TIMEOUT_S) for _ in range(30)]
             *outcomes, put = await asyncio.gather(*heavy, store.propose(c.put(b"elsewhere", b"")))
             assert put.revision <= 3
             assert [outcome.payload for outcome in outcomes] == [[True, [None]]] * 30
