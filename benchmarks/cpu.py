@@ -2,22 +2,23 @@
 
 Three nodes with LMDB run as shipped; wrk puts 256-byte values at the leader over 64 connections. On a machine that
 others use too, processor time says much more than rates. To see the effect of a change, give an older copy of this
-repository. Its cluster takes turns with the current one, and the ratio counts.
+repository, and read the ratio. Both clusters are loaded at the same time, because a shared machine's speed can change
+by a quarter from one second to the next. Their rates are therefore lower than that of one alone.
 
     git worktree add ../before main
     python -m benchmarks.cpu --before ../before
 
-With `--turns`, plain puts alternate with puts that can be repeated safely, as the Python client sends them.
+With `--turns`, one cluster gets plain puts, and the other gets the Python client's, which can be repeated safely.
 """
 
 from __future__ import annotations
 
 import argparse
-import random
 import statistics
 import sys
 import tempfile
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -88,8 +89,9 @@ def show(results: dict[str, list[dict[str, float]]]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--before", type=Path, help="older copy of this repository")
-    parser.add_argument(
+    other = parser.add_mutually_exclusive_group()
+    other.add_argument("--before", type=Path, help="older copy of this repository")
+    other.add_argument(
         "--turns", action="store_true", help="compare puts that can be repeated safely with plain ones"
     )
     parser.add_argument("--rounds", type=int, default=3)
@@ -99,27 +101,29 @@ def main() -> None:
     arguments = parser.parse_args()
     print(this_python(), flush=True)
     need("wrk")
-    sources = {"before": arguments.before.resolve()} if arguments.before else {}
-    sources["now"] = Path(__file__).parents[1]
+    operations = {"before": "put"} if arguments.before else {}
+    operations |= {"plain": "plain", "in turn": "turn"} if arguments.turns else {"now": "put"}
     threads = arguments.connections if arguments.turns else 1  # each is a client with its own series of puts
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name, ExitStack() as stack:
         clusters: dict[str, Cluster] = {}
-        for when, source in sources.items():
+        for when in operations:
+            source = arguments.before.resolve() if when == "before" else Path(__file__).parents[1]
             folder = Path(name) / when
             folder.mkdir()
             urls, process = stack.enter_context(raftkv(folder, "lmdb", 3, arguments.engine, source))
             clusters[when] = Cluster(urls, process.pid)
             clusters[when].measure(WARM_UP_S, arguments.connections)
-        plain = "plain" if arguments.turns else "put"
-        turns = [(when, cluster, plain) for when, cluster in clusters.items()]
-        turns += [("in turn", cluster, "turn") for cluster in [clusters["now"]] if arguments.turns]
-        results: dict[str, list[dict[str, float]]] = {column: [] for column, _cluster, _operation in turns}
-        order = random.Random(1)  # so that periodic work or a slowing machine affects both alike
+        results: dict[str, list[dict[str, float]]] = {when: [] for when in clusters}
+        pool = stack.enter_context(ThreadPoolExecutor())
         for _ in range(arguments.rounds):
-            order.shuffle(turns)
-            for column, cluster, operation in turns:
-                measured = cluster.measure(arguments.seconds, arguments.connections, operation, threads)
-                results[column].append(measured)
+            measuring = {
+                when: pool.submit(
+                    cluster.measure, arguments.seconds, arguments.connections, operations[when], threads
+                )
+                for when, cluster in clusters.items()
+            }
+            for when, measured in measuring.items():
+                results[when].append(measured.result())
     show(results)
 
 
