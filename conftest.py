@@ -181,7 +181,8 @@ class Policy:
             self.outcomes["failed"] += 1
             self.failures[report.nodeid] = _why(report)
             if not self.is_worker:  # at once, as the run may end minutes later
-                self.config.get_terminal_writer().line(f"\nFAILED {report.nodeid}: {_message(report)}")
+                writer = self.config.get_terminal_writer()
+                writer.write(f"\nFAILED {report.nodeid}: {_message(report)}\n", flush=True)
         elif report.skipped:
             self._skipped(report.nodeid, report.longrepr)
         elif report.when == "call":

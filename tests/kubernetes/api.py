@@ -18,6 +18,8 @@ CONFIGMAPS = "/api/v1/namespaces/default/configmaps"
 PATIENCE_S = 5 * DEADLINE_S
 PAUSE_S = 0.25
 """Between two looks at the API. More of them would slow down what is awaited."""
+REUSE_S = 30.0
+"""How long after a request its connection is used again. An apiserver closes one that is idle for 90 s."""
 
 
 class ApiError(Exception):
@@ -33,6 +35,7 @@ class Api:
         self.server = server
         trust = ssl.create_default_context(cafile=server.folder / "ca.pem")
         self._connection = HTTPSConnection("127.0.0.1", server.port, context=trust, timeout=2 * PATIENCE_S)
+        self._used_at = time.monotonic()
 
     def close(self) -> None:
         self._connection.close()
@@ -41,6 +44,9 @@ class Api:
         """Raises ApiError unless the request succeeds."""
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
         headers = {"Authorization": f"Bearer {self.server.token}", "Content-Type": kind}
+        if time.monotonic() - self._used_at > REUSE_S:
+            self._connection.close()  # the next request opens it again
+        self._used_at = time.monotonic()
         self._connection.request(method, path, None if body is None else json.dumps(body), headers)
         response = self._connection.getresponse()
         if response.status >= 300:

@@ -33,7 +33,7 @@ UNSYNCED = replace(PROGRAM, overlay={"internal/logstore/disk.go": PLANTED / "no_
 """The sidecar with its log's file replaced."""
 ENOUGH_WRITES = 200
 ENOUGH_WATCHES = 16
-LAG_S = 3.0
+ENOUGH_READS = 200
 LARGE_VALUE = bytes(1 << 20)
 SEGMENTS_BYTES = 48 << 20
 """Three segments of a log on a small disk (cluster.py)."""
@@ -64,9 +64,7 @@ def test_faults_of_etcds_transport_are_caught(tmp_path: Path, engine: str, repor
     def schedule(run: Run) -> None:
         run.workload.wait_for(ENOUGH_WRITES)
         wait_for(lambda: run.workload.through_etcd["watch"] >= ENOUGH_WATCHES, "resumed watches")
-        # A sound node lags too briefly for a stale read to show in every run.
-        with mock.patch.object(run, "a_while", partial(time.sleep, LAG_S)):
-            run.do("pause the leader")
+        wait_for(lambda: run.workload.through_etcd["read"] >= ENOUGH_READS, "reads through etcd's client")
 
     outcome = run(tmp_path, schedule, engine=engine, environ=planted("careless_etcd"))
     report(outcome)

@@ -128,15 +128,19 @@ def rights_for_ever() -> None:
 
 
 def careless_etcd() -> None:
-    """etcd's transport serves every range as a serializable one, and begins a resumed watch one revision late."""
+    """etcd's transport gives a read of one key the answer of the read before, and begins a resumed watch one revision
+    late. A serializable read would not do: under watches it is seldom stale."""
     from raftkv_transport_etcd.services.ranges import Ranges
     from raftkv_transport_etcd.services.watches import _Stream
 
     read, create = Ranges.range, _Stream._create
+    answers: dict[bytes, Any] = {}
 
     async def stale(self: Ranges, store: Any, request: Any) -> Any:
-        request.serializable = True
-        return await read(self, store, request)
+        answer = await read(self, store, request)
+        if not (request.range_end or request.revision):
+            answer, answers[request.key] = answers.get(request.key, answer), answer
+        return answer
 
     async def late(self: _Stream, request: Any) -> None:
         request.start_revision += request.start_revision > 2
