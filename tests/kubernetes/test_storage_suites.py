@@ -130,5 +130,6 @@ def test_the_suite_passes(tmp_path: Path, package: str, engine: str) -> None:
         for _ in range(REPEATS_MAX):
             if failed and failed <= HURRIED.keys():
                 failed = run(f"-test.run=^({'|'.join(failed)})$")
-    assert not failed, f"see {log}"
+    reasons = re.findall(r"^ *(?:--- FAIL|\w+\.go:\d+): .{,300}", log.read_text(errors="replace"), re.MULTILINE)
+    assert not failed, "\n".join([f"see {log}", *reasons[-30:]])
     assert len(re.findall(rb"^--- PASS", log.read_bytes(), re.MULTILINE)) >= PASSED_MIN[package]

@@ -49,6 +49,18 @@ def frame(kind: int, flags: int, stream_id: int, payload: bytes | bytearray = b"
     return FRAME_HEAD.pack(len(payload) << 8 | kind, flags, stream_id) + payload
 
 
+def data_frames(stream_id: int, data: bytes | bytearray) -> bytes:
+    """Return `data` in as many DATA frames as it needs."""
+    if len(data) <= FRAME_BYTES_MAX:
+        return FRAME_HEAD.pack(len(data) << 8 | DATA, 0, stream_id) + data
+    whole = memoryview(data)
+    parts: list[bytes | memoryview] = []
+    for at in range(0, len(data), FRAME_BYTES_MAX):
+        payload = whole[at : at + FRAME_BYTES_MAX]
+        parts += FRAME_HEAD.pack(len(payload) << 8 | DATA, 0, stream_id), payload
+    return b"".join(parts)
+
+
 def unpadded(flags: int, payload: bytes, skip: int = 0) -> bytes:
     """Return the content of DATA or HEADERS, without padding and without its first `skip` bytes."""
     end = len(payload)

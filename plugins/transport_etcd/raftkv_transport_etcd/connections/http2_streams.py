@@ -21,6 +21,7 @@ from raftkv_transport_etcd.connections.frames import (
     RST_STREAM,
     WINDOW_UPDATE,
     Code,
+    data_frames,
     frame,
 )
 from raftkv_transport_etcd.connections.heads import Fields, Head
@@ -31,6 +32,9 @@ REWARD: Final = 4
 """Credit for an answer, an error or a large frame. Go's client follows each with a ping and window updates."""
 REWARDED_BYTES: Final = 1_024
 """Smaller frames earn no credit, or a client could open its window byte by byte for ever."""
+
+WRITE_BYTES_MAX: Final = 4 * FRAME_BYTES_MAX
+"""Data that goes to the socket at once. Each write costs a system call, and wakes the client."""
 
 _pack: Final = FRAME_HEAD.pack
 
@@ -97,7 +101,7 @@ class Stream(Exchange):
         if self.is_answered:
             return
         sender, length, stream_id = self._sender, len(body), self.id
-        fits = length <= sender.window and length <= self.window and length <= FRAME_BYTES_MAX
+        fits = length <= sender.window and length <= self.window and length <= WRITE_BYTES_MAX
         if not length:
             self.is_answered = True
             sender.credit += REWARD
@@ -105,13 +109,12 @@ class Stream(Exchange):
         elif fits and trailers is not None and not self.connection.output.is_full:
             self.is_answered = True
             sender.window -= length
-            sender.credit += REWARD
+            sender.credit += REWARD * (1 + length // FRAME_BYTES_MAX)
             first, last = fields.block, trailers.block
             parts = (
                 _pack(len(first) << 8 | HEADERS, END_HEADERS, stream_id),
                 first,
-                _pack(length << 8, 0, stream_id),
-                body,
+                data_frames(stream_id, body),
                 _pack(len(last) << 8 | HEADERS, END_HEADERS | END_STREAM, stream_id),
                 last,
             )
@@ -170,13 +173,13 @@ class Stream(Exchange):
             if connection.output.is_full or sender.window <= 0:
                 sender.queue[self] = None
                 break
-            data = pending.take(min(self.window, sender.window, FRAME_BYTES_MAX))
+            data = pending.take(min(self.window, sender.window, WRITE_BYTES_MAX))
             length = len(data)
             self.window -= length
             sender.window -= length
-            sender.credit += REWARD * (length >= REWARDED_BYTES)
+            sender.credit += REWARD * ((length + FRAME_BYTES_MAX - REWARDED_BYTES) // FRAME_BYTES_MAX)
             self._stalled_since = None
-            connection.write(frame(DATA, 0, self.id, data))
+            connection.write(data_frames(self.id, data))
         self.notify_drained()
         if self.is_answered and not self.is_closed and not self.unread_bytes:
             if self._trailers is None:
