@@ -30,7 +30,11 @@ MODULE_SUM = "h1:9Jq73PeHAA0RThpW7ou6lBcO2+SxLcPrAgleONSMUNQ="
 SERVER = Path(__file__).parent / "go" / "server.go"
 PASSED_MIN = {"etcd3": 70, "cacher": 135}
 """The least number of passed tests in each package, so that a run that skips them fails."""
-HURRIED = {"TestCompact": "allows 100 ms for each round of writes", "TestGet": "reads a key that lives for 2 s"}
+HURRIED = {
+    "TestCompact": "allows 100 ms for each round of writes",
+    "TestGet": "reads a key that lives for 2 s",
+    "TestWatch/WatchBookmarksWithCorrectResourceVersion": "allows 20 ms for each of 100 writes",
+}
 """Tests that a busy machine can fail. Only these are repeated."""
 REPEATS_MAX = 10
 SPARES = 2
@@ -103,6 +107,13 @@ def stores(folder: Path, engine: str) -> Iterator[str]:
             store.remove()
 
 
+def failures(output: str) -> set[str]:
+    """Return the innermost tests that failed. One that is part of a hurried test counts as that."""
+    names = re.findall(r"^ *--- FAIL: (\S+)", output, re.MULTILINE)
+    innermost = [name for name in names if not any(other.startswith(f"{name}/") for other in names)]
+    return {next((each for each in HURRIED if f"{name}/".startswith(f"{each}/")), name) for name in innermost}
+
+
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("package", PASSED_MIN)
 def test_the_suite_passes(tmp_path: Path, package: str, engine: str) -> None:
@@ -121,7 +132,7 @@ def test_the_suite_passes(tmp_path: Path, package: str, engine: str) -> None:
                 start = output.tell()
                 done = subprocess.run(command, cwd=folder, env=environ, stdout=output, stderr=output, check=False)
             said = log.read_bytes()[start:].decode(errors="replace")
-            failed = set(re.findall(r"^--- FAIL: (\S+)", said, re.MULTILINE))
+            failed = failures(said)
             assert re.search("^FAIL$" if failed else "^PASS$", said, re.MULTILINE), said[-3_000:]  # it ran to its end
             assert done.returncode == bool(failed), said[-3_000:]
             return failed
@@ -129,7 +140,7 @@ def test_the_suite_passes(tmp_path: Path, package: str, engine: str) -> None:
         failed = run()
         for _ in range(REPEATS_MAX):
             if failed and failed <= HURRIED.keys():
-                failed = run(f"-test.run=^({'|'.join(failed)})$")
+                failed = run("-test.run=" + "|".join(f"^{name.replace('/', '$/^')}$" for name in failed))
     reasons = re.findall(r"^ *(?:--- FAIL|\w+\.go:\d+): .{,300}", log.read_text(errors="replace"), re.MULTILINE)
     assert not failed, "\n".join([f"see {log}", *reasons[-30:]])
     assert len(re.findall(rb"^--- PASS", log.read_bytes(), re.MULTILINE)) >= PASSED_MIN[package]

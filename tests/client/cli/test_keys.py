@@ -304,7 +304,7 @@ def test_nothing_answers(served: Any) -> None:
     """Nothing was applied, and the error contains a command that works once the URL is right."""
     result = run_at("http://127.0.0.1:1", "put", "a", "1")
     assert result.returncode == ExitCode.NOT_APPLIED
-    assert b"raftkv up" in result.stderr
+    assert b"check that it runs" in result.stderr
     shown = re.search(r"`raftkv ([^`]*--url) http://\S+`", result.stderr.decode())
     assert shown
     other = run_at("http://127.0.0.1:1", *shown[1].split(), f"http://127.0.0.1:{served.port}")
