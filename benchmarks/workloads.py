@@ -163,7 +163,7 @@ def measure_work(work: Work, servers: Sequence[Server], rounds: int, seconds: fl
     found = defaultdict(list)
     for number in range(rounds):
         progress(f"{title_of(work)}: round {number + 1}")
-        for server in servers:
+        for server in reversed(servers) if number % 2 else servers:  # each leaves some work behind
             found[server.name].append(work.measure_rate(server, seconds))
     rates = {name: statistics.median(each) for name, each in found.items()}
     return Result(title_of(work), rates["RaftKV"], rates["etcd"], work.goal, before=rates.get("before"))
