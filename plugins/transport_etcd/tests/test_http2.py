@@ -24,6 +24,24 @@ def test_answers_keep_to_the_clients_windows(server, etcd, window):
     assert [next(stream).kvs[0].value for stream in streams] == [value] * 3
 
 
+@pytest.mark.parametrize("window", [65_535, 1 << 20])
+def test_answers_at_the_limits_of_a_frame_a_window_and_a_write_arrive_whole(server, etcd, window):
+    """Each length is sent alone, and to several streams at once, whose ends may share a write."""
+    etcd.h2.update_settings({Setting.INITIAL_WINDOW_SIZE: window})
+    etcd.h2.increment_flow_control_window(window)
+    server.put(b"a")
+    for length in (16_384, 16_385, 32_768, 65_535, 65_536, 65_537):
+        response = etcd("KV/Range", key=b"a")
+        response.kvs[0].value = random.Random(length).randbytes(length)
+        while excess := len(framed(response)) - length:
+            response.kvs[0].value = value = response.kvs[0].value[: -min(excess, 8)]
+        server.put(b"a", value=value)
+        for count in (1, 3):
+            streams = [etcd.stream("KV/Range").send(key=b"a", end=True) for _ in range(count)]
+            assert [len(etcd.whole(stream.id).body) for stream in streams] == [length] * count
+            assert [each.kvs[0].value for stream in streams for each in stream] == [value] * count
+
+
 def test_a_window_may_be_opened_by_a_setting(server, etcd):
     """A change of the initial window applies to streams that are open."""
     server.put(b"a")
