@@ -18,6 +18,7 @@ with a full disk, that one cannot apply the revision again, and then stale reads
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import os
 import select
@@ -33,13 +34,24 @@ _WORDS_BYTES: Final = 16
 _INDEX: Final = 0
 _FLOOR: Final = 1
 _NOTHING: Final = memoryview(bytes(_WORDS_BYTES)).cast("Q")
+_MFD_CLOEXEC: Final = 1
+
+
+def _create_memory_file() -> int:
+    """Return the descriptor of an empty file that lives in memory. Calls the C library, because Pythons that were
+    built for an old one, such as conda-forge's, lack `os.memfd_create`."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"raftkv-acknowledged", _MFD_CLOEXEC)
+    if descriptor < 0:
+        error = ctypes.get_errno()
+        raise OSError(error, f"memfd_create: {os.strerror(error)}")
+    return descriptor
 
 
 class IndexPublisher:
     """The node's side."""
 
     def __init__(self) -> None:
-        descriptor = os.memfd_create("raftkv-acknowledged")
+        descriptor = _create_memory_file()
         os.ftruncate(descriptor, _WORDS_BYTES + TOKEN_BYTES)
         self._memory = mmap.mmap(descriptor, _WORDS_BYTES + TOKEN_BYTES)
         self._words = memoryview(self._memory)[:_WORDS_BYTES].cast("Q")

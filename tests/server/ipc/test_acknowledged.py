@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Iterator
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -70,11 +71,24 @@ def test_the_floor_outlives_its_node_for_a_while(
         seen.end()
 
 
-def test_what_is_not_the_nodes_memory_is_refused(acknowledged: IndexPublisher) -> None:
+def test_a_python_without_memfd_create_shares_the_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    """conda-forge's builds lack `os.memfd_create`."""
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    acknowledged, seen = IndexPublisher(), IndexReader()
+    node, worker = socket.socketpair()
+    with node, worker:
+        acknowledged.publish(7)
+        seen.begin(acknowledged.place, acknowledged.token, worker.fileno())
+        assert seen.index() == 7
+        seen.end()
+    acknowledged.close()
+
+
+def test_what_is_not_the_nodes_memory_is_refused(acknowledged: IndexPublisher, tmp_path: Path) -> None:
     """In another container the same path leads elsewhere, or nowhere."""
     node, worker = socket.socketpair()
     other = IndexPublisher()
-    empty = os.memfd_create("empty")
+    empty = os.open(tmp_path / "empty", os.O_CREAT | os.O_RDWR)
     with node, worker:
         for place in (other.place, f"/proc/{os.getpid()}/fd/{empty}", "/proc/self/fd/1000000", ""):
             with pytest.raises(OSError, match=r"does not belong to this node|No such file"):
