@@ -2,6 +2,6 @@
 
 import raftkv_core  # noqa: F401 - serves the old paths of this package
 
-__version__ = "0.1.3"
+__version__ = "0.1.4"
 
 __all__ = ["__version__"]
