@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 from typing import Annotated, Final
 
@@ -13,9 +14,10 @@ from raftkv_client.cli.asking import CliClient, Connect, Json, client_command, d
 from raftkv_client.cli.keys import IdempotencyKey, IfRevision, write_headers
 from raftkv_client.cli.printing import print_result, progress, shell_line
 from raftkv_client.errors import Compacted, InvalidRequest, RequestError
+from raftkv_client.handles import Stream
 from raftkv_client.operations import query, quoted
 from raftkv_client.transactions import Operation
-from raftkv_client.values import octets
+from raftkv_client.values import Entry, octets
 from raftkv_client.wire import Response
 
 __all__ = ["delete"]
@@ -43,7 +45,7 @@ def delete(
 
     It is not an error if the key does not exist. Many keys are removed in parts;
     after a failure or Ctrl-C, run the same command again to remove the rest.
-    It prints the command that brings them back.
+    In a terminal, it prints the command that brings them back.
     """
     if (key != "") + (prefix != "") + every != 1:
         raise InvalidRequest("give either a key, --prefix or --all")
@@ -73,30 +75,51 @@ def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
 
     def deletions() -> Iterator[Operation]:
         nonlocal leased, undo_bytes
-        for count, entry in enumerate(keys):
+        for count, entry in enumerate(_outlast_compaction(db, os.fsencode(prefix), keys)):
             leased += entry.lease is not None
             undo_bytes += _CHANGE_BYTES + len(octets(entry.key))
             if count % _REPORT_EVERY == 0:
                 report(f"{sum(removed):,} keys removed")
             yield transactions.delete(entry.key)
 
+    def print_undo() -> None:
+        if any(removed) and sys.stderr.isatty():
+            advice = _undo_advice(db, prefix, keys.revision, len(removed), leased=leased, undo_bytes=undo_bytes)
+            typer.echo(advice, err=True)
+
     try:
         with progress("removing") as report:
             revision = db.execute(deletions(), removed)
     except KeyboardInterrupt:
-        if removed:
-            typer.echo(f"To undo: {_undo_command(db, prefix, keys.revision)}", err=True)
+        print_undo()
         raise
     except RequestError:
+        print_undo()
         if removed:
-            typer.echo(f"To undo: {_undo_command(db, prefix, keys.revision)}", err=True)
             typer.echo(f"{sum(removed):,} keys were removed before this:", err=True)
         raise
-    if sum(removed):
-        typer.echo(
-            _undo_advice(db, prefix, keys.revision, len(removed), leased=leased, undo_bytes=undo_bytes), err=True
-        )
+    print_undo()
     return sum(removed), revision or keys.revision
+
+
+def _outlast_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]) -> Iterator[Entry]:
+    """Iterate over `keys`, even if their revision is compacted meanwhile, as deleted values fill the history.
+
+    The rest then comes from a newer list, without the keys that were created since: a steady writer would otherwise
+    keep the command running for ever."""
+    revision, last = keys.revision, None
+    stem = prefix.rstrip(b"\xff")
+    end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+    while True:
+        try:
+            for entry in keys:
+                if entry.key != last and (entry.created or 0) <= revision:
+                    yield entry
+                last = entry.key
+        except Compacted:
+            keys = db.range(start=prefix if last is None else last, end=end, keys_only=True)
+        else:
+            return
 
 
 def _undo_advice(db: CliClient, prefix: str, before: int, count: int, *, leased: int, undo_bytes: int) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shlex
 import subprocess
 from datetime import datetime, timedelta, timezone
@@ -11,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftkv_client import AsyncClient, Client, Compacted, Forbidden, InvalidRequest, PreconditionFailed
+from raftkv_client import AsyncClient, Client, Compacted, Forbidden, InvalidRequest, PreconditionFailed, transactions
 from raftkv_client.cli.difference import Difference, print_differences
 from raftkv_client.cli.past import format_time, parse_time
 from raftkv_client.cli.printing import shell_line
@@ -20,6 +21,7 @@ from raftkv_core import commands as c
 from raftkv_core.commands.records import decode_change
 from raftkv_core.errors import OutcomeUnknown
 from raftkv_server.fsm.storage import history
+from tests.support.commands import run_here
 
 NOON = datetime(2024, 5, 6, 12, tzinfo=timezone.utc)
 
@@ -41,6 +43,12 @@ def contents(db: Client, revision: int | None = None) -> dict[str, tuple[bytes, 
 def named(served: Any, name: str, **rights: Any) -> Client:
     token = served.add_name(name, **rights)["Authorization"].split()[1]
     return Client(f"http://127.0.0.1:{served.port}", token=token)
+
+
+def undo_advice(served: Any, *words: str) -> str:
+    """Run `raftkv delete` in a terminal, and return what it says there after its progress."""
+    environ = {"RAFTKV_URL": f"http://127.0.0.1:{served.port}", "TERM": "dumb"}
+    return run_here("delete", *words, environ=environ, terminal=True).stderr.decode().lstrip()
 
 
 def test_history_has_revisions_times_and_writers(serve: Any) -> None:
@@ -231,7 +239,7 @@ def test_a_retry_does_not_deny_a_revert_that_pushed_its_goal_out(served: Any, db
 def test_delete_warns_if_the_history_has_no_room_for_the_undo(served: Any, run: Any) -> None:
     """The old revision can still be read, but bringing the keys back takes history too."""
     apply(served, *(c.put(b"k/%d" % key, b"x" * (1 << 20)) for key in range(3)), c.settings({"history_revisions": 2}))
-    assert b"may be too short" in run("delete", "--prefix", "k/").stderr
+    assert "may be too short" in undo_advice(served, "--prefix", "k/")
     assert b"raise history_revisions by at least 1 " in run("revert", "k/", "--to", "3", "--yes").stderr
 
 
@@ -343,12 +351,12 @@ def test_commands_read_as_of_a_time(served: Any, db: Client, run: Any) -> None:
     assert b"only in backups" in run("ls", "--revision", "1").stderr
 
 
-def test_delete_prints_the_command_that_takes_it_back(db: Client, run: Any) -> None:
+def test_delete_prints_the_command_that_takes_it_back(served: Any, db: Client, run: Any) -> None:
     """Without a terminal, revert shows the difference and needs --yes."""
     db.put_many({"-my app/a": "1", "-my app/b": "2"})
     before = contents(db)
     db.put("-my app/leased", "", ttl=600)
-    advice, _, command = run("delete", "--prefix=-my app/").stderr.decode().partition(": ")
+    advice, _, command = undo_advice(served, "--prefix=-my app/").partition(": ")
     assert advice == "To undo (except for 1 with a lease)"
     _raftkv, revert, *words = shlex.split(command)
     asked = run(revert, *words)
@@ -359,11 +367,35 @@ def test_delete_prints_the_command_that_takes_it_back(db: Client, run: Any) -> N
 
 
 @pytest.mark.parametrize("settings", [{"history_revisions": 0}, {"history_bytes": 10}])
-def test_delete_says_if_the_history_is_too_short(served: Any, db: Client, run: Any, settings: Any) -> None:
+def test_delete_says_if_the_history_is_too_short(served: Any, db: Client, settings: Any) -> None:
     """It prints no command that would fail."""
     db.put("a", "1")
     apply(served, c.settings(settings))
-    assert run("delete", "--all").stderr == b"The history is too short to undo this; the keys are only in backups.\n"
+    assert undo_advice(served, "--all") == "The history is too short to undo this; the keys are only in backups.\n"
+
+
+def test_a_script_gets_no_undo(db: Client, run: Any) -> None:
+    """A job that runs every night would mail it each time."""
+    db.put("a", "1")
+    assert run("delete", "--all").stderr == b""
+
+
+@pytest.mark.parametrize("prefix", [b"k", b"\xff"])
+def test_delete_outlasts_the_history(served: Any, db: Client, run: Any, monkeypatch: Any, prefix: bytes) -> None:
+    """Its own deletes compact the revision that it lists. Keys outside the range, and newer keys, stay."""
+    monkeypatch.setattr("raftkv_client.batches.PAGE", 3)
+    monkeypatch.setattr("raftkv_client.bulk.PART", 2)
+    apply(served, *(c.put(prefix + b"%02d" % n, b"") for n in range(20)), c.put(b"l", b""))
+    apply(served, c.settings({"history_revisions": 0}))
+    delete = transactions.delete
+
+    def write_and_delete(key: str) -> Any:
+        apply(served, c.put(prefix + b"new", b""))
+        return delete(key)
+
+    monkeypatch.setattr(transactions, "delete", write_and_delete)
+    assert run("delete", "--prefix", prefix).stdout.startswith(b"20 keys removed")
+    assert {os.fsencode(key) for key in contents(db)} == {b"l", prefix + b"new"}
 
 
 def test_a_printed_command_keeps_any_bytes() -> None:

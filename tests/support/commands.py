@@ -12,13 +12,18 @@ from unittest.mock import patch
 from raftkv_server.cli import main
 
 
+class _Terminal(io.BytesIO):
+    def isatty(self) -> bool:
+        return True
+
+
 def run_here(
-    *arguments: str | bytes, environ: Mapping[str, str], stdin: bytes = b""
+    *arguments: str | bytes, environ: Mapping[str, str], stdin: bytes = b"", terminal: bool = False
 ) -> subprocess.CompletedProcess[bytes]:
-    """Run with `environ` plus the variables that are not raftkv's. No stream is a terminal."""
+    """Run with `environ` plus the variables that are not raftkv's. Standard error may claim to be a `terminal`."""
     words = [os.fsdecode(each) for each in arguments]
     foreign = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
-    given, out, err = io.BytesIO(stdin), io.BytesIO(), io.BytesIO()
+    given, out, err = io.BytesIO(stdin), io.BytesIO(), _Terminal() if terminal else io.BytesIO()
     with (
         patch.dict(os.environ, {**foreign, **environ}, clear=True),
         patch("sys.stdin", io.TextIOWrapper(given, encoding="utf-8")),
