@@ -72,6 +72,12 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} sees members whose data differs"}
 
+      # The alert gets the finding's severity as its label.
+      - alert: RaftkvFinding
+        expr: raftkv_node_findings{severity!="note"} > 0
+        for: 2m
+        annotations: {summary: "{{ $labels.instance }}: the check {{ $labels.check }} fails; run `raftkv doctor`"}
+
       - alert: RaftkvOverloaded
         expr: rate(raftkv_node_figures_proposer_refused[5m]) > 0 or rate(raftkv_http_connections_refused_total[5m]) > 0
         for: 5m

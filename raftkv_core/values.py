@@ -7,7 +7,7 @@ They have their own module, so that none of those parts depends on another. Plug
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from raftkv_core.errors import OutcomeUnknown, Refused
 
@@ -17,6 +17,7 @@ __all__ = [
     "ChangesPage",
     "Entry",
     "EntryKind",
+    "Finding",
     "History",
     "LeaderState",
     "Lease",
@@ -167,6 +168,22 @@ class NamesNews(NamedTuple):
     """The encoded users; b"" if the caller already has them."""
     trusted_until: float
     """The time on the boot clock until which the users may be used; -inf if the node cannot tell yet."""
+
+
+class Finding(NamedTuple):
+    """Something about one node that an operator should know, in plain text. Only admins see the texts."""
+
+    check: str
+    """A fixed name in snake_case; it becomes a label of the metric `raftkv_node_findings`."""
+    severity: Literal["critical", "warning", "note"]
+    """Critical: requests fail, or data is exposed or wrong. Warning: act before that happens. A note needs no
+    action, and raises no alert."""
+    summary: str
+    """What is wrong, in lower case and without a full stop. `raftkv doctor` puts the node's id before it."""
+    remedy: str
+    """What to do, as sentences without the last full stop."""
+    command: str = ""
+    """The command that belongs to the remedy. Words in capitals stand for what the operator must choose."""
 
 
 class Record(NamedTuple):

@@ -31,7 +31,7 @@ from raftkv_core.commands.principal import split_principal
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.transport import Change, ChangesPage, History, Lease, Range, ReadInfo, Record, Standing
-from raftkv_core.values import LeaderState
+from raftkv_core.values import Finding, LeaderState
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.fsm.keys.query import Query
 from raftkv_server.fsm.sizes import largest, needed_by
@@ -93,6 +93,8 @@ class MachineStore:
         self.facts: dict[str, Any] = {"ready": True, "reasons": []}
         self.metrics: dict[str, Mapping[str, float]] = {}
         """The metrics that each transport has reported."""
+        self.findings: dict[str, Sequence[Finding]] = {}
+        """The findings that each source has told."""
         self.urls: dict[str, dict[str, Sequence[str]]] = {}
         """Advertised URLs by transport and node id."""
         self.on_moved: list[Callable[[], object]] = []
@@ -438,6 +440,9 @@ class MachineStore:
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         self.metrics[transport] = figures
+
+    async def tell_findings(self, source: str, findings: Sequence[Finding]) -> None:
+        self.findings[source] = findings
 
     async def status(self) -> dict[str, Any]:
         await self._enter("status")

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from raftkv_client.health import cluster_checks, node_checks
+from raftkv_client.health import cluster_checks, node_checks, reported
 from raftkv_client.health.survey import SEVERITIES, Finding, Member, Status, Survey, figure, log_syncs, size
 
 __all__ = ["Finding", "Survey", "report", "size"]
@@ -23,7 +23,7 @@ def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = Fa
     check that could not be made is a warning."""
     findings = [*more]
     if survey.statuses:
-        findings = [*cluster_checks.findings(survey), *node_checks.findings(survey), *findings]
+        findings[:0] = [each for part in (cluster_checks, node_checks, reported) for each in part.findings(survey)]
     if needs_all:
         findings = [each._replace(severity="warning") if each.check == "not_checked" else each for each in findings]
     checks = list(dict.fromkeys(finding.check for finding in findings))

@@ -18,7 +18,7 @@ from typing import Any, Literal, Protocol
 from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_core.interfaces.log import Log
 from raftkv_core.limits import ENTRY_BYTES_MAX
-from raftkv_core.values import Entry, EntryKind, Outcome, Position
+from raftkv_core.values import Entry, EntryKind, Finding, Outcome, Position
 
 __all__ = [
     "Clock",
@@ -28,6 +28,7 @@ __all__ = [
     "ConsensusStatus",
     "Entry",
     "EntryKind",
+    "Finding",
     "Identity",
     "Level",
     "Machine",
@@ -98,6 +99,8 @@ class ConsensusStatus:
     """Numbers for status and metrics, by snake_case name."""
     reason: str = ""
     """Why there is no known leader, in words, if the engine knows."""
+    findings: Sequence[Finding] = ()
+    """What an operator must act on, for `raftkv doctor` and its alert."""
 
 
 class Snapshot(Protocol):

@@ -25,11 +25,23 @@ from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
 from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapshot
-from raftkv_core.values import Change, ChangesPage, History, LeaderState, Lease, NamesNews, Outcome, Record, Standing
+from raftkv_core.values import (
+    Change,
+    ChangesPage,
+    Finding,
+    History,
+    LeaderState,
+    Lease,
+    NamesNews,
+    Outcome,
+    Record,
+    Standing,
+)
 
 __all__ = [
     "Change",
     "ChangesPage",
+    "Finding",
     "History",
     "InProcessTransport",
     "LeaderMonitor",
@@ -268,6 +280,10 @@ class Store(Protocol):
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         """Publish a transport's metrics, summed over its processes, by name. `/v1/status` and `/metrics` show them
         until the next call. Names that end in `_total` are counters."""
+
+    async def tell_findings(self, source: str, findings: Sequence[Finding]) -> None:
+        """Publish what an operator must act on, for `raftkv doctor` and its alert. The findings replace those that
+        `source`, such as the plugin's name, told before. A node that restarts forgets them, so repeat the call."""
 
     async def members(self) -> Sequence[MemberStatus]:
         """Return the members as seen by the leader, or by this node if it cannot reach one."""

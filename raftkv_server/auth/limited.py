@@ -25,7 +25,7 @@ from raftkv_core.interfaces.transport import (
     Standing,
     Store,
 )
-from raftkv_core.values import Outcome, Status
+from raftkv_core.values import Finding, Outcome, Status
 from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth.callers import Caller, Forbidden, Right
@@ -293,12 +293,20 @@ class LimitedStore:
 
     def _visible(self, status: dict[str, Any]) -> dict[str, Any]:
         """Only admins get the digest, as it would let a caller test guesses at other values, and the warnings and
-        listeners, which name ports that ask for no token."""
+        listeners, which name ports that ask for no token. Findings may name files and keys, so their alert gets
+        only check and severity."""
         caller = self._current()
         if caller.is_admin:
             return status
         hidden = {"digest": "", "warnings": [], "exposed_listeners": []}
-        return {**status, **hidden, **({} if caller.sees_metrics else {"figures": {}})}
+        if not caller.sees_metrics:
+            return {**status, **hidden, "figures": {}, "findings": []}
+        unnamed = {"remedy": "Only an admin may see more; use an admin's token", "command": "raftkv doctor"}
+        findings = [
+            {**each, **unnamed, "summary": f"the check `{each['check']}` has a finding"}
+            for each in status.get("findings", ())
+        ]
+        return {**status, **hidden, "findings": findings}
 
     def standing(self) -> Standing:
         return self._store.standing()
@@ -363,6 +371,10 @@ class LimitedStore:
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         self.require("admin")
         await self._store.tell_figures(transport, figures)
+
+    async def tell_findings(self, source: str, findings: Sequence[Finding]) -> None:
+        self.require("admin")
+        await self._store.tell_findings(source, findings)
 
     async def close(self) -> None:
         """Do nothing: other callers use the same store."""

@@ -5,6 +5,7 @@ content_type, body = encode_metrics([*own_families, *node_metrics(await store.st
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -44,6 +45,10 @@ def node_metrics(status: Mapping[str, Any] | None) -> Iterator[Any]:
     roles = GaugeMetricFamily("raftkv_node_role", "1 for the role that the node has", labels=["role"])
     roles.add_metric([str(status.get("role"))], 1)
     yield roles
+    findings = GaugeMetricFamily("raftkv_node_findings", "What `raftkv doctor` reports", labels=["check", "severity"])
+    for labels, count in Counter((each["check"], each["severity"]) for each in status.get("findings", ())).items():
+        findings.add_metric(labels, count)
+    yield findings
     yield from _members(status.get("members", ()))
     for path, number in _numbers(status):
         kind = (

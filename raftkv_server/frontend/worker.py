@@ -29,13 +29,14 @@ from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapsh
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
 from raftkv_core.interfaces.transport import ChangesPage, Lease, NamesNews, Range, ReadInfo, Record, Standing, Store
 from raftkv_core.registry import Registry
-from raftkv_core.values import History, Outcome
+from raftkv_core.values import Finding, History, Outcome
 from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server.auth import Administration
 from raftkv_server.ipc.calls import (
     AdvertiseCall,
     AuditCall,
     ChangesCall,
+    FindingsCall,
     FloorCall,
     GetCall,
     GetRowsCall,
@@ -251,6 +252,9 @@ class WorkerStore:
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         await self._call("tell_figures", MetricsCall(transport, dict(figures)), _NOTHING)
+
+    async def tell_findings(self, source: str, findings: Sequence[Finding]) -> None:
+        await self._call("tell_findings", FindingsCall(source, list(findings)), _NOTHING)
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
         return await self._call("names", UsersCall(known, follower), _NAMES, USERS_TIMEOUT_S)

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.consensus import Level, Member
-from raftkv_core.interfaces.transport import ReadInfo, Store
+from raftkv_core.interfaces.transport import Finding, ReadInfo, Store
 
 __all__ = [
     "CHANGES",
@@ -22,6 +22,7 @@ __all__ = [
     "AuditCall",
     "Calls",
     "ChangesCall",
+    "FindingsCall",
     "FloorCall",
     "GetCall",
     "GetRowsCall",
@@ -70,6 +71,11 @@ class GetRowsCall(Struct, array_like=True, frozen=True):
 class MetricsCall(Struct, array_like=True, frozen=True):
     transport: str
     figures: dict[str, float]
+
+
+class FindingsCall(Struct, array_like=True, frozen=True):
+    source: str
+    findings: list[Finding]
 
 
 class AdvertiseCall(Struct, array_like=True, frozen=True):
@@ -190,6 +196,7 @@ class Calls:
             "get_rows": (decoder(GetRowsCall), store.get_rows),
             "get_many": (decoder(GetRowsCall), store.get_many),
             "tell_figures": (decoder(MetricsCall), _untimed(store.tell_figures)),
+            "tell_findings": (decoder(FindingsCall), _untimed(store.tell_findings)),
             "advertise": (decoder(AdvertiseCall), _untimed(store.advertise)),
             "client_urls": (decoder(TransportCall), _untimed(store.client_urls)),
             "range": (decoder(RangeCall), store.range),

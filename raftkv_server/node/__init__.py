@@ -26,6 +26,7 @@ Read it in this order:
     storage/               `committer`, then free space, snapshots, backups and integrity checks
     reads/                 `barrier`, then the watch registry and the node's lag
     join, status, survey   joining a cluster; status and readiness; the other members' statuses
+    findings               what an operator must act on
     users, audit           sending the users to workers; the audit log
     environment, faults    the clock and network given to plugins; blaming a plugin for its errors
 """

@@ -20,6 +20,7 @@ from raftkv_server.fsm.apply import SEALED
 from raftkv_server.fsm.sizes import largest, reported
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.times import TIMES_FORM
+from raftkv_server.node.findings import Findings
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.space import SpaceMonitor
@@ -98,6 +99,7 @@ class NodeStatus:
 
     def __post_init__(self) -> None:
         self.recent_syncs = RecentSyncs(lambda: self.engine.status().figures)
+        self.findings = Findings()
         self._began = time.monotonic()
         self._commit = installed_commit()
         self._python = this_python()._asdict()
@@ -202,6 +204,7 @@ class NodeStatus:
             "sealed": self._sealed(),
             "alarms": self._alarms(),
             "warnings": [*self.warnings, *self.tls.warnings(), *self._last_admin()],
+            "findings": [each._asdict() for each in (*status.findings, *self.findings())],
             "members": msgspec.to_builtins(self.engine.member_statuses()),
             "configured_members": [
                 {"node_id": node_id, "address": address} for node_id, address in config.cluster.members.items()

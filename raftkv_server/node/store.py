@@ -11,13 +11,14 @@ from typing import Any, Final, TypeVar
 from raftkv_core.commands import Outcome, check_key
 from raftkv_core.interfaces.consensus import Consensus, Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, Storage
-from raftkv_core.interfaces.transport import History, ReadInfo, Standing
+from raftkv_core.interfaces.transport import Finding, History, ReadInfo, Standing
 from raftkv_server._util.pause_detector import PauseDetector
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.history import history_room, read_history, revision_at
 from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.watch_registry import WatchRegistry
+from raftkv_server.node.status import NodeStatus
 from raftkv_server.node.survey import ask_members
 from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.admission import Admission
@@ -69,7 +70,7 @@ class LocalStore(ReadingStore):
         watched: WatchRegistry,
         admission: Admission,
         engine: Consensus,
-        status: Callable[[], dict[str, Any]],
+        status: NodeStatus,
         standing: Callable[[], Standing],
         advertiser: Advertiser,
         backup: Callable[[], Awaitable[Snapshot]],
@@ -168,6 +169,9 @@ class LocalStore(ReadingStore):
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         self._transports[transport] = figures
+
+    async def tell_findings(self, source: str, findings: Sequence[Finding]) -> None:
+        self._status.findings.tell(source, findings)
 
     async def members(self) -> Sequence[MemberStatus]:
         return await self._engine.ask_member_statuses(min(MEMBERS_S, self._timeout_s))

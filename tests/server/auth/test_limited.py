@@ -9,7 +9,7 @@ from raftkv_core.commands import Operator, Status, Target
 from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.interfaces.consensus import Member
-from raftkv_core.interfaces.transport import Store
+from raftkv_core.interfaces.transport import Finding, Store
 from raftkv_server.auth import Administration, Forbidden, Unauthorized
 from raftkv_server.locks import HolderInfo
 
@@ -35,6 +35,7 @@ REFUSED = {
     "names": lambda store: store.names(),
     "audit": lambda store: store.audit({"event": "forged"}),
     "advertise": lambda store: store.advertise("etcd", ["http://127.0.0.1:1"]),
+    "tell_findings": lambda store: store.tell_findings("http", []),
     "tell_figures": lambda store: store.tell_figures("http", {}),
 }
 FOR_EVERY_NAME = {
@@ -276,10 +277,13 @@ async def test_one_name_cannot_use_up_the_idempotency_keys(teams):
 async def test_figures_and_the_digest_need_their_rights(teams):
     """Figures need `metrics`, digest and warnings need `admin`, and `metrics` gives no access to keys."""
     teams.store.facts |= {"digest": "abc", "warnings": ["a port is open"]}
+    teams.store.facts["findings"] = [Finding("files", "warning", "/etc/key is lost", "Restore /etc/key")._asdict()]
     watcher, boss = await teams.add("watcher", metrics=True), await teams.add("boss", admin=True)
     seen = await asyncio.gather(*(store.status() for store in (teams.red, watcher, boss)))
     assert [(bool(each["figures"]), each["digest"]) for each in seen] == [(False, ""), (True, ""), (True, "abc")]
     assert [each["warnings"] for each in seen] == [[], [], ["a port is open"]]
+    assert [[finding["check"] for finding in each["findings"]] for each in seen] == [[], ["files"], ["files"]]
+    assert ["/etc/key" in str(each) for each in seen] == [False, False, True]
     watcher.require("metrics")
     for store, right in ((teams.red, "metrics"), (watcher, "admin"), (watcher, "read")):
         with pytest.raises(Forbidden):

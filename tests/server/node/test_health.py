@@ -19,7 +19,11 @@ from raftkv_client.health import Survey, report
 from raftkv_core import commands
 from raftkv_core.config import load_config
 from raftkv_core.registry import Registry
+from raftkv_core.values import Finding
 from raftkv_server.auth import Administration
+from raftkv_server.frontend.prometheus import encode_metrics, node_metrics
+from raftkv_server.node.findings import EVENT_S
+from raftkv_server.node.findings import Findings as NodeFindings
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.status import exposed_listeners
 from raftkv_server.node.storage.sync_times import POLLS_KEPT, RecentSyncs
@@ -167,6 +171,29 @@ def test_other_warnings_and_alarms_are_passed_on(examine: Examine) -> None:
     assert list(found) == [("configuration", "warning"), ("alarm", "warning")]
     assert "log.sync = false" in found["configuration", "warning"]
     assert "sealed" in found["alarm", "warning"]
+
+
+def test_a_finding_of_any_check_reaches_the_doctor_and_the_metrics(examine: Examine) -> None:
+    """It stays until its source tells again."""
+
+    async def tell(parts: Any) -> None:
+        await parts.store.tell_findings("kettle", [Finding("scale", "warning", "it is furred", "Descale it")])
+        await parts.store.tell_findings("kettle", [Finding("water", "critical", "it is dry", "Fill it")])
+        _type, body = encode_metrics(list(node_metrics(await parts.store.status())))
+        assert b'raftkv_node_findings{check="water",severity="critical"} 1.0' in body
+
+    assert examine("", tell) == {("water", "critical"): "node1: it is dry"}
+
+
+def test_an_event_is_a_finding_for_a_while() -> None:
+    """The newest event of a check counts."""
+    now = 0.0
+    findings = NodeFindings(lambda: now)
+    for summary in ("once", "twice"):
+        findings.note(Finding("restarts", "warning", summary, "Look"))
+    assert [each.summary for each in findings()] == ["twice"]
+    now += EVENT_S
+    assert findings() == []
 
 
 def test_slow_syncs(examine: Examine, monkeypatch: pytest.MonkeyPatch) -> None:

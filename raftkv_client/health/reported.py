@@ -1,0 +1,23 @@
+"""Passes on the findings that nodes make themselves, whatever their checks are."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftkv_client.health.survey import SEVERITIES, Finding, Survey, listed
+
+__all__ = ["findings"]
+
+
+def findings(survey: Survey) -> Iterator[Finding]:
+    """Put the node's id before each summary. What several nodes report alike is one finding."""
+    reporters: dict[Finding, list[str]] = {}
+    for node_id, status in survey.answers.items():
+        for each in status.get("findings", ()):
+            severity = each["severity"] if each["severity"] in SEVERITIES else "warning"
+            finding = Finding(each["check"], severity, None, each["summary"], each["remedy"], each["command"])
+            if node_id not in reporters.setdefault(finding, []):
+                reporters[finding].append(node_id)
+    for finding, nodes in reporters.items():
+        one = nodes[0] if len(nodes) == 1 else None
+        yield finding._replace(node_id=one, summary=f"{listed(nodes)}: {finding.summary}")
