@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftkv_client.health.survey import SEVERITIES, Finding, Survey, listed
+from raftkv_client.health.survey import Finding, Survey, listed
 
 __all__ = ["findings"]
 
@@ -14,8 +14,7 @@ def findings(survey: Survey) -> Iterator[Finding]:
     reporters: dict[Finding, list[str]] = {}
     for node_id, status in survey.answers.items():
         for each in status.get("findings", ()):
-            severity = each["severity"] if each["severity"] in SEVERITIES else "warning"
-            finding = Finding(each["check"], severity, None, each["summary"], each["remedy"], each["command"])
+            finding = Finding(each["check"], each["severity"], None, each["summary"], each["remedy"], each["command"])
             if node_id not in reporters.setdefault(finding, []):
                 reporters[finding].append(node_id)
     for finding, nodes in reporters.items():
