@@ -1,0 +1,62 @@
+"""A progress bar for long commands, with the amount done, the rate and the time left.
+
+with progress_bar("backup") as show:
+    show(done_bytes, total_bytes)
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Protocol
+
+from raftkv_client.cli.printing import printable
+from raftkv_client.health import size
+
+__all__ = ["ShowProgress", "duration", "progress_bar"]
+
+
+class ShowProgress(Protocol):
+    def __call__(self, done: int, total: int, title: str = ..., /) -> None:
+        """Move the bar. With a `total` of 0 it pulses, without figures. `title` replaces the title this time."""
+
+
+@contextmanager
+def progress_bar(title: str, *, unit: str = "bytes", is_shown: bool = True) -> Iterator[ShowProgress]:
+    """Show a bar on standard error until the block ends. `unit` is "bytes", or a plural such as "keys".
+
+    Shows nothing without a terminal, where cron would mail it, or without `is_shown`.
+    """
+    if not (is_shown and sys.stderr.isatty()):
+        yield lambda _done, _total, _title="": None
+        return
+    from rich.console import Console  # noqa: PLC0415 - slow to import, and scripts do not need it
+    from rich.progress import BarColumn, Progress, TextColumn  # noqa: PLC0415
+
+    def amount(number: float) -> str:
+        return size(number) if unit == "bytes" else f"{number:,.0f} {unit}"
+
+    def show(done: int, total: int, title: str = title, /) -> None:
+        nonlocal task
+        if done < bar.tasks[0].completed or bool(total) != bool(bar.tasks[0].total):  # earlier rates do not count
+            bar.remove_task(task)
+            task = bar.add_task("", total=total or None, completed=done, figures="")
+        bar.update(task, completed=done, total=total or None, description=printable(title))
+        figures = f"{amount(done)} of {amount(total)}" if total else ""
+        if total and (rate := bar.tasks[0].speed):
+            figures += f", {amount(rate)}/s, {duration(max(0, total - done) / rate)} left"
+        bar.update(task, figures=figures)
+
+    texts = [TextColumn(text, markup=False) for text in ("{task.description}", "{task.fields[figures]}")]
+    console = Console(stderr=True)
+    with Progress(texts[0], BarColumn(20), texts[1], console=console, transient=True, redirect_stdout=False) as bar:
+        task = bar.add_task(printable(title), total=None, figures="")
+        yield show
+
+
+def duration(seconds: float) -> str:
+    """Return a time to wait, roughly."""
+    if seconds < 120:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7_200 else f"{seconds / 3_600:.1f} h"
