@@ -2,8 +2,8 @@
 
 A commit that fails after its commands were acknowledged stops the node, so space must be checked in advance. A member
 reports through the log when it crosses its threshold. While any member is low on space, every node refuses writes
-that grow the store. Deletes and `compact` are still accepted. The leader then compacts all history, because otherwise
-deletes would fill the remaining space with the deleted records, kept as history.
+that grow the store. Deletes and `compact` are still accepted. The leader then compacts all history but that of
+the last seconds, because deleted records are kept as history, and free their space only then.
 
 A member that is away cannot withdraw its report of low space, so the leader does that after a while. The same report
 lists the formats that a member reads and the sizes that it holds; the leader leaves those unchanged. A member that
@@ -13,6 +13,7 @@ returns reports its current state.
 from __future__ import annotations
 
 import sys
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -35,6 +36,10 @@ AWAY_POLLS: Final = 60
 """Successive polls in which a member that is low on space was unreachable, before growth no longer waits for it. A
 restart, which frees no space, takes less. It is not in seconds, because a leader that was suspended has not missed
 anyone."""
+KEPT_POLLS: Final = 2
+"""Polls for which changes outlast the compactions of a full store, so that watches on every member can read them."""
+KEPT_SHARE: Final = 16
+"""If keeping them adds this fraction of the threshold between two polls, they are compacted at once."""
 EXTRA_LEASES_MAX: Final = 1_000
 """Leases that may be added after growth is first refused. Beyond that, locks can only be released. With their rows
 they take a few MiB, which the reserves can hold."""
@@ -166,6 +171,10 @@ class SpaceMonitor:
         self._leads = False
         self._missed: dict[str, int] = {}
         """For each member that is low on space: successive polls, as the leader, in which it was unreachable."""
+        self._polled: deque[int] = deque(maxlen=KEPT_POLLS + 1)
+        """The revisions at the newest polls."""
+        self._sizes_before: tuple[int, int] | None = None
+        """`history_total` and `live_bytes` at the last poll, or the later refusal of growth or full compaction."""
         self.low = False
         """This member is below its threshold."""
         self.may_refuse = False
@@ -275,6 +284,8 @@ class SpaceMonitor:
         """Measure free space, and report changes through the log."""
         self.measure()
         self._report_away()
+        self._polled.append(self._machine.revision)
+        self._sizes_before = None
         self.check()
 
     def report(self) -> None:
@@ -305,9 +316,21 @@ class SpaceMonitor:
     def compact(self) -> None:
         """As the leader, compact history while growth is refused, because deletes free space only then."""
         machine = self._machine
-        if self._compactions.in_flight or not self._leads or machine.compacted >= machine.revision:
+        if self._compactions.in_flight or not self._leads or not machine.accepts_commands:
             return
-        if not machine.accepts_commands or not self.growth_refused():
+        if not self.growth_refused():
             return
-        # Then again, for keys deleted meanwhile.
-        self._compactions.send(commands.compact(machine.revision), lambda _outcome: self.compact())
+        if self._has_history_outgrown():
+            revision, self._sizes_before = machine.revision, (machine.state.history_total, machine.state.live_bytes)
+        else:
+            revision = min(self._polled[0], machine.revision) if len(self._polled) > KEPT_POLLS else 0
+        if revision > machine.compacted:
+            self._compactions.send(commands.compact(revision))
+
+    def _has_history_outgrown(self) -> bool:
+        """Return whether the changes since the last poll take too much space. A deleted record only moves into the
+        history, so a delete adds little more than its key."""
+        state = self._machine.state
+        history_bytes, live_bytes = self._sizes_before = self._sizes_before or (state.history_total, state.live_bytes)
+        added_bytes = state.history_total - history_bytes - max(0, live_bytes - state.live_bytes)
+        return added_bytes > self.store_low_bytes // KEPT_SHARE

@@ -24,6 +24,7 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.storage.space import (
     AWAY_POLLS,
     EXTRA_LEASES_MAX,
+    KEPT_POLLS,
     SpaceMonitor,
     commit_bytes_max,
     low_bytes_of,
@@ -298,46 +299,58 @@ def test_a_low_member_that_returns_says_so_again(virtual: Virtual, tape: Any, lo
     virtual(work())
 
 
-def test_the_leader_compacts_while_growth_is_refused(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """Deleted values stay in history, so the leader compacts up to the newest revision after each delete."""
-
-    async def work() -> None:
-        bench = Bench(tape, logger)
-        bench.machine.apply(1, [tape.put()])
-        bench.storage.free = 5
+async def full_leader(tape: Any, logger: Any, *keys: bytes) -> Bench:
+    """Return a leader that is low on space, with a large value for each key, and without history."""
+    bench = Bench(tape, logger, low_bytes=16_000)
+    for key in keys:
+        bench.machine.apply(tape.index, [tape.entry(commands.put(key, bytes(5_000)))])
+    for _ in range(KEPT_POLLS + 1):
         bench.space.poll()
         await bench.apply()
-        assert bench.machine.compacted == 0, "this node does not lead"
-        bench.space.on_leadership(True)
+    assert (bench.space.low, bench.machine.compacted) == (True, 0), "this node does not lead"
+    bench.space.on_leadership(True)
+    bench.space.poll()
+    assert await bench.apply() == [[Op.COMPACT, None, len(keys)]]
+    return bench
+
+
+def test_a_full_store_keeps_its_deletes_for_the_watches_and_then_compacts(
+    virtual: Virtual, tape: Any, logger: Any
+) -> None:
+    """Watches read a delete and its previous value from the history, and only a compaction frees their space."""
+
+    async def work() -> None:
+        bench = await full_leader(tape, logger, b"a", b"b")
+        bench.machine.apply(tape.index, [tape.entry(commands.delete(b"a"))])
+        bench.space.check()
+        for _ in range(KEPT_POLLS):
+            bench.space.poll()
+        assert bench.proposed == []
+        bench.machine.apply(tape.index, [tape.entry(commands.delete(b"b"))])
         bench.space.poll()
-        assert await bench.apply() == [[Op.COMPACT, None, 1]]
+        assert await bench.apply() == [[Op.COMPACT, None, 3]]
+        for _ in range(KEPT_POLLS):
+            bench.space.poll()
+        assert await bench.apply() == [[Op.COMPACT, None, 4]]
         bench.space.poll()
         assert bench.proposed == [], "there is nothing to compact"
-        bench.machine.apply(tape.index, [tape.entry(commands.delete(b"key"))])
-        bench.space.poll()
-        assert await bench.apply() == [[Op.COMPACT, None, 2]]
-        assert bench.machine.compacted == 2
 
     virtual(work())
 
 
-def test_what_is_removed_while_it_compacts_is_compacted_next(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """Deletes come more than once a second. A compaction follows each at once, one compaction at a time."""
+def test_history_that_would_fill_the_rest_is_compacted_at_once(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """Each delete adds rows to the history. Many of them do not wait, and one compaction runs at a time."""
 
     async def work() -> None:
-        bench = Bench(tape, logger)
-        bench.machine.apply(1, [tape.put()])
-        bench.storage.free = 5
-        bench.space.on_leadership(True)
-        bench.space.poll()
-        assert [Op.COMPACT, None, 1] in [msgpack.unpackb(command) for command, _future in bench.proposed]
-        bench.machine.apply(tape.index, [tape.entry(commands.delete(b"key"))])
-        bench.space.compact()
-        assert len([command for command, _future in bench.proposed if command[1] == Op.COMPACT]) == 1
-        await bench.apply()
-        assert await bench.apply() == [[Op.COMPACT, None, 2]]
-        assert bench.machine.compacted == 2
-        assert bench.proposed == []
+        keys = [b"key%d" % number for number in range(100)]
+        bench = await full_leader(tape, logger, *keys)
+        for key in keys:
+            bench.machine.apply(tape.index, [tape.entry(commands.delete(key))])
+            bench.space.check()
+        [(operation, _key, revision)] = await bench.apply()
+        assert (operation, 101 < revision < 200) == (Op.COMPACT, True)
+        bench.space.check()
+        assert await bench.apply() == [[Op.COMPACT, None, 200]]
 
     virtual(work())
 
