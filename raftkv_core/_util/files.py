@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import os
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
-__all__ = ["free_bytes", "sync", "write_file"]
+__all__ = ["free_bytes", "saving", "sync", "write_file"]
 
 FREE_INODES_MIN: Final = 32
 """Number of free inodes below which a disk counts as full: a node needs a few new files, and so do other programs."""
+_UNSUPPORTED: Final = (errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP, errno.ENOSYS)
+"""Not every file system has hard links or syncs folders, and a user who may write into a folder need not read it."""
 
 
 def free_bytes(directory: Path) -> int:
@@ -29,15 +33,45 @@ def write_file(path: Path, data: bytes) -> None:
     with suppress(FileNotFoundError):
         if path.read_bytes() == data and path.stat().st_mode & 0o777 == 0o600:
             return
-    temporary = path.with_name(path.name + ".new")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    with os.fdopen(descriptor, "wb") as file:
-        os.fchmod(descriptor, 0o600)
+    with saving(path) as file:
         file.write(data)
-        file.flush()
-        os.fsync(descriptor)
-    temporary.replace(path)
-    sync(path.parent)
+
+
+@contextmanager
+def saving(path: Path, *, replace: bool = True, mode: int = 0o600) -> Iterator[BinaryIO]:
+    """Open a new file that becomes `path` once it is synced, unless the block raises. Each writer has its own, so
+    `path` is always one writer's whole file. Without `replace`, raises FileExistsError if `path` exists by then."""
+    unfinished = path.parent / f"{path.name[:56]}.{os.urandom(4).hex()}.new"  # within 255 bytes
+    try:
+        with open(unfinished, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        if replace or not _link(unfinished, path):
+            unfinished.replace(path)
+    except OSError as error:
+        if error.filename in (str(unfinished), unfinished):
+            error.filename = str(path)
+        raise
+    finally:
+        with suppress(OSError):  # it was renamed, or never made
+            unfinished.unlink()
+    try:
+        sync(path.parent)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+
+
+def _link(source: Path, path: Path) -> bool:
+    """Give a file a second name, or return False if its file system cannot. Raises FileExistsError."""
+    try:
+        os.link(source, path)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:  # Linux reports an existing name first
+            raise
+        return False
+    return True
 
 
 def sync(path: Path) -> None:

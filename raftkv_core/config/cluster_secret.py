@@ -12,7 +12,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from raftkv_core._util.files import write_file
+from raftkv_core._util.files import saving
 from raftkv_core._util.text_files import read_text
 from raftkv_core.errors import ConfigError
 
@@ -32,7 +32,11 @@ def make_secret(path: Path) -> bool:
     if path.exists():
         return False
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    write_file(path, fresh_secret())
+    try:
+        with saving(path, replace=False) as file:
+            file.write(fresh_secret())
+    except FileExistsError:
+        return False
     return True
 
 

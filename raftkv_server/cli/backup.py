@@ -102,19 +102,23 @@ def backup(
     values included: protect the file like the data.
     """
     to_output = str(file) == "-"
+    exists = ConfigError(f"{file} exists; choose another file, or pass --force")
     if file.exists() and not force and not to_output:
-        raise ConfigError(f"{file} exists; choose another file, or pass --force")
+        raise exists
     if not (config or url):
         raise ConfigError("Missing option '--config', or '--url' for a node on another machine")
     with TemporaryDirectory() if to_output else nullcontext() as folder:
         path = file if folder is None else Path(folder, "backup")
-        with show_progress("backup") as progress:
-            if config:
-                made = asyncio.run(make_backup(_resolve(config)[0], path, progress, stale=stale))
-            else:
-                from raftkv_server.cli.download import download  # noqa: PLC0415 - only this needs the client
+        try:
+            with show_progress("backup") as progress:
+                if config:
+                    made = asyncio.run(make_backup(_resolve(config)[0], path, progress, stale=stale, replace=force))
+                else:
+                    from raftkv_server.cli.download import download  # noqa: PLC0415 - only this needs the client
 
-                made = download(url, token_file, ca_file, path, progress, stale=stale)
+                    made = download(url, token_file, ca_file, path, progress, stale=stale, replace=force)
+        except FileExistsError:  # another backup ended first
+            raise exists from None
         if to_output:  # only once it is complete
             with path.open("rb") as whole:
                 shutil.copyfileobj(whole, sys.stdout.buffer)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
+from raftkv_core._util.files import saving
 from raftkv_core.config import load_config
 from raftkv_core.config.checks import check_machine, load_selected
 from raftkv_core.config.cluster_secret import make_secret
@@ -67,13 +70,25 @@ def new(
         typer.echo(text, nl=False)
         return
     try:
-        with path.open("w" if force else "x", encoding="utf-8") as file:
-            file.write(text)
+        _save(path, text.encode(), replace=force)
     except FileExistsError:
         raise ConfigError(f"{path} exists; pass --force to overwrite it, with a new cluster id") from None
     if shared and make_secret(path.parent / SECRET_FILE):
         typer.echo(f"wrote {path.parent / SECRET_FILE}; copy it to every node of the cluster")
     typer.echo(f"wrote {path}; start the node with: raftkv serve {path}")
+
+
+def _save(path: Path, content: bytes, *, replace: bool) -> None:
+    """Write a whole configuration or none. One that is replaced keeps its mode, its owner and the links to it."""
+    if replace and path.exists() and not path.is_file():  # such as /dev/stdout
+        path.write_bytes(content)
+        return
+    with saving(path.resolve() if replace else path, replace=replace, mode=0o666) as file:
+        with suppress(FileNotFoundError, PermissionError):
+            old = path.stat()
+            os.fchmod(file.fileno(), old.st_mode & 0o777)
+            os.fchown(file.fileno(), old.st_uid, old.st_gid)
+        file.write(content)
 
 
 @app.command()

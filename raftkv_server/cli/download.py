@@ -11,8 +11,9 @@ from raftkv_client import ClientError, Unavailable
 from raftkv_client.cli.asking import MOVED_URL, CliClient
 from raftkv_client.cli.failures import reported
 from raftkv_client.transfers import Transfer
+from raftkv_core._util.files import saving
 from raftkv_server.fsm.snapshots.snapshot import END, END_MARK, HEAD, read_header
-from raftkv_server.node.storage.backup import Backup, Progress, read_backup, saving
+from raftkv_server.node.storage.backup import Backup, Progress, read_backup
 
 __all__ = ["download"]
 
@@ -52,12 +53,22 @@ class _Receiver:
 
 
 def download(
-    url: str, token_file: Path | None, ca_file: Path | None, to: Path, progress: Progress, *, stale: bool
+    url: str,
+    token_file: Path | None,
+    ca_file: Path | None,
+    to: Path,
+    progress: Progress,
+    *,
+    stale: bool,
+    replace: bool,
 ) -> Backup:
     """Save a backup to `to`, completely and synced, or not at all. Ends the command after an error."""
     example = f"raftkv backup FILE --url {MOVED_URL}"
-    with reported(), CliClient(url, token_file, ca_file, SILENCE_S, example) as db, saving(to) as file:
-        receiver = _Receiver(file, progress)
-        db.transfer(Transfer(sink=receiver.take), f"/v1/backup{'?stale=true' * stale}", {}, lambda _answer: None)
-        receiver.check()
-    return read_backup(to)
+    with saving(to, replace=replace) as file:
+        with reported(), CliClient(url, token_file, ca_file, SILENCE_S, example) as db:
+            receiver = _Receiver(file, progress)
+            target = f"/v1/backup{'?stale=true' * stale}"
+            db.transfer(Transfer(sink=receiver.take), target, {}, lambda _answer: None)
+            receiver.check()
+        file.flush()
+        return read_backup(Path(file.name))

@@ -152,7 +152,7 @@ def _check_ours(path: Path) -> None:
 
 def _names(folder: Path) -> set[str]:
     """Return the names in a folder. A temporary file left by a crash counts as the file it was to replace."""
-    return {each.name.removesuffix(".new") for each in folder.iterdir()}
+    return {re.sub(r"(\.[0-9a-f]{8})?\.new$", "", each.name) for each in folder.iterdir()}
 
 
 def _node_directories(root: Path) -> list[Path]:
@@ -194,7 +194,7 @@ def _begin(root: Path, wanted: ClusterOptions, registry: Registry) -> list[Path]
         (root / name).mkdir(mode=0o700, parents=True, exist_ok=True)
         if count > 1:
             write_file(root / name / SECRET_FILE, secret)
-        (root / name / _CONFIG).write_text(text, encoding="utf-8")
+        write_file(root / name / _CONFIG, text.encode())
     return [root / name for name in names]
 
 

@@ -7,17 +7,15 @@ nodes of the old epoch cannot join in, and no revision is used twice.
 
 from __future__ import annotations
 
-import errno
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raftkv_core._util.files import sync
+from raftkv_core._util.files import saving
 from raftkv_core.config import Config
 from raftkv_core.errors import DataDirectoryError, StreamInvalid
 from raftkv_core.registry import Registry
@@ -33,15 +31,12 @@ from raftkv_server.node.storage.snapshot_file import chunks_of, make_storage
 from raftkv_server.process.datadir import DataDirectory, Layout
 from raftkv_server.reads.backups import open_stream
 
-__all__ = ["Backup", "Progress", "backup", "check_backup", "read_backup", "read_members", "restore", "saving"]
+__all__ = ["Backup", "Progress", "backup", "check_backup", "read_backup", "read_members", "restore"]
 
 Progress = Callable[[int, int], None]
 """Called with the bytes done and the total."""
 
 CONNECT_WITHIN_S: Final = 5.0
-_NO_FOLDER_SYNC: Final = (errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP)
-"""Errors ignored when syncing the folder: not every file system supports it, and a user who may write into a folder
-need not be allowed to open it."""
 _STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decoder(dict[str, Any])
 
 
@@ -53,12 +48,15 @@ class Backup(NamedTuple):
     """None if an earlier release made the backup."""
 
 
-async def backup(config: Config, to: Path, progress: Progress, *, stale: bool = False) -> Backup:
+async def backup(
+    config: Config, to: Path, progress: Progress, *, stale: bool = False, replace: bool = True
+) -> Backup:
     """Write the running node's data to `to`, completely and synced, or not at all.
 
     The backup contains every write acknowledged before the call. If the node cannot confirm that with a majority, it
     fails, or with `stale` backs up the data it has. The node keeps serving meanwhile. Raises Unavailable if no node
     is running, if it goes away during the backup, and, without `stale`, if it may lack acknowledged writes.
+    Without `replace`, raises FileExistsError if `to` exists when the backup is complete.
     """
     client = NodeClient(Layout(config.node.data_dir).node_socket, config.node.id, pending_max=1)
     await client.start(CONNECT_WITHIN_S)
@@ -68,33 +66,14 @@ async def backup(config: Config, to: Path, progress: Progress, *, stale: bool = 
         barrier = partial(client.barrier, "linearizable")
         status = partial(client.call, "status", NoArguments(), _STATUS, CONNECT_WITHIN_S)
         async with open_stream(barrier, status, client.backup, stale=stale) as stream:
-            with saving(to) as file:
+            with saving(to, replace=replace) as file:
                 async for chunk in stream.chunks():
                     file.write(chunk)
                     progress(file.tell(), stream.length_bytes)
+                file.flush()
+                return read_backup(Path(file.name))
     finally:
         await client.close()
-    return read_backup(to)
-
-
-@contextmanager
-def saving(to: Path) -> Iterator[BinaryIO]:
-    """Open a file for its owner only. It becomes `to` once it is synced, unless the block raises."""
-    unfinished = to.with_name(to.name + ".partial")
-    try:
-        descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        with os.fdopen(descriptor, "wb") as file:
-            yield file
-            file.flush()
-            os.fsync(descriptor)
-        unfinished.replace(to)
-    finally:
-        unfinished.unlink(missing_ok=True)
-    try:
-        sync(to.parent)
-    except OSError as error:
-        if error.errno not in _NO_FOLDER_SYNC:
-            raise
 
 
 def check_backup(source: Path, min_revision: int | None = None, *, short: bool = False) -> None:

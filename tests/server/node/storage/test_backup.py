@@ -55,6 +55,24 @@ def saved(folder: Path) -> Path:
     return file
 
 
+@pytest.mark.parametrize("replace", [True, False])
+def test_two_backups_to_one_name_leave_a_whole_one(tmp_path: Path, replace: bool) -> None:
+    """Both write at the same time. Unless it may replace a file, the one that ends second fails."""
+    config, file = make_config(tmp_path / "node", "solo"), tmp_path / "backups" / "night"
+    file.parent.mkdir()
+
+    async def save_twice() -> list[object]:
+        async with running(config) as node:
+            await node.store.propose(commands.put(b"key", bytes(1 << 20)))
+            both = [backup(config, file, quiet, replace=replace) for _ in range(2)]
+            return [*await asyncio.gather(*both, return_exceptions=True)]
+
+    ends = sorted(type(end).__name__ for end in asyncio.run(save_twice()))
+    assert ends == ["Backup", "Backup" if replace else "FileExistsError"]
+    assert list(file.parent.iterdir()) == [file]
+    assert restore(make_config(tmp_path / "new", "solo"), Registry.discover(), file, quiet).state.keys == 1
+
+
 @pytest.mark.parametrize(
     "engine",
     [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],

@@ -1,0 +1,57 @@
+"""A file that the product writes is whole or absent."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+
+import pytest
+
+from raftkv_core._util.files import saving
+
+
+def test_writers_of_one_name_do_not_mix(tmp_path: Path) -> None:
+    """The writer that ends last wins, with all of its bytes."""
+    path = tmp_path / ("n" * 255)
+    with saving(path) as slow:
+        slow.write(b"slow, ")
+        slow.flush()
+        with saving(path) as quick:
+            quick.write(b"quick, and longer than the other")
+        slow.write(b"whole")
+        slow.flush()
+        assert path.read_bytes() == b"quick, and longer than the other"
+    assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"slow, whole"]
+
+
+def test_a_file_that_appeared_meanwhile_stays(tmp_path: Path) -> None:
+    """Without `replace`, the second writer fails and leaves nothing."""
+    path = tmp_path / "file"
+    with pytest.raises(FileExistsError), saving(path, replace=False):
+        path.write_bytes(b"first")
+    assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"first"]
+
+
+def test_a_file_system_without_links_takes_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such as FAT, and many that are mounted from an object store."""
+
+    def refuse(*_paths: Path) -> None:
+        raise OSError(errno.EPERM, "no links")
+
+    monkeypatch.setattr(os, "link", refuse)
+    with saving(tmp_path / "file", replace=False) as file:
+        file.write(b"whole")
+    assert {each.name: each.read_bytes() for each in tmp_path.iterdir()} == {"file": b"whole"}
+
+
+def test_a_failed_write_leaves_the_old_file(tmp_path: Path) -> None:
+    """Nothing is left beside it, and an error names the file that the user gave."""
+    path = tmp_path / "file"
+    path.write_bytes(b"old")
+    with pytest.raises(KeyboardInterrupt), saving(path):
+        raise KeyboardInterrupt
+    assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"old"]
+    with pytest.raises(NotADirectoryError) as raised, saving(path / "below"):
+        pass
+    assert raised.value.filename == str(path / "below")
