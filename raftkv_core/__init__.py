@@ -23,11 +23,15 @@ if TYPE_CHECKING:
         ConsensusPlugin,
         Listener,
         Register,
+        ServicePlugin,
+        SignInPlugin,
         StoragePlugin,
         TransportPlugin,
+        WriteCheckPlugin,
         hookimpl,
     )
     from raftkv_core.interfaces.consensus import Consensus, ConsensusContext
+    from raftkv_core.interfaces.extensions import Identity, SignIn, WriteCheck
     from raftkv_core.interfaces.storage import (
         TABLES,
         ReadTransaction,
@@ -53,6 +57,7 @@ __all__ = [
     "ConsensusPlugin",
     "Generations",
     "HeldGeneration",
+    "Identity",
     "InProcessTransport",
     "InvalidRequest",
     "Listener",
@@ -60,6 +65,9 @@ __all__ = [
     "Register",
     "RequestError",
     "Restore",
+    "ServicePlugin",
+    "SignIn",
+    "SignInPlugin",
     "Space",
     "Storage",
     "StorageError",
@@ -68,6 +76,8 @@ __all__ = [
     "StorageReader",
     "Store",
     "TransportPlugin",
+    "WriteCheck",
+    "WriteCheckPlugin",
     "WriteTransaction",
     "__version__",
     "hookimpl",
@@ -80,6 +90,7 @@ _HOMES = (
     "interfaces.storage",
     "interfaces.consensus",
     "interfaces.transport",
+    "interfaces.extensions",
     "generations",
 )
 

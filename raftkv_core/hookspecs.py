@@ -18,9 +18,9 @@ Hooks are called once, at start; they never run on the data path.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, Protocol
+from typing import Any, ClassVar, Literal, Protocol
 
 import msgspec
 import pluggy
@@ -33,17 +33,24 @@ __all__ = [
     "ENTRY_POINT_GROUP",
     "CommandPlugin",
     "ConsensusPlugin",
+    "ExtensionPlugin",
     "Listener",
     "NoSettings",
     "Register",
+    "ServicePlugin",
+    "SignInPlugin",
     "StoragePlugin",
     "TransportPlugin",
+    "WriteCheckPlugin",
     "hookimpl",
     "hookspec",
     "raftkv_register_commands",
     "raftkv_register_consensus",
+    "raftkv_register_service",
+    "raftkv_register_sign_in",
     "raftkv_register_storage",
     "raftkv_register_transport",
+    "raftkv_register_write_check",
 ]
 
 API_VERSION = 1
@@ -163,7 +170,48 @@ class CommandPlugin:
     kind: Literal["command"] = "command"
 
 
-Descriptor = StoragePlugin | ConsensusPlugin | TransportPlugin | CommandPlugin
+@dataclass(frozen=True, slots=True)
+class ExtensionPlugin:
+    """The fields that the next three descriptors share. `raftkv_core.interfaces.extensions` has their contracts."""
+
+    kind: ClassVar[str]
+    name: str
+    """The name for `[<kind>] use`."""
+    load: str
+    """`package.module:attribute`, imported only when the configuration selects the plugin."""
+    settings: type[msgspec.Struct] = NoSettings
+    """Schema of `[<kind>.<name>]`, as for storage."""
+    summary: str = ""
+    """One line of description, for `raftkv plugins --json`."""
+    requires: Mapping[str, str] = field(default_factory=dict)
+    """Optional libraries that it needs: each top-level module, with what pip installs for it (`raftkv[jwt]`)."""
+    check: Callable[[Any], None] = field(default=lambda _settings: None)
+    """Raises ConfigError if this machine lacks something that these settings name, as for a transport."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServicePlugin(ExtensionPlugin):
+    """A job beside the node. `load` names a `Service`."""
+
+    kind = "service"
+    leader_only: bool = False
+    """Run it only while this node is the leader."""
+
+
+class SignInPlugin(ExtensionPlugin):
+    """A further kind of credential. `load` names a subclass of `SignIn`."""
+
+    kind = "sign_in"
+
+
+class WriteCheckPlugin(ExtensionPlugin):
+    """A check of puts. `load` names a subclass of `WriteCheck`."""
+
+    kind = "write_check"
+
+
+Configurable = StoragePlugin | ConsensusPlugin | TransportPlugin | ExtensionPlugin
+Descriptor = Configurable | CommandPlugin
 
 
 class Register(Protocol):
@@ -183,6 +231,21 @@ def raftkv_register_consensus(register: Register) -> None:
 @hookspec
 def raftkv_register_transport(register: Register) -> None:
     """Call register(TransportPlugin(...)) once per transport."""
+
+
+@hookspec
+def raftkv_register_service(register: Register) -> None:
+    """Call register(ServicePlugin(...)) once per service."""
+
+
+@hookspec
+def raftkv_register_sign_in(register: Register) -> None:
+    """Call register(SignInPlugin(...)) once per sign-in."""
+
+
+@hookspec
+def raftkv_register_write_check(register: Register) -> None:
+    """Call register(WriteCheckPlugin(...)) once per write check."""
 
 
 @hookspec

@@ -32,6 +32,9 @@ _HOOKS = {
     "storage": "raftkv_register_storage",
     "consensus": "raftkv_register_consensus",
     "transport": "raftkv_register_transport",
+    "service": "raftkv_register_service",
+    "sign_in": "raftkv_register_sign_in",
+    "write_check": "raftkv_register_write_check",
     "command": "raftkv_register_commands",
 }
 

@@ -27,14 +27,17 @@ from raftkv_core._util.text_files import read_tokens
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX, NODE_ID_PATTERN
 
 if TYPE_CHECKING:
+    from raftkv_core.hookspecs import ExtensionPlugin
     from raftkv_core.registry import Registry
 
 __all__ = [
+    "EXTENSION_KINDS",
     "PLUGIN_SECTIONS",
     "SECTIONS",
     "ClusterSettings",
     "Config",
     "ConsensusSection",
+    "ExtensionSection",
     "LimitSettings",
     "LogSettings",
     "LoggingSettings",
@@ -320,6 +323,14 @@ class TransportSection(Struct, forbid_unknown_fields=True, kw_only=True):
     ] = msgspec.field(default_factory=lambda: ["http"])
 
 
+class ExtensionSection(Struct, forbid_unknown_fields=True, kw_only=True):
+    """Plugins that add behaviour; `raftkv plugins` lists the installed ones of this kind."""
+
+    use: Annotated[list[str], Meta(description="Any number of plugins, in order.")] = []
+
+
+EXTENSION_KINDS: Final = ("service", "sign_in", "write_check")
+
 SECTIONS: Final[Mapping[str, type[Struct]]] = MappingProxyType(
     {
         "cluster": ClusterSettings,
@@ -334,7 +345,12 @@ SECTIONS: Final[Mapping[str, type[Struct]]] = MappingProxyType(
 """The core's tables, by name."""
 
 PLUGIN_SECTIONS: Final[Mapping[str, type[Struct]]] = MappingProxyType(
-    {"storage": StorageSection, "consensus": ConsensusSection, "transport": TransportSection}
+    {
+        "storage": StorageSection,
+        "consensus": ConsensusSection,
+        "transport": TransportSection,
+        **dict.fromkeys(EXTENSION_KINDS, ExtensionSection),
+    }
 )
 """Tables with a `use` key, which also hold the tables of the plugins."""
 
@@ -363,6 +379,13 @@ class Config(Struct, forbid_unknown_fields=True, kw_only=True):
     """`[plugins] disabled`."""
     plugin_files: list[str] = msgspec.field(default_factory=list)
     """`[plugins] files`."""
+    extensions: dict[str, list[Selected]] = msgspec.field(default_factory=dict)
+    """The selected services, sign-ins and write checks, by kind; a kind without any is absent."""
+
+    def extensions_of(self, kind: str, registry: Registry) -> list[tuple[ExtensionPlugin, Any]]:
+        """Return descriptor and settings of each selected plugin of one kind. Raises PluginError."""
+        found = [(registry.extension(kind, each.name), each.settings) for each in self.extensions.get(kind, ())]
+        return [(plugin, registry.settings(plugin, table)) for plugin, table in found]
 
     @classmethod
     def from_json(cls, data: bytes) -> Config:

@@ -88,12 +88,15 @@ def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
         raise ConfigError(
             "cluster.previous_secret_file is set without cluster.secret_file; name the new secret there"
         )
-    for selected in config.transports:
-        transport = registry.transport(selected.name)
-        try:
-            transport.check(registry.settings(transport, selected.settings))
-        except ConfigError as error:
-            raise ConfigError(f"[transport.{selected.name}] {error}") from error
+    for kind, chosen in {"transport": config.transports, **config.extensions}.items():
+        for selected in chosen:
+            plugin: Any = registry.plugin(kind, selected.name)
+            if kind != "transport":  # the node's process never imports these
+                registry.load(plugin)
+            try:
+                plugin.check(registry.settings(plugin, selected.settings))
+            except ConfigError as error:
+                raise ConfigError(f"[{kind}.{selected.name}] {error}") from error
     consensus = registry.consensus(config.consensus.name)
     settings = registry.settings(consensus, config.consensus.settings)
     if prepare:

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from raftkv_core._util.schema import choices, convert_value, leaves
-from raftkv_core.config import PLUGIN_SECTIONS, SECTIONS, Config, Resolution, Selected
+from raftkv_core.config import EXTENSION_KINDS, PLUGIN_SECTIONS, SECTIONS, Config, Resolution, Selected
 from raftkv_core.config.checks import check_config
 from raftkv_core.config.sources import (
     Environment,
@@ -84,7 +84,8 @@ class Loader:
         self._warnings += [
             f"[plugins] disabled names {name!r}, which is not installed" for name in self._registry.unknown_disabled
         ]
-        [storage], [consensus], transports = (self._select(kind) for kind in PLUGIN_SECTIONS)
+        [storage], [consensus], transports = (self._select(kind) for kind in ("storage", "consensus", "transport"))
+        tables["extensions"] = {kind: selected for kind in EXTENSION_KINDS if (selected := self._select(kind))}
         chosen = {"storage": storage, "consensus": consensus, "transports": transports, **plugins}
         config = msgspec.convert({**tables, **chosen}, Config)
         self._warnings += check_config(config, self._registry, self._where)

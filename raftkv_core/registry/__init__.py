@@ -16,6 +16,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
+from importlib.util import find_spec
 from typing import Any, Literal, TypeVar
 
 from raftkv_core._util.schema import convert_table
@@ -24,8 +25,10 @@ from raftkv_core.errors import PluginError
 from raftkv_core.hookspecs import (
     API_VERSION,
     CommandPlugin,
+    Configurable,
     ConsensusPlugin,
     Descriptor,
+    ExtensionPlugin,
     StoragePlugin,
     TransportPlugin,
 )
@@ -42,7 +45,7 @@ from raftkv_core.registry.loading import (
 __all__ = ["PluginEntryPoint", "PluginRow", "Registry", "RowStatus", "installed_entry_points", "reason_of"]
 
 RowStatus = Literal["ok", "broken", "conflict", "outdated", "disabled", "incomplete"]
-Plugin = TypeVar("Plugin", StoragePlugin, ConsensusPlugin, TransportPlugin, CommandPlugin)
+Plugin = TypeVar("Plugin", StoragePlugin, ConsensusPlugin, TransportPlugin, ExtensionPlugin)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +53,7 @@ class PluginRow:
     """One line of `raftkv plugins`."""
 
     kind: str
-    """`storage`, `consensus`, `transport`, `command`; `plugin` for an entry point of unknown kind."""
+    """The `kind` of its descriptor; `plugin` for an entry point of unknown kind."""
     name: str
     """The plugin's name, or the entry point's if it registered nothing."""
     distribution: str
@@ -122,17 +125,20 @@ class Registry:
     def transport(self, name: str) -> TransportPlugin:
         return self._get(TransportPlugin, "transport", name)
 
-    def plugin(self, kind: str, name: str) -> StoragePlugin | ConsensusPlugin | TransportPlugin:
+    def extension(self, kind: str, name: str) -> ExtensionPlugin:
+        return self._get(ExtensionPlugin, kind, name)
+
+    def plugin(self, kind: str, name: str) -> Configurable:
         """Return a plugin by kind and name."""
-        if kind == "storage":
-            return self.storage(name)
-        return self.consensus(name) if kind == "consensus" else self.transport(name)
+        if kind in {"storage", "consensus"}:
+            return self.storage(name) if kind == "storage" else self.consensus(name)
+        return self.transport(name) if kind == "transport" else self.extension(kind, name)
 
     def defaults(self, kind: str) -> list[str]:
         """Return the plugins that a configuration uses by default."""
         installed = self.names(kind)
-        if kind == "transport":
-            return ["http"] if "http" in installed else []
+        if kind not in {"storage", "consensus"}:
+            return ["http"] if kind == "transport" and "http" in installed else []
         return ["solo"] if kind == "consensus" else ["lmdb" if "lmdb" in installed else "memory"]
 
     def commands(self) -> list[CommandPlugin]:
@@ -141,7 +147,7 @@ class Registry:
             row.descriptor for row in self.rows if row.status == "ok" and isinstance(row.descriptor, CommandPlugin)
         ]
 
-    def settings(self, plugin: StoragePlugin | ConsensusPlugin | TransportPlugin, table: Mapping[str, Any]) -> Any:
+    def settings(self, plugin: Configurable, table: Mapping[str, Any]) -> Any:
         """Convert a table to the plugin's schema. Raises ConfigError, which names the key and the expected value."""
         return convert_table(plugin.settings, table, f"{plugin.kind}.{plugin.name}")
 
@@ -202,7 +208,7 @@ class Registry:
             )
             for descriptor in descriptors
         ]
-        return [self._disable(row) if row.name in self._disabled else row for row in rows] or [base]
+        return [self._disable(row) if row.name in self._disabled else _if_complete(row) for row in rows] or [base]
 
     def _disable(self, row: PluginRow) -> PluginRow:
         return replace(row, status="disabled", reason="by [plugins] disabled; remove it there to use it")
@@ -215,7 +221,7 @@ class Registry:
         )
 
 
-_KINDS = ("storage", "consensus", "transport", "command", "plugin")
+_KINDS = ("storage", "consensus", "transport", "service", "sign_in", "write_check", "command", "plugin")
 _BUILTIN = ("raftkv_storage_memory", "raftkv_consensus_solo", "raftkv_server")
 """Packages that a configuration may also name as `builtin` or `raftkv_core`, where release 0.1.2 had them."""
 
@@ -236,6 +242,16 @@ def _outdated(entry: PluginEntryPoint) -> str:
         f"written for plugin API v{entry.api_version}; this raftkv uses v{API_VERSION}. "
         f"Install a {entry.distribution} for v{API_VERSION}"
     )
+
+
+def _if_complete(row: PluginRow) -> PluginRow:
+    """Mark an extension whose optional library is missing, without importing it."""
+    if row.status == "ok" and isinstance(row.descriptor, ExtensionPlugin):
+        for module, remedy in row.descriptor.requires.items():
+            if find_spec(module.partition(".")[0]) is None:
+                reason = f"module {module!r} is missing; install it with: pip install '{remedy}'"
+                return replace(row, status="incomplete", reason=reason)
+    return row
 
 
 def _default_capabilities(descriptor: Descriptor) -> tuple[str, ...]:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module, metadata
+from inspect import iscoroutinefunction
 from pathlib import Path
 from pkgutil import iter_modules
 from traceback import walk_tb
@@ -55,10 +56,14 @@ CAPABILITIES: Final = MappingProxyType(
 )
 """All capabilities of plugin API v1, by kind."""
 
-_INTERFACES: Final = MappingProxyType(
-    {"storage": "Storage", "consensus": "Consensus", "transport": "InProcessTransport"}
-)
-"""The interface classes, in the modules of `raftkv_core.interfaces` named after the kinds."""
+_INTERFACES: Final = {
+    "storage": "Storage",
+    "consensus": "Consensus",
+    "transport": "InProcessTransport",
+    "sign_in": "SignIn",
+    "write_check": "WriteCheck",
+}
+"""The interface classes in `raftkv_core`, by kind."""
 
 CORE: Final = "raftkv"
 """The distribution of the core and its own plugins."""
@@ -70,6 +75,9 @@ _DESCRIPTORS: Final[dict[str, type[Any]]] = {
     "raftkv_register_storage": StoragePlugin,
     "raftkv_register_consensus": ConsensusPlugin,
     "raftkv_register_transport": TransportPlugin,
+    "raftkv_register_service": hookspecs.ServicePlugin,
+    "raftkv_register_sign_in": hookspecs.SignInPlugin,
+    "raftkv_register_write_check": hookspecs.WriteCheckPlugin,
     "raftkv_register_commands": CommandPlugin,
 }
 
@@ -198,8 +206,10 @@ def load_object(plugin: Descriptor, distribution: str) -> Any:
 def _lacking(kind: str, found: Any) -> list[str]:
     """Return the names that the interface requires and the class lacks, for example because it does not subclass
     it."""
+    if kind == "service" and not iscoroutinefunction(found):
+        return ["`async def`"]
     if isinstance(found, type) and kind in _INTERFACES:
-        interface = getattr(import_module(f"raftkv_core.interfaces.{kind}"), _INTERFACES[kind])
+        interface = getattr(import_module("raftkv_core"), _INTERFACES[kind])
         if missing := sorted(name for name in dir(interface) if name[0] != "_" and not hasattr(found, name)):
             return missing
     return sorted(getattr(found, "__abstractmethods__", ()))
@@ -280,9 +290,7 @@ def _fault_of_descriptor(descriptor: Any) -> str:  # noqa: PLR0911  (one return 
         return "settings must be a msgspec.Struct class"
     if not settings.__struct_config__.forbid_unknown_fields:
         return f"{settings.__name__} needs forbid_unknown_fields=True, otherwise misspelt keys would be ignored"
-    if isinstance(descriptor, TransportPlugin):
-        return ""
-    return _fault_of_capabilities(descriptor)
+    return _fault_of_capabilities(descriptor) if isinstance(descriptor, StoragePlugin | ConsensusPlugin) else ""
 
 
 def _fault_of_capabilities(descriptor: StoragePlugin | ConsensusPlugin) -> str:

@@ -10,6 +10,7 @@ Both are generated from the schemas, so they are always up to date.
 from __future__ import annotations
 
 import json
+import re
 import textwrap
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -17,14 +18,14 @@ from typing import Any
 import msgspec
 
 from raftkv_core._util.schema import MASK, Field, choices, convert_value, fields, hint, is_secret, size_text
-from raftkv_core.config import PLUGIN_SECTIONS, SECTIONS, Config, Resolution
+from raftkv_core.config import EXTENSION_KINDS, PLUGIN_SECTIONS, SECTIONS, Config, Resolution
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 
 __all__ = ["as_tables", "default_of", "fresh_cluster_id", "render", "show", "toml_value"]
 
 _WIDTH = 100
-_ORDER = ("cluster", "node", "storage", "consensus", "transport", "log", "limits", "security", "logging", "plugins")
+_ORDER = ("cluster", "node", *PLUGIN_SECTIONS, "log", "limits", "security", "logging", "plugins")
 
 
 def fresh_cluster_id() -> str:
@@ -45,8 +46,14 @@ def render(registry: Registry, values: Mapping[str, Any], *, title: str = "") ->
         if section in SECTIONS:
             lines += writer.table((section,), SECTIONS[section])
             continue
+        if section in EXTENSION_KINDS and f"{section}.use" not in values:
+            # even an empty table would keep release 0.1.3 from reading the file
+            lines += [re.sub(r"^\[", "# [", line) for line in writer.table((section,), PLUGIN_SECTIONS[section])]
+            continue
         usual = registry.defaults(section)
-        chosen = writer.values.setdefault(f"{section}.use", usual if section == "transport" else usual[0])
+        chosen = writer.values.setdefault(
+            f"{section}.use", usual[0] if section in {"storage", "consensus"} else usual
+        )
         lines += writer.table((section,), PLUGIN_SECTIONS[section])
         for name in [chosen] if isinstance(chosen, str) else chosen:
             lines += writer.table((section, name), registry.plugin(section, name).settings)
@@ -62,9 +69,9 @@ def as_tables(config: Config) -> dict[str, Any]:
     tables["plugins"] = {"files": config.plugin_files, "disabled": config.disabled}
     for kind, chosen in (("storage", config.storage), ("consensus", config.consensus)):
         tables[kind] = {"use": chosen.name, chosen.name: chosen.settings}
-    transports = {transport.name: transport.settings for transport in config.transports}
-    tables["transport"] = {"use": list(transports), **transports}
-    return {section: _masked(tables[section]) for section in _ORDER}
+    for kind, selected in {"transport": config.transports, **config.extensions}.items():
+        tables[kind] = {"use": [each.name for each in selected], **{each.name: each.settings for each in selected}}
+    return {section: _masked(tables[section]) for section in _ORDER if section in tables}
 
 
 def show(resolution: Resolution, *, origins: bool = False) -> str:

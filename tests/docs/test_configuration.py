@@ -210,7 +210,7 @@ def test_a_reader_without_the_site_finds_every_option() -> None:
     linked = "".join(path.read_text("utf-8") for path in map(ROOT.joinpath, re.findall(r"\.\./(config/.+?)\)", TEXT)))
     in_files = {
         f"{table}.{key}"
-        for table, body in re.findall(r"^\[([\w.]+)\]\n((?:(?!\[).*\n)*)", linked, re.MULTILINE)
+        for table, body in re.findall(r"^(?:# )?\[([\w.]+)\]\n((?:(?!\[|# \[).*\n)*)", linked, re.MULTILINE)
         for key in re.findall(r"^(?:# )?(\w+) = ", body, re.MULTILINE)
     }
     row = re.compile(r"^\| `(\w+\.[\w.]+)` \| `", re.MULTILINE)

@@ -37,6 +37,7 @@ MODULES = (
     "raftkv_core.interfaces.consensus",
     "raftkv_core.interfaces.log",
     "raftkv_core.interfaces.transport",
+    "raftkv_core.interfaces.extensions",
     "raftkv_server.frontend.streams",
     "raftkv_core.values",
     "raftkv_core.errors",

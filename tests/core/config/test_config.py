@@ -186,7 +186,7 @@ FAULTS: Mapping[str, tuple[str, str]] = {
     "unknown table": (
         "[stroage]\nuse = 'lmdb'",
         "FILE:1: unknown table stroage; expected one of: cluster, node, log, limits, security, logging, plugins, "
-        "storage, consensus, transport. Did you mean 'storage'?",
+        "storage, consensus, transport, service, sign_in, write_check. Did you mean 'storage'?",
     ),
     "unknown key": (
         "[log]\n\nsynk = true",
@@ -424,7 +424,7 @@ def test_a_fresh_file_sets_what_was_asked_and_explains_the_rest(place: Place) ->
     assert text.startswith("# Title\n")
     config = place.load(text).config
     assert (config.node.id, config.storage.settings["sync"], config.log.segment_bytes) == ("node9", False, 32 << 20)
-    uncommented = re.sub(r"^# (?=[a-z_]+ = )", "", text, flags=re.MULTILINE)
+    uncommented = re.sub(r"^# (?=[a-z_]+ = |\[)", "", text, flags=re.MULTILINE)
     everything = place.load(uncommented)
     assert everything.config == config
     assert "default" not in everything.origins.values()

@@ -1,0 +1,67 @@
+"""Extensions add behaviour to a node: services, sign-ins and write checks. None of them runs in the node's process,
+except inside a transport that does."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import Any, NamedTuple, Protocol
+
+from raftkv_core.interfaces.transport import Store
+
+__all__ = ["Identity", "Service", "SignIn", "WriteCheck"]
+
+
+class Service(Protocol):
+    """`async def run(store, settings)`: a job that runs in a process of its own, with an admin's rights.
+
+    It is cancelled when the node stops, and with `leader_only` when the node stops leading. Two nodes may both run it
+    for a moment then. If it raises or returns, it runs again in a new process, after a delay that doubles up to ten
+    seconds; the node goes on. It publishes with `store.tell_figures` and `store.tell_findings`, under its own name.
+    """
+
+    async def __call__(self, store: Store, settings: Any, /) -> None: ...
+
+
+class Identity(NamedTuple):
+    """The user that a credential proves, until `expires_s` (seconds since 1970). The user's rules give the rights."""
+
+    name: str
+    expires_s: float
+
+
+class SignIn(ABC):
+    """Turns a credential that is none of RaftKV's tokens into a user. Each worker has one, on its event loop."""
+
+    @abstractmethod
+    def __init__(self, settings: Any) -> None:
+        """`settings` is an instance of the descriptor's schema. May read local files, and raise ConfigError."""
+
+    async def run(self) -> None:  # noqa: B027 - optional
+        """Do background work, such as fetching keys, until cancelled. It is called again after an exception."""
+
+    @abstractmethod
+    def identify(self, credential: bytes) -> Identity | None:
+        """Return the user; None for a credential of another kind, which the next sign-in gets. Never block.
+
+        Anybody can send any bytes. The worker keeps the result until it expires. Raises InvalidRequest to refuse with
+        a reason for the client, and Unavailable if `run` must fetch something first. Any other exception refuses too.
+        """
+
+
+class WriteCheck(ABC):
+    """Sees puts before they are proposed, and may refuse them. Each worker has one, on its event loop."""
+
+    @abstractmethod
+    def __init__(self, store: Store, settings: Any) -> None:
+        """`settings` is an instance of the descriptor's schema."""
+
+    async def run(self) -> None:  # noqa: B027 - optional
+        """Do background work until cancelled."""
+
+    @abstractmethod
+    def concerns(self, key: bytes) -> bool:
+        """Return whether puts of this key are checked. It is called for every put, so it must be quick."""
+
+    @abstractmethod
+    async def check(self, caller: str, key: bytes, value: bytes) -> str:
+        """Return why the put is refused, or "". `caller` is the user's name, or "". An exception refuses too."""
