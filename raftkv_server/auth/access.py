@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from raftkv_core.interfaces.transport import Store
 from raftkv_server._util.pause_detector import boottime
+from raftkv_server._util.renamed import renamed_arguments
 from raftkv_server.auth.callers import Caller, Unauthorized, Validity
 from raftkv_server.auth.limited import LimitedStore
 from raftkv_server.auth.token_files import TokenFile
@@ -69,6 +70,7 @@ class Access:
 class Authenticator:
     """Admits the callers of one listener."""
 
+    @renamed_arguments(follower="users")
     def __init__(
         self,
         users: UserCache,

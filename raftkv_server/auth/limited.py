@@ -28,6 +28,7 @@ from raftkv_core.interfaces.transport import (
 from raftkv_core.values import Finding, Outcome, Status
 from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
+from raftkv_server._util.renamed import renamed_arguments
 from raftkv_server.auth.callers import Caller, Forbidden, Right
 from raftkv_server.auth.required_rights import check_command, key_of_put
 from raftkv_server.auth.user_cache import UserCache
@@ -72,6 +73,7 @@ class LimitedStore:
     node cannot confirm its users. Reads are checked again before they return.
     """
 
+    @renamed_arguments(follower="users")
     def __init__(
         self, store: Store, users: UserCache, claims: dict[bytes, Claims], find: Callable[[], Caller]
     ) -> None:
@@ -90,6 +92,9 @@ class LimitedStore:
         self.trust = caller.trust
         self.name = caller.name
         """The caller's name; "" for token files and open listeners."""
+
+    look_up = refresh_caller
+    """Its name in 0.1.2."""
 
     def _current(self) -> Caller:
         if boottime() > self.trust.until:

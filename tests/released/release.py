@@ -1,21 +1,22 @@
-"""What a release is asked, and how `format-4/` was made: its data directories, a backup, and its answers.
+"""What a release is asked, and how `format-5/` was made: its data directories, a backup, and its answers.
 
 The tests here ask today's code the same. To make the files again, run this with the release's own code, from a
 checkout of it that has its packages installed:
 
-    git worktree add --detach ../release 35d2be9
+    git worktree add --detach ../release a201a8f
     cd ../release && make dev && make sidecar
-    .venv/bin/python .../tests/released/release.py .../tests/released/format-4
+    .venv/bin/python .../tests/released/release.py .../tests/released/format-5
 
 Each directory is packed as its node left it, without `run/`, which is made anew at each start. Then the release opens
 it once more, and its answers are noted. `format-1/` is of b2d7fa3, made by this file as 4fcc963 has it;
 `format-2/` is of 4610ecd, made by this file as 1ef6be5 has it; `format-3/` is of 1ef6be5, made by this file as
-35d2be9 has it.
+35d2be9 has it; `format-4/` is of 35d2be9, made by this file as a201a8f has it.
 """
 
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
 import subprocess
 import sys
@@ -26,8 +27,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from raftkv_core.testing.deployment import DEADLINE_S, Answer, Deployment, wait_for
-from raftkv_core.testing.ports import free_ports
+from raftkv_testing.deployment import DEADLINE_S, Answer, Deployment, wait_for
+from raftkv_testing.ports import free_ports
 
 SETTINGS = """
 [log]
@@ -50,7 +51,7 @@ Request = tuple[str, str, str, Mapping[str, str]]
 
 ADMIN = "the-token-of-the-file"
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
-FORMAT = 4
+FORMAT = 5
 """That of the release which this file records."""
 
 
@@ -195,8 +196,25 @@ def write_by_name(node: Node, round_: str) -> None:
     assert node.called("kv/txn", wide, token)["succeeded"]
 
 
+LONG_KEY = "long/" + "k" * 4_000
+
+
+def write_with_times(node: Node, round_: str) -> None:
+    """What format 5 brought: a long key, a large value, a token that expires, a delete with its writer, a revert, and
+    the times of all these."""
+    node.manage("POST", f"/v1/names/{round_}", {"ttl_s": 1_500_000_000})
+    assert ask(node, ("PUT", f"/v1/kv/{LONG_KEY}", round_, {})).status == 204
+    assert ask(node, ("PUT", "/v1/kv/large", round_.ljust(1_200_000), {})).status == 204
+    deleted = node.called("kv/deleterange", {"key": f"{round_}/c".encode()}, node.tokens[round_]["kept"])
+    revision = int(deleted["header"]["revision"])
+    assert ask(node, ("PUT", "/v1/kv/undone", round_, {})).status == 204
+    assert (
+        ask(node, ("POST", f"/v1/revert?prefix=undone&to={revision}&revision={revision + 1}", "", {})).status == 200
+    )
+
+
 def write(node: Node, round_: str) -> None:
-    """Some of everything; no read after the compaction."""
+    """Some of everything."""
     text = {"Content-Type": "text/plain"}
     for request in claimed(round_):
         assert ask(node, request).status == 200, request
@@ -205,6 +223,7 @@ def write(node: Node, round_: str) -> None:
         assert ask(node, ("PUT", f"/v1/kv/key{number % 7}", f"{round_} {number}", text)).status == 204
     compact_at_deletes(node)
     write_by_name(node, round_)
+    write_with_times(node, round_)
     requests: list[Request] = [
         ("PUT", "/v1/kv/%FF%00%2F", "\x00\x01", {}),
         *(("PUT", f"/v1/kv/range/{key}", round_, {}) for key in "abc"),
@@ -215,6 +234,8 @@ def write(node: Node, round_: str) -> None:
     ]
     for request in requests:
         assert ask(node, request).status in (200, 204), request
+    last = f"/v1/history/{round_}"
+    wait_for(lambda: node.request("GET", last).json()["versions"][0].get("time"), "the time of the last change")
 
 
 def ask(node: Deployment, request: Request, port: int | None = None) -> Answer:
@@ -237,15 +258,28 @@ def answers(node: Node, rounds: Sequence[str], *, form: int = FORMAT) -> dict[st
     more = {} if form < 3 else answers_on_leases(node, rounds)
     if form >= 4:
         more |= answers_on_names(node)
+    if form >= 5:
+        keys = (LONG_KEY, "undone", f"{rounds[-1]}/c")
+        more["versions"] = [node.request("GET", f"/v1/history/{key}").json() for key in keys]
     assert node.status()["revision"] == revision, "a retry was carried out again"
     facts = ("cluster_id", "history_id", "node_id", "revision", "compacted_revision", "digest")
     return {
         "rounds": list(rounds),
         "status": {fact: status[fact] for fact in facts},
-        "reads": {path: node.request("GET", path).json() for path in paths},
+        "reads": {path: read(node, path) for path in paths},
         "again": [[answer.status, answer.headers.get("etag"), answer.body.decode()] for answer in again],
         **more,
     }
+
+
+def read(node: Deployment, path: str) -> Any:
+    """The JSON there, with a hash in place of each large value."""
+
+    def shorten(fields: dict[str, Any]) -> dict[str, Any]:
+        large = [name for name, value in fields.items() if isinstance(value, str) and len(value) > 100_000]
+        return fields | {name: hashlib.sha256(fields[name].encode()).hexdigest() for name in large}
+
+    return json.loads(node.request("GET", path).body, object_hook=shorten)
 
 
 def answers_on_leases(node: Deployment, rounds: Sequence[str]) -> dict[str, Any]:
@@ -378,6 +412,19 @@ CONVERSATION: list[Request] = [
     ("GET", "/v1/changes?after=0&limit=1&wait_s=60", "", {}),
     ("GET", "/v1/export?prefix=l/", "", {}),
     ("POST", "/v1/import", '{"key": "i", "value": "1"}\n', {"Content-Type": "application/x-ndjson"}),
+    # From here on: what the fourth did not have.
+    ("GET", "/v1/history/m/1", "", {}),
+    ("GET", "/v1/history/none", "", {}),
+    ("GET", "/v1/revision?time=yesterday", "", {}),
+    ("GET", "/v1/revert?prefix=m/&to=8", "", {}),
+    ("POST", "/v1/revert?prefix=m/&to=8&revision=10", "", {}),
+    ("GET", "/v1/search?contains=L/", "", {}),
+    ("GET", "/v1/locks", "", {}),
+    ("GET", "/v1/elections", "", {}),
+    ("GET", "/v1/semaphores", "", {}),
+    ("GET", "/v1/whoami", "", {}),
+    ("PUT", f"/v1/kv/{'k' * 481}", "1", {}),
+    ("GET", f"/v1/kv/{'k' * 481}", "", {}),
 ]
 """To a new node, in this order."""
 
@@ -412,6 +459,9 @@ MANAGEMENT: list[Request] = [
     ("DELETE", "/v1/names/boss?admin=true&subject=true", "", {}),
     ("DELETE", "/v1/names/red", "", {}),
     ("DELETE", "/v1/names/red", "", {}),
+    # From here on: what the fourth did not have.
+    ("POST", "/v1/names/brief", '{"ttl_s": 600, "token": false}', JSON),
+    ("POST", "/v1/upgrade", "", {}),
 ]
 
 
@@ -422,6 +472,8 @@ def talk(node: Deployment) -> dict[str, list[Any]]:
         for number, request in enumerate(requests):
             answer = ask(node, request, port)
             headers = {name: text for name, text in answer.headers.items() if name not in {"date", "content-length"}}
+            if "raftkv-epoch" in headers:
+                headers["raftkv-epoch"] = "an id"
             told[f"{number} {request[0]} {request[1]}"] = [answer.status, headers, said(answer)]
     return told
 
@@ -443,7 +495,7 @@ def comparable(body: Any) -> Any:
         return {name: type(value).__name__ for name, value in body.items()}
     if "token" in body and "id" in body:
         body = {**body, "token": body["token"][:4], "id": len(body["id"])} if body["token"] else body
-    varying = {"detail", "leader_addr", "left_s", "since"}
+    varying = {"detail", "leader_addr", "left_s", "since", "time"}
     return {name: comparable(value) for name, value in body.items() if name not in varying}
 
 
@@ -577,7 +629,7 @@ def comparable_message(message: dict[str, Any]) -> dict[str, Any]:
 
 
 def raftkv(*words: str | Path) -> None:
-    subprocess.run([sys.executable, "-m", "raftkv_core.cli", *map(str, words)], check=True)
+    subprocess.run([sys.executable, "-m", "raftkv_server.cli", *map(str, words)], check=True)
 
 
 def pack(node: Deployment, archive: Path) -> None:
@@ -594,8 +646,8 @@ def noted(node: Node, archive: Path, rounds: Sequence[str]) -> dict[str, Any]:
 
 INTERRUPTED = """
 import os, sys
-from raftkv_core.cli import main
-from raftkv_core.directories.datadir import DataDirectory
+from raftkv_server.cli import main
+from raftkv_server.process.datadir import DataDirectory
 DataDirectory.clear_engine = lambda data: os._exit(9)
 sys.exit(main())
 """

@@ -51,6 +51,13 @@ RELEASED: dict[int, dict[int, tuple[str, int | None]]] = {
         27: ("NAME_REMOVE", 7),
         28: ("NAMES_SEEN", 2),
     },
+    5: {
+        29: ("FORMAT_5", 0),
+        30: ("TIME", 3),
+        31: ("TXN_STRICT", 3),
+        32: ("NAME_ADD_UNTIL", 9),
+        33: ("RAISE_LIMITS", 1),
+    },
 }
 """By format and number: an operation's name, and its number of arguments; None if it is no command by itself."""
 NEWEST = max(RELEASED)

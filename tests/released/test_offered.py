@@ -17,14 +17,15 @@ from raftkv_core.testing.deployment import Deployment
 
 from raftkv_core.config import load_config
 from raftkv_core.registry import Registry
+from raftkv_server.auth import Authenticator
 from tests.released.release import Node, talk, talk_etcd, within
 
 HERE = Path(__file__).parent
 
 
-def sections() -> dict[str, list[str]]:
+def sections(file: Path) -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
-    for line in (HERE / "offered.txt").read_text().splitlines():
+    for line in file.read_text().splitlines():
         if line.startswith("["):
             lines = found[line.strip("[]")] = []
         elif line and not line.startswith("#"):
@@ -32,7 +33,7 @@ def sections() -> dict[str, list[str]]:
     return found
 
 
-OFFERED = sections()
+OFFERED = sections(HERE / "offered.txt")
 REGISTRY = Registry.discover([])
 
 
@@ -51,9 +52,12 @@ def accepts(function: Any, parameters: str) -> bool:
     now = dict(inspect.signature(function).parameters)
     if next(iter(now), "") == "self":
         del now["self"]
-    positional = [name for name, each in then.items() if each.kind == each.POSITIONAL_OR_KEYWORD]
+    renamed = getattr(function.__init__ if inspect.isclass(function) else function, "renamed", {})
+    then = {renamed.get(name, name): each for name, each in then.items()}
+    positional = [each for each in then.values() if each.kind in {each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD}]
+    in_place = [each for each in now.values() if each.kind != each.KEYWORD_ONLY][: len(positional)]
     return (
-        list(now)[: len(positional)] == positional
+        [each.name for each in in_place] == [renamed.get(each.name, each.name) for each in positional]
         and all(name in now and same_default(each.default, now[name].default) for name, each in then.items())
         and all(
             name in then or each.default is not each.empty or each.kind in {each.VAR_KEYWORD, each.VAR_POSITIONAL}
@@ -79,14 +83,65 @@ def holds(module: str, line: str) -> bool:
         return issubclass(error, find(module, match[2])) and (not match[3] or report(error("x")) == int(match[3]))
     if match := re.fullmatch(r"([\w.]+)\((.*)\)", line):
         return accepts(find(module, match[1]), match[2])
-    return find(module, line) is not None
+    find(module, line)
+    return True
+
+
+def broken(module: str, lines: list[str]) -> list[str]:
+    """The lines about a module that are no longer true."""
+
+    def is_true(line: str) -> bool:
+        try:
+            return holds(module, line)
+        except AttributeError:
+            return False
+
+    return [f"{module}: {line}" for line in lines if not is_true(line)]
 
 
 @pytest.mark.parametrize("section", [name for name in OFFERED if name.startswith("python")])
 def test_plugins_find_what_they_import(section: str) -> None:
     """Names, parameters, defaults, values, kinds of errors and their exit codes."""
-    module = section.partition(" ")[2]
-    assert [line for line in OFFERED[section] if not holds(module, line)] == []
+    assert broken(section.partition(" ")[2], OFFERED[section]) == []
+
+
+LOST = {
+    "format-1": {"Consensus.recover", "needs", "genesis", "tick", "DecodedEntry"},
+    "format-2": {"Current.folder", "is_released", "ClusterUnderTest"},
+    "format-3": {"Node", "Lease", "Lock", "Stream", "Watch", "AsyncLease", "AsyncLock", "AsyncStream"},
+    "format-4": {"AsyncLease", "AsyncLock"},
+    "format-5": set(),
+}
+"""What changed before this comparison existed: names that only the node used, and constructors that take private
+objects. Nothing is added here."""
+
+
+@pytest.mark.parametrize("release", sorted(folder.name for folder in HERE.glob("format-*")))
+def test_public_classes_methods_and_arguments_remain(release: str) -> None:
+    """Every call that a release allowed is allowed today."""
+    offered = sections(HERE / release / "signatures.txt")
+    assert len(offered) > 10
+    lost = [line for section, lines in offered.items() for line in broken(section.partition(" ")[2], lines)]
+    known = set().union(*(names for later, names in LOST.items() if later >= release))
+    assert [line for line in lost if re.split(r"[ (]", line)[1] not in known] == []
+
+
+def test_a_renamed_argument_is_taken_under_both_names() -> None:
+    """0.1.2 called it `follower`, and 0.1.3 `users`."""
+    users = object()
+    for name in ("follower", "users"):
+        assert Authenticator(**{name: users}, limit=None, file=None, names=True)._users is users
+    with pytest.raises(TypeError, match="users"):
+        Authenticator(follower=users, users=users, limit=None, file=None, names=True)
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["Client.gone", "Client.get(name)", "Client.get()", "Client.get(key, level)", "Client.get(key, *, gone=...)"],
+)
+def test_a_lost_name_or_argument_is_noticed(line: str) -> None:
+    """Also a new argument without a default, and one that can no longer be given by position."""
+    assert broken("raftkv_client", ["Client.get(key)", line]) == [f"raftkv_client: {line}"]
 
 
 @pytest.mark.http
@@ -148,6 +203,7 @@ CORRECTED = {
     "format-2": {},
     "format-3": {},
     "format-4": {},
+    "format-5": {},
 }
 """What was wrong and is another now, by release."""
 
@@ -171,9 +227,12 @@ def test_clients_of_etcd_get_the_answers_they_got(tmp_path: Path) -> None:
     them than etcd 3.6 added: the gateway leaves out what is false or zero."""
     with Node(tmp_path, storage="lmdb").started() as node:
         now = talk_etcd(node)
-    then = json.loads((HERE / "format-4/etcd-conversation.json").read_text())
     quota = now["49 maintenance/status"][-1][0]["dbSizeQuota"]
     assert int(quota) > 0
+    then = json.loads((HERE / "format-5/etcd-conversation.json").read_text())
+    then["49 maintenance/status"][-1][0].update(dbSizeQuota=quota)
+    assert now == then
+    then = json.loads((HERE / "format-4/etcd-conversation.json").read_text())
     then["49 maintenance/status"][-1][0].update(
         version="3.6.11", storageVersion="3.6.0", dbSizeQuota=quota, downgradeInfo={}
     )

@@ -76,6 +76,13 @@ def test_members_are_told_as_then() -> None:
     assert then.items() <= now.items()
 
 
+@pytest.mark.pysyncobj
+def test_a_description_is_asked_for_as_then() -> None:
+    """From 0.1.3 on, a negative id in `MembersAsked` asks for it, and the answer has this code."""
+    assert import_module(f"{PACKAGE}.statuses").DESCRIBED == "described"
+    assert msgspec.msgpack.encode(kinds()["MembersAsked"](~36)).hex() == "92a76d656d62657273d0db"
+
+
 CALLER = (
     "0000007e9b01a6726166746b76d9206363636363636363636363636363636363636363636363636363636363636363a26e31a3613a31"
     "a26e32a86d65737361676573a26431c407686973746f7279c410f5b165224a58b791df6af1d8303e61cdc42072d226775936de3d8732"

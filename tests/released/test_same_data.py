@@ -62,9 +62,9 @@ class Sender:
 
     def __init__(self, seed: int, form: int) -> None:
         self._random = Random(seed)
-        self._makers = [self._of_format_2, self._of_format_3, self._of_format_4][: form - 1]
+        self._makers = [self._of_format_2, self._of_format_3, self._of_format_4, self._of_format_5][: form - 1]
         self._turn = 0, 0
-        self._clock_ms = 0
+        self._clock_ms = self._time = 0
         self._expiries = [(1, 0)]
         """Of leases, as they would be if each command were carried out."""
 
@@ -87,6 +87,20 @@ class Sender:
             said[1] = b"client%d;turn=%d" % self._turn
             return b"\x92\x13" + bytes(msgpack.packb(said))
         return bytes(msgpack.packb(said))
+
+    def _of_format_5(self) -> list[Any]:
+        pick, number = self._random.choice, self._random.randrange(9)
+        self._time += number
+        return pick(
+            [
+                [29, None],
+                *[[30, None, max(0, self._time - 9), self._time, self._time * 1_000]] * 2,
+                *[[31, None, *self._wide(2)]] * 4,
+                [32, None, "other", [], ["a*"], False, False, "", bytes([number]) * 32, number, number + 1],
+                [33, None, pick([1, 2, 3])],
+                [1, None, b"k" * 481, b"1", 0, None, True],
+            ]
+        )
 
     def _of_format_4(self) -> list[Any]:
         pick, number = self._random.choice, self._random.randrange(9)
@@ -172,7 +186,7 @@ class Sender:
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 9))])
-@pytest.mark.parametrize("released", [2, 3, 4], indirect=True)
+@pytest.mark.parametrize("released", [2, 3, 4, 5], indirect=True)
 def test_both_releases_come_to_the_same_data(released: tuple[Path, int], seed: int) -> None:
     """Outcomes, revisions, digests and what is compacted, after each of a thousand entries."""
     code, form = released

@@ -12,14 +12,14 @@ import pytest
 from raftkv_core.testing.deployment import DEADLINE_S
 
 from tests.released.archives import unpack
-from tests.released.release import ADMIN, EVERYTHING, Node, answers, for_gateway, within
+from tests.released.release import ADMIN, EVERYTHING, Node, answers, for_gateway, read, within
 from tests.robustness.invariants import unsound
 from tests.support.commands import said_here
 
 pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb]
 
 HERE = Path(__file__).parent
-RELEASES = ("format-1", "format-2", "format-3", "format-4")
+RELEASES = ("format-1", "format-2", "format-3", "format-4", "format-5")
 NOTED: dict[str, dict[str, Any]] = {
     f"{release}/{name}": noted
     for release in RELEASES
@@ -28,7 +28,7 @@ NOTED: dict[str, dict[str, Any]] = {
 ENGINES = ("pysyncobj", "sidecar")
 SEALED = "lmdb-pysyncobj-sealed"
 MIGRATING = "lmdb-pysyncobj-migrating"
-QUICK = {"format-4/lmdb-pysyncobj"}
+QUICK = {"format-5/lmdb-pysyncobj"}
 
 
 def raftkv(*words: str | Path) -> None:
@@ -98,7 +98,7 @@ def test_a_backup_is_restored(release: str, storage: str, tmp_path: Path) -> Non
     raftkv("restore", HERE / release / "backup", "--config", node.config)
     with node.started():
         (newest,) = (answer for path, answer in noted["reads"].items() if "count=true" in path)
-        assert node.request("GET", "/v1/kv?limit=1000").json()["rows"] == newest["rows"]
+        assert read(node, "/v1/kv?limit=1000")["rows"] == newest["rows"]
         now = answers_as(name, node)
         kept = ("again", "leases", "leases again", "names", "by names")
         assert all(within(noted[told], now[told]) for told in kept if told in noted)

@@ -33,6 +33,7 @@ NEW: Mapping[str, New] = {
     ),
     "code-3": (),
     "code-4": (),
+    "code-5": (),
 }
 """Method, path and body of requests that only later releases support."""
 
@@ -66,7 +67,8 @@ def ask_for_what_is_corrected(run: Run) -> None:
     etcd's port are not asked."""
     running = [node for node in run.cluster.nodes.values() if node.process is not None and node.etcd_address]
     for node in running:
-        assert revoke_many_keys(node) > 1, "the new rule was used while a member lacks it"
+        has_new_rule = node.status().get("format", 0) >= 5  # a cluster of 0.1.3 has it from the start
+        assert (revoke_many_keys(node) == 1) == has_new_rule, "the new rule was used while a member lacks it"
         assert node.served("PUT", "/v1/kv/large", bytes(1 << 20)).status == 204
         put, read = {"request_put": {"key": b"written"}}, {"request_range": {"key": b"large"}}
         answer = call(node, "kv/txn", {"success": [put, *[read] * 8]})
@@ -192,13 +194,13 @@ def changes(node: Deployment, until: int, after: int = 0) -> list[Any]:
 @pytest.mark.long
 def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, report: Report) -> None:
     """As in the middle of an upgrade: clients notice nothing, and the nodes agree."""
-    new = NEW["code-4"]
+    new = NEW["code-5"]
 
     def upgrade(run: Run) -> None:
         restart(run, run.cluster.followers()[0], (), new)
         ask_for_what_is_new(run, new)
 
-    then = released("code-4", tmp_path / "released", engine)
+    then = released("code-5", tmp_path / "released", engine)
     outcome = run(tmp_path, upgrade, engine=engine, enter=then)
     report(outcome)
     assert outcome.faults == []
@@ -207,6 +209,8 @@ def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, repo
 @pytest.mark.parametrize(
     ("code", "engine", "storage"),
     [
+        pytest.param("code-5", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
+        pytest.param("code-5", "sidecar", "lmdb", marks=pytest.mark.sidecar),
         pytest.param("code-4", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
         pytest.param("code-4", "sidecar", "lmdb", marks=pytest.mark.sidecar),
         pytest.param("code-2", "pysyncobj", "memory", marks=pytest.mark.pysyncobj),
@@ -236,8 +240,12 @@ def test_a_cluster_is_upgraded_node_by_node(
         restart(run, first, (), new)
         ask_for_what_is_new(run, new)
         wait_for(lambda: revoke_many_keys(first) == 1, "a revoke in one revision", PATIENCE_S)
+        assert first.status()["format"] == 5
+        finish = partial(first.request, "POST", "/v1/upgrade", port=first.management_port)
+        wait_for(lambda: finish().status == 204, "the end of the upgrade", PATIENCE_S)
+        wait_for(lambda: all(node.status()["format"] == 6 for node in nodes), "format 6", PATIENCE_S)
 
-    outcome = run(tmp_path, upgrade, engine=engine, storage=storage, enter=then, etcd=code == "code-4")
+    outcome = run(tmp_path, upgrade, engine=engine, storage=storage, enter=then, etcd=code >= "code-4")
     report(outcome)
     assert outcome.faults == []
 

@@ -1,11 +1,12 @@
 """Lets a node run the code of a release.
 
-`tests/released/code-4.tar.xz` is the last release's code, because a clone may lack the commit. It was made so:
+`tests/released/code-5.tar.xz` is the last release's code, because a clone may lack the commit. It was made so:
 
-    git archive 35d2be9 pyproject.toml raftkv_core 'plugins/*/raftkv_*' plugins/consensus_sidecar_grpc/sidecar \\
-        ':!raftkv_core/testing' ':!*_test.go' ':!*/THIRD-PARTY-LICENSES.txt' | xz -9e > tests/released/code-4.tar.xz
+    git archive a201a8f pyproject.toml raftkv_core raftkv_server raftkv_client 'plugins/*/raftkv_*' \\
+        plugins/consensus_sidecar_grpc/sidecar ':!*_test.go' ':!*/THIRD-PARTY-LICENSES.txt' \\
+        | xz -9e > tests/released/code-5.tar.xz
 
-`code-3.tar.xz` is of 1ef6be5, and `code-2.tar.xz` of 4610ecd.
+`code-4.tar.xz` is of 35d2be9, `code-3.tar.xz` is of 1ef6be5, and `code-2.tar.xz` of 4610ecd.
 """
 
 from __future__ import annotations
@@ -33,10 +34,12 @@ def released(code: str, folder: Path, engine: str) -> tuple[str, ...]:
     """Return the command prefix that makes a node run the released code."""
     unpack(RELEASED / f"{code}.tar.xz", folder)
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
-    (folder / "raftkv_core/__init__.py").write_text(f"__version__ = {THEN!r}\n")
-    (folder / "raftkv_server").mkdir()  # a deployment starts `raftkv_server.cli`, which was `raftkv_core.cli`
-    (folder / "raftkv_server/__init__.py").touch()
-    shutil.copy(folder / "raftkv_core/cli/__main__.py", folder / "raftkv_server/cli.py")
+    with (folder / "raftkv_core/__init__.py").open("a") as package:
+        package.write(f"__version__ = {THEN!r}\n")
+    if not (folder / "raftkv_server").exists():  # a deployment starts `raftkv_server.cli`, once `raftkv_core.cli`
+        (folder / "raftkv_server").mkdir()
+        (folder / "raftkv_server/__init__.py").touch()
+        shutil.copy(folder / "raftkv_core/cli/__main__.py", folder / "raftkv_server/cli.py")
     about = folder / "raftkv.dist-info"
     about.mkdir()
     (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: raftkv\nVersion: {project['version']}\n")
