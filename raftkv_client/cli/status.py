@@ -64,6 +64,8 @@ def _facts(own: Mapping[str, Any]) -> list[tuple[str, str]]:
         ("consensus", str(own.get("consensus"))),
         ("version", f"{own.get('version')} {own.get('commit', '')}".strip()),
     ]
+    if "format" in own:
+        facts.append(("format", str(own["format"])))
     if python := own.get("python"):  # missing from nodes of the first release
         facts.append(("python", f"{python['version']}, {'' if python['optimised'] else 'un'}optimised build"))
     return facts

@@ -13,7 +13,7 @@ __all__ = ["finish_upgrade"]
 def finish_upgrade(
     connect: Connect, *, yes: Yes = False, as_json: Json = False, timeout: Timeout = TIMEOUT_S
 ) -> None:
-    """Turn on what needs the newest disk format, such as the times of changes.
+    """Raise the store to the newest disk format, and turn on what needs it.
 
     Run it once, after all members were upgraded; a new cluster does not need it.
     Afterwards, older releases cannot open the store or join the cluster.
@@ -21,4 +21,4 @@ def finish_upgrade(
     with connect(timeout=timeout, example=f"raftkv finish-upgrade --url {MOVED_URL}") as db:
         confirm("Afterwards you cannot go back to an older release. Finish the upgrade?", yes=yes)
         db.ask("POST", "/v1/upgrade", read=lambda _answer: None)
-    print_result({"finished": True}, "the store has the newest format; changes get a time", as_json=as_json)
+    print_result({"finished": True}, "the store has the newest format", as_json=as_json)

@@ -14,7 +14,7 @@ __all__ = ["DIFFERS", "findings"]
 LAG_ENTRIES_MAX: Final = 10_000
 BEHIND_S_MAX: Final = 60.0
 """Both as in the alert `RaftkvMemberLags`."""
-NEWEST_FORMAT: Final = 5
+NEWEST_FORMAT: Final = 6
 DIFFERS: Final = "the data of "
 """How the nodes' own alarm about digests begins."""
 
@@ -153,7 +153,8 @@ def _releases(survey: Survey) -> Iterator[Finding]:
         remedy = "Upgrade the older nodes, one at a time; new features are refused until then"
         yield Finding("releases", "warning", None, f"members run different releases: {summary}", remedy)
     elif not older and not survey.away and survey.own.get("format", NEWEST_FORMAT) < NEWEST_FORMAT:
-        summary = "the store still has the format of an older release, so changes get no time"
+        form = survey.own["format"]
+        summary = f"the store still has format {form} of an older release" + ", so changes get no time" * (form < 5)
         remedy = "Once you are sure that you will not go back, finish the upgrade"
         yield Finding("releases", "note", None, summary, remedy, "raftkv finish-upgrade")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from raftkv_client.health.cluster_checks import DIFFERS, NEWEST_FORMAT
+from raftkv_client.health.cluster_checks import DIFFERS
 from raftkv_client.health.survey import Finding, Status, Survey, figure, listed, log_syncs, size
 
 __all__ = ["findings"]
@@ -142,7 +142,7 @@ def _gaps(survey: Survey) -> Iterator[Finding]:
     without_status = [each for each in survey.voters if each not in survey.away and not survey.statuses.get(each)]
     if mute := [each for each in without_status if each in survey.statuses or not survey.has_asked_all]:
         summary = f"{listed(mute)} sent no status, so disk, data and listeners were not checked there"
-        if survey.has_asked_all and survey.own.get("format", 0) >= NEWEST_FORMAT:  # so none is too old to send one
+        if survey.has_asked_all and survey.own.get("format", 0) >= 5:  # so none is too old to send one
             yield Finding("not_checked", "warning", None, summary, "The log there says why it could not be made")
         else:
             yield Finding("not_checked", "note", None, summary, "Give `raftkv doctor` the URL of every member")

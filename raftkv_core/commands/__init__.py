@@ -29,7 +29,7 @@ before it is proposed and again when it is applied, where an invalid command get
 | NAMES_SEEN | node id, number of a change of users |
 | TICK | term, interval (ms) |
 | SEAL | history id |
-| FORMAT_5 | none |
+| FORMAT_5, FORMAT_6 | none |
 | RAISE_LIMITS | sizes (1: long keys, 2: large values, 3: both) |
 | TIME | the revision before the first one with this time, the last one, the time (ms since 1970) |
 | CHECK | node id, index, digests (an array of the two) |
@@ -99,6 +99,7 @@ __all__ = [
     "decode_record",
     "delete",
     "format_5",
+    "format_6",
     "lease_grant",
     "lease_keepalive",
     "lease_revoke",
@@ -453,6 +454,11 @@ def seal(history_id: bytes) -> bytes:
 def format_5() -> bytes:
     """Raise the store's format to 5, so that later commands follow the rules of that format."""
     return _command(Op.FORMAT_5, None)
+
+
+def format_6() -> bytes:
+    """Raise the store to format 6, which finishes an upgrade. Releases before 0.1.4 cannot open it afterwards."""
+    return _command(Op.FORMAT_6, None)
 
 
 def raise_limits(sizes: int) -> bytes:

@@ -61,13 +61,15 @@ class Op(IntEnum):
     NAME_ADD_UNTIL = 32
     RAISE_LIMITS = 33
     """Lets the store take long keys, large values or both: see `fsm/sizes.py`."""
+    FORMAT_6 = 34
+    """Only raises the store's format. Later operations are refused until then."""
 
 
 WIDE: Final = frozenset((Op.TXN_WIDE, Op.TXN_STRICT))
 """The commands that are wide transactions."""
 _MADE_OF_LISTS: Final = frozenset((Op.TXN, Op.TXN_LEASED, Op.LEASE_KEEPALIVE))
 
-_LAST_OPERATIONS: Final = (Op.CHECK, Op.IN_TURN, Op.NAMES_SEEN)
+_LAST_OPERATIONS: Final = (Op.CHECK, Op.IN_TURN, Op.NAMES_SEEN, Op.RAISE_LIMITS)
 """The last operation of each released format, from 2 on. A released format never gains an operation."""
 
 

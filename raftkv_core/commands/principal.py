@@ -12,7 +12,15 @@ from typing import Final
 
 from raftkv_core.commands.operations import Op
 
-__all__ = ["PRINCIPAL_HEAD", "PRINCIPAL_OFFSET", "encode_principal", "principal_head", "split_principal", "user_of"]
+__all__ = [
+    "PRINCIPAL_HEAD",
+    "PRINCIPAL_OFFSET",
+    "as_principal",
+    "encode_principal",
+    "principal_head",
+    "split_principal",
+    "user_of",
+]
 
 PRINCIPAL_HEAD: Final = bytes((0x93, Op.BY, 0xC4))
 """The length of the principal follows, in one byte."""
@@ -33,6 +41,11 @@ def user_of(principal: bytes) -> str:
 def principal_head(principal: bytes) -> bytes:
     """Return the bytes that precede each command of a principal."""
     return PRINCIPAL_HEAD + bytes((len(principal),)) + principal
+
+
+def as_principal(principal: bytes, command: bytes) -> bytes:
+    """Return the command as sent by that principal; unchanged for b""."""
+    return principal_head(principal) + command if principal else command
 
 
 def split_principal(data: bytes) -> tuple[bytes, bytes]:

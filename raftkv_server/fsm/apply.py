@@ -16,6 +16,7 @@ import msgpack
 
 from raftkv_core.commands.arguments import plain_puts
 from raftkv_core.commands.decode import BadCommand, decode_sequenced
+from raftkv_core.commands.entries import FORMAT as NEWEST_FORMAT
 from raftkv_core.commands.operations import NO_BASE, Base, Op, count_parts, format_of
 from raftkv_core.commands.principal import split_principal, user_of
 from raftkv_core.commands.records import (
@@ -93,6 +94,16 @@ class Check(NamedTuple):
     digests: tuple[int, int]
 
 
+class FormatRaise(NamedTuple):
+    """The command that raised the store's format. `name` is its user; "" for others, and for a node itself."""
+
+    at: Position
+    old: int
+    new: int
+    op: int
+    name: str
+
+
 class Applier:
     """Executes commands on a write buffer and the state that belongs to it."""
 
@@ -125,9 +136,11 @@ class Applier:
         self.idempotency = IdempotencyTable(buffer, self.state, self._aux)
         self.leases = Leases(buffer, self.state, self._aux)
         self.times = Times(buffer, self.state, self._aux)
-        self.is_new_cluster = False
-        """Whether this process saw the cluster begin without data, and no member of an older release since. It is
-        not part of the store."""
+        self.new_cluster_format = 0
+        """If this process saw the cluster begin without data: the newest format that every member has read since.
+        Otherwise 0. It is not part of the store."""
+        self.format_raises: list[FormatRaise] = []
+        """The raises of the store's format that this process has applied, oldest first."""
         self._bound = HistoryBound(buffer.get, self.state)
         self._wide = WideExecutor(buffer, self.state)
         self._refresh_epoch()
@@ -271,7 +284,10 @@ class Applier:
         if self._sub:
             state.revision = self._revision
         self.others += not self._sub
-        state.form = max(state.form, form)
+        if form > state.form:
+            name = self._principal.name if self._principal else ""
+            self.format_raises.append(FormatRaise(self._at, state.form, form, op, name))
+            state.form = form
         if self._sub or op in (Op.SETTINGS, Op.COMPACT):
             state.compacted = self._bound.compacted(state, self.settings)
         outcome = Outcome(Status.OK, state.revision, payload)
@@ -537,7 +553,7 @@ class Applier:
         if self.history_id:
             raise CommandRefused(Status.NO_GENESIS, "the store has a history; a second genesis is refused")
         self._check_base(Base(*base))
-        self.is_new_cluster = state.base == NO_BASE and not self._is_format_1
+        self.new_cluster_format = NEWEST_FORMAT if state.base == NO_BASE and not self._is_format_1 else 0
         self.identity = EpochIdentity(cluster_id, history_id, base_revision)
         self._buffer.put("meta", IDENTITY_KEY, self.identity.encode())
         self._change_settings(settings)
@@ -587,8 +603,8 @@ class Applier:
 
     def _report(self, node_id: str, formats: Sequence[int], low_space: bool, gone: bool) -> None:
         known = self.members.get(node_id)
-        if TIMES_FORM not in formats:
-            self.is_new_cluster = False
+        while self.new_cluster_format and self.new_cluster_format not in formats:
+            self.new_cluster_format -= 1
         if gone:
             self.members.pop(node_id, None)
             self._aux.put("members", node_id.encode(), None)
@@ -653,6 +669,7 @@ _HANDLERS: Final[Mapping[int, Callable[..., Any]]] = {
     Op.PUT_KEEPING: Applier._put_keeping,
     Op.ADVERTISE: Applier._advertise,
     Op.FORMAT_5: lambda _applier: None,  # `_succeed` raises the format
+    Op.FORMAT_6: lambda _applier: None,
     Op.TIME: Applier._note_time,
     Op.RAISE_LIMITS: Applier._raise_limits,
 }

@@ -33,7 +33,7 @@ from raftkv_core.errors import MachineFault, RaftkvError
 from raftkv_core.interfaces.storage import Storage
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Change, Entry, EntryKind, Position, new
-from raftkv_server.fsm.apply import Applier, Check
+from raftkv_server.fsm.apply import Applier, Check, FormatRaise
 from raftkv_server.fsm.keys.wide import Steps
 from raftkv_server.fsm.sizes import held_by
 from raftkv_server.fsm.storage.buffer import Layer, WriteBuffer
@@ -84,6 +84,8 @@ class StateMachine(Applier):
         self.on_executed: Callable[[int, DecodedEntry, Sequence[Outcome], int], Steps[None]] | None = None
         """Called after the commands of each entry, with its index, their outcomes and the revision before them. Its
         steps are part of the entry."""
+        self.on_format_raised: Callable[[FormatRaise, str], None] = lambda _raised, _via: None
+        """Called with each raise of the store's format, and the id of the node that proposed it."""
         self._buffer = WriteBuffer(storage)
         self._load()
         self.durable = Position(0, 0)
@@ -254,7 +256,11 @@ class StateMachine(Applier):
                 form, history_id, proposal, commands = decoded = decode_entry(entry.data)
                 if history_id != self.history_id:
                     self._check_epoch(history_id, commands)
-                if self.on_executed is not None or not _PUTS.issuperset(map(_KIND, commands)):
+                if (
+                    self.on_executed is not None
+                    or form > self.state.form
+                    or not _PUTS.issuperset(map(_KIND, commands))
+                ):
                     self.steps = self._in_steps(decoded, at)
                     while (applied := self.resume()) is None:
                         if may_pause:
@@ -295,6 +301,8 @@ class StateMachine(Applier):
             while (steps := self.execute_all(commands, at, form, outcomes)) is not None:
                 outcome = yield from steps
                 outcomes.append(outcome)
+            if self.state.form > self._whole.form:
+                self._report_raises(at, proposal)
             if self.on_executed is not None:
                 yield from self.on_executed(at.index, entry, outcomes, self._whole.revision)
         except Exception as error:  # noqa: BLE001 - raised again
@@ -302,6 +310,11 @@ class StateMachine(Applier):
         self._whole = self.state
         self._move(at)
         return AppliedEntry(proposal, outcomes)
+
+    def _report_raises(self, at: Position, proposal: ProposalId) -> None:
+        for raised in self.format_raises:
+            if raised.at == at:
+                self.on_format_raised(raised, proposal.node_id)
 
     def _abort_entry(self, at: Position, error: Exception) -> NoReturn:
         """End all commits. The write buffer holds half of the entry, while the position is still before it. If that

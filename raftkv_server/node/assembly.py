@@ -256,7 +256,7 @@ class Assembly:
             self.proposer.propose,
             clock=self.env.clock,
             now_s=self.env.now_s,
-            can_raise_format=self._can_raise_format,
+            can_raise_format=partial(can_raise_format, machine, self._member_ids),
         )
         self.expirer = LeaseExpirer(machine, self.proposer.propose, self._can_raise_format)
         self.token_expirer = TokenExpirer(

@@ -11,7 +11,7 @@ import json
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -23,6 +23,7 @@ from raftkv_core.commands.rules import TOKEN_ID_BYTES, Rules, check_rules
 from raftkv_core.config import SecuritySettings
 from raftkv_core.errors import ConfigError, InvalidRequest
 from raftkv_core.values import Outcome
+from raftkv_server.fsm.apply import FormatRaise
 from raftkv_server.fsm.keys.wide import Steps
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.process.log_format import timestamp
@@ -44,6 +45,14 @@ _FIELDS: Final[dict[int, tuple[str, ...]]] = {
     Op.SEAL: (),
 }
 """The operations that are logged, and the names of their arguments."""
+_CAUSES: Final[dict[int, str]] = {
+    Op.RAISE_LIMITS: "a request with a long key or a large value",
+    Op.NAME_ADD_UNTIL: "a token that expires",
+    Op.TXN_STRICT: "a revert",
+    Op.FORMAT_5: "the end of a lease with many or foreign keys, or finish-upgrade of 0.1.3",
+    Op.FORMAT_6: "finish-upgrade",
+}
+"""Why an operation that raised the store's format was proposed."""
 
 Event = Mapping[str, Any]
 
@@ -58,7 +67,7 @@ class _Logged(NamedTuple):
 
 
 class AuditLog:
-    """Does nothing without `audit_file`."""
+    """Without `audit_file`, it only writes raises of the format to the node's log."""
 
     def __init__(self, settings: SecuritySettings, machine: StateMachine, node_id: str, logger: Any) -> None:
         """Raises ConfigError for an unusable file or prefix."""
@@ -77,6 +86,7 @@ class AuditLog:
         except OSError as error:
             raise ConfigError(f"security.audit_file: {error}; choose a file that this user may write") from error
         self._keys = Rules(rules)
+        machine.on_format_raised = self._log_raise
         if self._path:
             machine.on_executed = self.executed
 
@@ -105,7 +115,8 @@ class AuditLog:
         """Implement `StateMachine.on_executed`. It writes a large entry in parts, and pauses between them."""
         history = entry.history_id.hex()
         logged, self._logged = self._logged, _Logged(history, index)
-        events = self._events(entry, outcomes, revision)
+        raises = (each for each in self._machine.format_raises if each.at.index == index)
+        events: Iterator[Event] = chain(map(self._describe, raises), self._events(entry, outcomes, revision))
         if history == logged.history and index <= logged.index:
             if index < logged.index or logged.last_event is None:
                 self._logged = logged
@@ -118,6 +129,27 @@ class AuditLog:
             if len(part) < PART_EVENTS:
                 return
             yield
+
+    def _log_raise(self, raised: FormatRaise, via: str) -> None:
+        """Implement `StateMachine.on_format_raised`. It is a warning if it ends the way back without being asked."""
+        facts = {name: fact for name, fact in self._describe(raised).items() if name != "event"}
+        is_wanted = raised.op == Op.FORMAT_6 or self._is_of_new_cluster(raised)
+        log = self._logger.info if is_wanted else self._logger.warning
+        log(
+            "the store's format was raised; releases that lack it cannot open the store",
+            **facts,
+            via=via,
+            index=raised.at.index,
+        )
+
+    def _is_of_new_cluster(self, raised: FormatRaise) -> bool:
+        return self._machine.new_cluster_format >= raised.new
+
+    def _describe(self, raised: FormatRaise) -> Event:
+        cause = _CAUSES.get(raised.op) or f"the first {Op(raised.op).name.lower()}"
+        if raised.op in (Op.FORMAT_5, Op.FORMAT_6) and self._is_of_new_cluster(raised):
+            cause = "a new cluster"
+        return {"event": "format_raise", "name": raised.name, "from": raised.old, "to": raised.new, "cause": cause}
 
     def _events(self, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Iterator[Event]:
         """Describe an entry. A change that is not logged gives an empty event, so that the caller can pause."""

@@ -409,4 +409,4 @@ def test_an_admin_finishes_an_upgrade(served: Any, run: Any) -> None:
     """It asks first, because there is no way back."""
     url = f"--url=http://127.0.0.1:{served.management.port}"
     assert (run("finish-upgrade", url).returncode, served.store.commands) == (2, [])
-    assert (run("finish-upgrade", url, "--yes").returncode, served.store.commands) == (0, [c.format_5()])
+    assert (run("finish-upgrade", url, "--yes").returncode, served.store.commands) == (0, [c.format_6()])

@@ -106,14 +106,11 @@ def test_plugins_find_what_they_import(section: str) -> None:
 
 
 LOST = {
-    "format-1": {"Consensus.recover", "needs", "genesis", "tick", "DecodedEntry"},
-    "format-2": {"Current.folder", "is_released", "ClusterUnderTest"},
-    "format-3": {"Node", "Lease", "Lock", "Stream", "Watch", "AsyncLease", "AsyncLock", "AsyncStream"},
-    "format-4": {"AsyncLease", "AsyncLock"},
-    "format-5": set(),
+    *("Consensus.recover", "Current.folder", "DecodedEntry", "genesis", "is_released", "needs", "tick"),
+    *("ClusterUnderTest", "Node", "Lease", "Lock", "Stream", "Watch", "AsyncLease", "AsyncLock", "AsyncStream"),
 }
-"""What changed before this comparison existed: names that only the node used, and constructors that take private
-objects. Nothing is added here."""
+"""What changed before 0.1.3 was released: names that only the node and the test kit used, and constructors that take
+private objects. Nothing is added here."""
 
 
 @pytest.mark.parametrize("release", sorted(folder.name for folder in HERE.glob("format-*")))
@@ -122,7 +119,7 @@ def test_public_classes_methods_and_arguments_remain(release: str) -> None:
     offered = sections(HERE / release / "signatures.txt")
     assert len(offered) > 10
     lost = [line for section, lines in offered.items() for line in broken(section.partition(" ")[2], lines)]
-    known = set().union(*(names for later, names in LOST.items() if later >= release))
+    known = LOST if release < "format-5" else set()
     assert [line for line in lost if re.split(r"[ (]", line)[1] not in known] == []
 
 

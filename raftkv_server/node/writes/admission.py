@@ -54,6 +54,7 @@ _CLIENTS: Final = frozenset(
         Op.NAME_ADD_UNTIL,
         Op.NAME_REMOVE,
         Op.FORMAT_5,
+        Op.FORMAT_6,
     )
 )
 """Operations that clients may propose; only nodes propose the others."""
@@ -85,10 +86,10 @@ class Admission:
         *,
         size_gate: SizeGate,
         value_bytes: int,
-        check_format: Callable[[int], None],
+        check_format: Callable[..., None],
     ) -> None:
-        """`value_bytes` is this node's limit for values. `check_format` raises a RequestError while commands of a
-        format may not be proposed yet."""
+        """`value_bytes` is this node's limit for values. `check_format` is that of `formats.py`, for this
+        node's machine and members."""
         self._proposer = proposer
         self._machine = machine
         self._space = space
@@ -180,7 +181,7 @@ class Admission:
             if is_revoke:
                 self._revokes.add(alone, decoded[2], principal_id)
             elif lacking:
-                self._size_gate.add(alone, lacking)
+                self._size_gate.add(alone, lacking, principal_id)
             else:
                 self._proposer.add(alone)
         end_run(token + len(commands))
@@ -222,7 +223,7 @@ class Admission:
                 "this command is reserved for nodes; use put, delete, txn, compact or settings",
                 code="internal_command",
             )
-        self._check_format(max(_USERS_FORMAT, form) if principal_id else form)
+        self._check_format(max(_USERS_FORMAT, form) if principal_id else form, is_finishing=op == Op.FORMAT_6)
         if decoded[1] is None:  # a command with an idempotency key may have been applied before the seal
             self.refuse_if_sealed()
         puts = _puts(decoded)

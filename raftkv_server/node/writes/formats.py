@@ -7,25 +7,41 @@ can no longer open the store after that.
 
 Format 5 also corrects the results of some released operations. Their commands stay the same bytes, so they are never
 refused and retries are recognised. Instead, apply selects their rules by the store's format (`state.form`), which is
-the same on all members. A node raises it just before the first command whose result would differ. A new cluster
-gets it at once (`timekeeper.py`), and an admin can ask for it.
+the same on all members. A node raises it just before the first command whose result would differ.
+
+No request raises the store to format 6 in passing. A new cluster gets it at once (`timekeeper.py`), and an upgraded
+one when an admin finishes the upgrade.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
 
+from raftkv_core.commands.operations import Op, format_of
 from raftkv_core.errors import Refused, RequestError, Unavailable
 from raftkv_server.fsm.state import StateMachine
 
 __all__ = ["can_raise_format", "check_format", "check_reports"]
 
+_FINISHED_FORMAT: Final = format_of(Op.FORMAT_6)
 
-def check_format(machine: StateMachine, members: Callable[[], Sequence[str]], form: int) -> None:
+
+def check_format(
+    machine: StateMachine, members: Callable[[], Sequence[str]], form: int, *, is_finishing: bool = False
+) -> None:
     """Raise Refused or Unavailable, naming the members concerned, unless all `members` read entries of this format.
-    Members that cannot be reached count too."""
+    Members that cannot be reached count too. From format 6 on, the upgrade must also be finished, unless this is
+    the command that finishes it."""
     if machine.state.form < form:
         check_reports(machine, members, form)
+        if form >= _FINISHED_FORMAT and machine.new_cluster_format < form and not is_finishing:
+            raise Refused(
+                f"this request needs format {form}, and the store has format {machine.state.form}: once you are sure "
+                "that you will not go back to an older release, run `raftkv finish-upgrade`",
+                code="upgrade_first",
+            )
 
 
 def check_reports(machine: StateMachine, members: Callable[[], Sequence[str]], form: int) -> None:
@@ -50,11 +66,11 @@ def check_reports(machine: StateMachine, members: Callable[[], Sequence[str]], f
 
 def can_raise_format(machine: StateMachine, members: Callable[[], Sequence[str]], form: int) -> bool:
     """Return whether the store's format is below `form` although all members read it."""
-    try:
-        check_format(machine, members, form)
-    except RequestError:
-        return False
-    return machine.state.form < form
+    with suppress(RequestError):
+        if machine.state.form < form:
+            check_reports(machine, members, form)
+            return True
+    return False
 
 
 def _named(members: list[str]) -> str:

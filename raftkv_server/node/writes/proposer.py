@@ -43,6 +43,7 @@ from raftkv_core.commands.entries import (
     encode_entry,
     entry_header_bytes,
 )
+from raftkv_core.commands.principal import split_principal
 from raftkv_core.errors import (
     NoSpace,
     NotApplied,
@@ -207,7 +208,7 @@ class Proposer:
         """Queue a small command of the node itself, whatever the load. With `weight` 0 its largest possible weight is
         used."""
         sink = FutureSink(self._loop)
-        weights = [weight or command_weight(decode_command(command))]
+        weights = [weight or command_weight(decode_command(split_principal(command)[1]))]
         batch = Batch(sink, 0, [command], self._now() + timeout_s, weights)
         self.add(batch, always=True)
         return sink.future

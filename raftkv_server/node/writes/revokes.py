@@ -13,6 +13,7 @@ from contextlib import suppress
 
 from raftkv_core import commands
 from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX
+from raftkv_core.commands.principal import as_principal
 from raftkv_core.errors import RequestError
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.reads.barrier import ReadBarrier
@@ -62,7 +63,7 @@ class RevokeGate:
         await self._barrier.close()
 
     async def _raise_format_if_needed(self, lease: int, principal_id: bytes, deadline: float) -> None:
-        """Raise the format if the revoke needs it."""
+        """Raise the format if the revoke needs it, in the name of its sender."""
         machine = self._machine
 
         def needs_format() -> bool:
@@ -78,7 +79,9 @@ class RevokeGate:
             await asyncio.sleep(0)  # checking a large lease takes milliseconds, and many revokes share a barrier
             if needs_format():
                 with suppress(RequestError):  # if the cause lasts, the proposer reports it for the revoke
-                    await self._proposer.propose(commands.format_5(), deadline - self._now())
+                    await self._proposer.propose(
+                        as_principal(principal_id, commands.format_5()), deadline - self._now()
+                    )
 
     async def _catch_up(self, deadline: float) -> bool:
         """Return whether all acknowledged writes were applied here before the deadline. Like the proposer, it tries

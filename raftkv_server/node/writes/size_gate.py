@@ -14,10 +14,11 @@ from typing import Final
 from raftkv_core import commands
 from raftkv_core.commands import Op, Outcome
 from raftkv_core.commands.operations import format_of
-from raftkv_core.commands.principal import PRINCIPAL_OFFSET
+from raftkv_core.commands.principal import PRINCIPAL_OFFSET, as_principal
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_core.limits import KEY_BYTES_MAX
+from raftkv_core.values import Status
 from raftkv_server.fsm.sizes import LARGE_VALUES, LONG_KEYS, describe, reported
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.writes.batches import Batch
@@ -62,14 +63,18 @@ class SizeGate:
                     code=code,
                 )
 
-    def add(self, batch: Batch, sizes: int) -> None:
-        """Raise the limits, and then pass on a batch of one command that `check` has allowed."""
-        raising = self._proposer.propose(commands.raise_limits(sizes), batch.deadline - self._now())
+    def add(self, batch: Batch, sizes: int, principal_id: bytes) -> None:
+        """Raise the limits in the sender's name, and then pass on a batch of one command that `check` has allowed."""
+        raising = self._proposer.propose(
+            as_principal(principal_id, commands.raise_limits(sizes)), batch.deadline - self._now()
+        )
         raising.add_done_callback(partial(self._pass_on, batch, sizes))
 
     def _pass_on(self, batch: Batch, sizes: int, raising: asyncio.Future[Outcome]) -> None:
         failure = raising.exception()
-        if not sizes & ~self._machine.state.sizes:
+        # Apply refuses the command for the same reason, and its worker tries again with the new rights.
+        is_outdated = not failure and raising.result().status == Status.RIGHTS_CHANGED
+        if is_outdated or not sizes & ~self._machine.state.sizes:
             self._proposer.add(batch)
         else:  # whatever became of `raise_limits`, the command itself was not proposed
             why = failure or raising.result().payload

@@ -1,4 +1,4 @@
-"""Gives changes their time of day (`fsm/times.py`), and gives a new cluster the format that this needs.
+"""Gives changes their time of day (`fsm/times.py`), and gives a new cluster the newest format that its members read.
 
 The time follows the change instead of preceding it. So an idle cluster writes nothing, and the first change after a
 quiet night does not get the time of the evening. Writes never wait for it.
@@ -21,6 +21,8 @@ __all__ = ["Timekeeper"]
 
 INTERVAL_S: Final = 1.0
 """Least time between two `time` commands."""
+_RAISING: Final = {5: commands.format_5, 6: commands.format_6}
+"""The formats that a new cluster may get. It gets 5 if a member runs 0.1.3."""
 
 
 class Timekeeper:
@@ -34,7 +36,7 @@ class Timekeeper:
         *,
         clock: Clock,
         now_s: Callable[[], float],
-        can_raise_format: Callable[[], bool],
+        can_raise_format: Callable[[int], bool],
     ) -> None:
         """`now_s` returns the seconds since 1970. It only supplies the times, and `clock` decides when one is due."""
         self._machine = machine
@@ -57,7 +59,7 @@ class Timekeeper:
         """Propose a time if changes lack one and it is due. A node that stops does not wait until then."""
         machine = self._machine
         has_times = machine.state.form >= TIMES_FORM
-        if self._is_replaying or not (has_times or machine.is_new_cluster):
+        if self._is_replaying or not (has_times or machine.new_cluster_format in _RAISING):
             self._unseen, self._seen = machine.revision, -1
             self._is_replaying = machine.applied.index < self.replay_index
         if machine.revision != self._seen:
@@ -66,10 +68,14 @@ class Timekeeper:
             self._seen, self._seen_s = machine.revision, self._now_s()
         if not self.leads or self._commands.in_flight or not machine.accepts_commands:
             return
-        if not has_times:
-            if machine.is_new_cluster and self._can_raise_format():
-                self._commands.send(commands.format_5())
-        elif self._seen > machine.times.revision and (is_stopping or self._clock.boottime() >= self._due_s):
+        form = machine.new_cluster_format
+        if form > machine.state.form and form in _RAISING and self._can_raise_format(form):
+            self._commands.send(_RAISING[form]())
+        elif (
+            has_times
+            and self._seen > machine.times.revision
+            and (is_stopping or self._clock.boottime() >= self._due_s)
+        ):
             self._due_s = self._clock.boottime() + INTERVAL_S
             after = max(self._unseen, machine.times.revision, machine.identity.base_revision)
             time_ms = min(max(0, int(self._seen_s * 1_000)), TIME_MS_MAX)

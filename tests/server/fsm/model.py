@@ -302,7 +302,7 @@ class Model:
             return self._report(*arguments)
         if op == Op.TICK:
             return self._tick(*arguments, term)
-        if op == Op.FORMAT_5:
+        if op in (Op.FORMAT_5, Op.FORMAT_6):
             return None
         if op == Op.TIME:
             return self._time(*arguments)

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 from itertools import pairwise
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
 import pytest
 from raftkv_storage_memory.memory_storage import MemoryStorage
+from structlog.testing import CapturingLogger
 
 from raftkv_core import commands
+from raftkv_core.commands.principal import encode_principal, principal_head
 from raftkv_core.config import SecuritySettings
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.audit import AuditLog
@@ -24,7 +27,12 @@ def entries(tape: Any, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     monkeypatch.setattr("raftkv_server.node.audit.PART_EVENTS", 50)
     delete = commands.txn([], [commands.op_delete_range(b"", b"")])
     load = commands.txn([], commands.op_puts(KEYS, KEYS))
-    return [tape.genesis(), tape.entry(load), tape.entry(delete, commands.put(b"red/last", b""))]
+    return [
+        tape.genesis(),
+        tape.entry(commands.format_6()),
+        tape.entry(load),
+        tape.entry(delete, commands.put(b"red/last", b"")),
+    ]
 
 
 def audited(file: Path, logger: Any) -> StateMachine:
@@ -34,7 +42,8 @@ def audited(file: Path, logger: Any) -> StateMachine:
 
 
 def logged(file: Path) -> list[tuple[str, str]]:
-    return [(each["event"], each["key"]) for each in map(json.loads, file.read_text().splitlines())]
+    lines = map(json.loads, file.read_text().splitlines())
+    return [(each["event"], each["key"]) for each in lines if each["event"] != "format_raise"]
 
 
 def test_apply_pauses_between_the_parts(entries: list[Any], tmp_path: Path, logger: Any) -> None:
@@ -42,7 +51,7 @@ def test_apply_pauses_between_the_parts(entries: list[Any], tmp_path: Path, logg
     file = tmp_path / "audit"
     machine = audited(file, logger)
     counts = [0]
-    while machine.applied.index < 3:
+    while machine.applied.index < 4:
         machine.resume() if machine.steps else machine.apply(0, entries, may_pause=True)
         counts.append(len(logged(file)))
     assert max(after - before for before, after in pairwise(counts)) == 50
@@ -59,3 +68,24 @@ def test_a_replay_completes_an_entry(entries: list[Any], tmp_path: Path, logger:
     assert len(logged(file)) == lines
     audited(file, logger).apply(0, entries)
     assert logged(file) == EXPECTED
+
+
+def test_every_raise_of_the_format_is_logged_and_audited(tape: Any, tmp_path: Path) -> None:
+    """With its cause and its caller; a replay does not audit it again. Only a raise in passing is a warning."""
+    red = principal_head(encode_principal("red", 1))
+    older = commands.report("node1", [1, 3], low_space=False)
+    said = [older, commands.name_add("red"), red + commands.raise_limits(1), commands.format_5(), commands.format_6()]
+    entries = [tape.genesis(), *map(tape.entry, said)]
+    file, logger = tmp_path / "audit", CapturingLogger()
+    audited(file, logger).apply(0, entries)
+    audited(file, CapturingLogger()).apply(0, entries)
+    expected = [
+        (2, 4, "", "the first name_add"),
+        (4, 5, "red", "a request with a long key or a large value"),
+        (5, 6, "", "finish-upgrade"),
+    ]
+    facts = itemgetter("from", "to", "name", "cause")
+    lines = map(json.loads, file.read_text().splitlines())
+    assert [facts(line) for line in lines if line["event"] == "format_raise"] == expected
+    assert [facts(call.kwargs) for call in logger.calls] == expected
+    assert [call.method_name for call in logger.calls] == ["warning", "warning", "info"]

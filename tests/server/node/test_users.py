@@ -226,6 +226,7 @@ def test_the_audit_log_says_who_changed_what(run, start_node, tmp_path):
     text = file.read_text("ascii")
     events = [json.loads(line) for line in text.splitlines()]
     assert [(each["event"], each.get("name"), each.get("key", each.get("key_hex"))) for each in events] == [
+        ("format_raise", "", None),
         ("name_add", "", None),
         ("put", "red", "red/x\n\x1b"),
         ("delete", "red", "red/x\n\x1b"),
@@ -235,7 +236,7 @@ def test_the_audit_log_says_who_changed_what(run, start_node, tmp_path):
         ("backup", None, None),
         ("backup_request", "", None),
     ]
-    assert (events[0]["target"], events[0]["write"], events[0]["token_id"]) == ("red", ["red/*"], added["id"])
+    assert (events[1]["target"], events[1]["write"], events[1]["token_id"]) == ("red", ["red/*"], added["id"])
     assert not any(word in text for word in ("secret", added["token"], "\x1b"))
     assert file.stat().st_mode & 0o777 == 0o600
 

@@ -148,7 +148,7 @@ class UpgradeResource(Resource):
     async def on_post(self, req: Request, resp: Response) -> None:
         timeout_s = req.timeout_s
         await req.store.audit({"event": "upgrade_request"})
-        await req.propose(commands.format_5(), timeout_s=timeout_s)
+        await req.propose(commands.format_6(), timeout_s=timeout_s)
         resp.status = 204
 
 

@@ -73,7 +73,7 @@ class Bench:
         )
         self.form = form
 
-    def _check_format(self, form: int) -> None:
+    def _check_format(self, form: int, is_finishing: bool = False) -> None:
         if form > self.form:
             raise Refused("node2 is running an older release", code="upgrade_first")
 

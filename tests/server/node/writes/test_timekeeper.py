@@ -40,7 +40,7 @@ class Leader:
             self._propose,
             clock=self,
             now_s=lambda: self.wall_s,
-            can_raise_format=partial(can_raise_format, self.node.machine, lambda: ["a", "b"], 5),
+            can_raise_format=partial(can_raise_format, self.node.machine, lambda: ["a", "b"]),
         )
         self.keeper.leads, self.keeper.replay_index = True, replay_index
         self.keeper.poll()
@@ -107,16 +107,16 @@ def new(tmp_path: Path) -> Iterator[Leader]:
 
 @pytest.fixture
 def leader(new: Leader) -> Leader:
-    """The leader of a cluster with format 5, at 1,002 seconds."""
+    """The leader of a cluster with format 6, at 1,002 seconds."""
     new.report("a", OURS)
     new.report("b", OURS)
     new.wait(1.75)
-    assert new.proposed == [Op.FORMAT_5]
+    assert new.proposed == [Op.FORMAT_6]
     new.proposed.clear()
     return new
 
 
-def test_a_new_cluster_gets_format_5_when_all_members_have_reported(new: Leader) -> None:
+def test_a_new_cluster_gets_format_6_when_all_members_have_reported(new: Leader) -> None:
     """Of the changes until then, only those of the last second get a time."""
     new.report("a", OURS)
     new.put(60)
@@ -124,7 +124,16 @@ def test_a_new_cluster_gets_format_5_when_all_members_have_reported(new: Leader)
     assert new.proposed == []
     new.report("b", OURS)
     new.wait(2)
-    assert (new.node.machine.state.form, new.times()) == (5, [None, 1_060_250])
+    assert (new.node.machine.state.form, new.times()) == (6, [None, 1_060_250])
+
+
+def test_a_new_cluster_with_a_member_of_the_last_release_stays_at_format_5(new: Leader) -> None:
+    """It gets times, and the upgrade of that member does not end the way back."""
+    new.report("a", OURS)
+    new.report("b", (1, 3, 4, 5))
+    new.report("b", OURS)
+    new.put()
+    assert (new.proposed, new.node.machine.state.form) == ([Op.FORMAT_5, Op.TIME], 5)
 
 
 def test_a_cluster_that_had_an_older_member_waits_for_the_admin(new: Leader) -> None:
@@ -232,7 +241,7 @@ def test_a_node_gives_times_to_its_workers(run: Run, connected: Any, eventually:
 
     async def work() -> None:
         async with connected() as (node, store):
-            await eventually(lambda: node.parts.machine.state.form == 5)
+            await eventually(lambda: node.parts.machine.state.form == 6)
             await asyncio.gather(store.propose(c.put(b"a", b"1")), store.propose(c.delete(b"a")))
             await eventually(lambda: node.parts.machine.times.revision == 2)
             deleted, put = (await store.history(b"a")).versions
