@@ -18,7 +18,7 @@ import typer
 from raftkv_client.cli import COMMANDS
 from tools.packaging.constraints import NO_WHEELS
 from tools.packaging.distributions import client, product
-from tools.testing.interpreters import dotted, find_interpreters
+from tools.testing.interpreters import SUPPORTED, dotted, fetch_interpreter, find_interpreters
 from tools.testing.start_write_restart import start_write_restart
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -235,6 +235,17 @@ def test_the_same_wheel_goes_into_the_oldest_and_the_newest_python(wheels: dict[
         (program,) = folder.glob("lib/*/site-packages/raftkv_consensus_sidecar_grpc/bin/raftkv-sidecar")
         ended = subprocess.run([program, "run"], input="{}\n", env={}, capture_output=True, text=True, check=False)
         assert ended.returncode == 64, ended.stderr
+
+
+@pytest.mark.needs("conda")
+def test_a_cluster_runs_on_a_python_of_conda_forge(wheels: dict[str, Path], tmp_path: Path) -> None:
+    """Those builds lack the functions of `os` that an old C library lacks."""
+    interpreter = fetch_interpreter(SUPPORTED[-1], os.environ)
+    run(interpreter.path, "-m", "venv", "--without-pip", tmp_path / "env", cwd=tmp_path)
+    pins = ROOT / "constraints" / f"py{dotted(interpreter.version)}.txt"
+    pip = (sys.executable, "-m", "pip", "--python", tmp_path / "env/bin/python")
+    run(*pip, "install", "--quiet", "--constraint", pins, wheels[PRODUCT.name], cwd=tmp_path)
+    start_write_restart(tmp_path / "env/bin/raftkv", tmp_path, nodes=3)
 
 
 @pytest.mark.parametrize(

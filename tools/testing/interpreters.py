@@ -2,17 +2,19 @@
 
 A test matrix that skips missing interpreters looks green but tests little. pyenv puts interpreters on PATH only while
 they are activated, and leaves shims there that fail otherwise. So this runs each candidate and asks for its version.
+Versions that the machine lacks come from conda-forge, into the user's cache folder.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-__all__ = ["SUPPORTED", "Interpreter", "dotted", "find_interpreters"]
+__all__ = ["SUPPORTED", "Interpreter", "dotted", "fetch_interpreter", "find_conda", "find_interpreters"]
 
 SUPPORTED = ((3, 10), (3, 11), (3, 12), (3, 13), (3, 14))
 """Supported versions, oldest first."""
@@ -46,6 +48,37 @@ def find_interpreters(environ: Mapping[str, str]) -> list[Interpreter]:
             if version not in found and path.is_file() and (interpreter := _ask(path)):
                 found.setdefault(interpreter.version, interpreter)
     return sorted(found.values())
+
+
+def find_conda(environ: Mapping[str, str]) -> str | None:
+    """Return a program on PATH that installs from conda-forge."""
+    found = (shutil.which(name, path=environ.get("PATH", "")) for name in ("micromamba", "mamba", "conda"))
+    return next(filter(None, found), None)
+
+
+def fetch_interpreter(version: tuple[int, int], environ: Mapping[str, str]) -> Interpreter:
+    """Return conda-forge's build of this version, and download it if the cache lacks it. Raises RuntimeError with the
+    remedy if that fails."""
+    cache = Path(environ.get("XDG_CACHE_HOME") or Path(environ.get("HOME") or Path.home()) / ".cache")
+    prefix = cache / "raftkv-pythons" / dotted(version)
+    path = prefix / "bin" / f"python{dotted(version)}"
+    if found := _ask(path):
+        return found
+    if (conda := find_conda(environ)) is None:
+        raise RuntimeError(f"Python {dotted(version)} is missing: install it, or micromamba to fetch it with")
+    print(f"==> Downloading Python {dotted(version)} from conda-forge to {prefix}", flush=True)
+    shutil.rmtree(prefix, ignore_errors=True)  # what an interrupted download left
+    options = ["--yes", "--quiet", "--prefix", str(prefix), "--override-channels", "--channel", "conda-forge"]
+    done = subprocess.run(  # noqa: S603 - our own command line
+        [conda, "create", *options, f"python={dotted(version)}"],
+        env=environ,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if done.returncode or (found := _ask(path)) is None:
+        raise RuntimeError(f"{conda} could not fetch Python {dotted(version)}; install it yourself:\n{done.stderr}")
+    return found
 
 
 def _directories(environ: Mapping[str, str]) -> Iterator[Path]:

@@ -10,7 +10,8 @@ The gate takes minutes and decides whether a change is accepted. The newest Pyth
 faster equivalent are marked `long` too.
 
 The matrix runs everything, before a release. The newest Python runs all tests (`full`), the oldest all but those of
-the test kit, with fewer random examples (`brief`), and the others start a node (`mid`).
+the test kit, with fewer random examples (`brief`), and the others start a node (`mid`). A supported Python that the
+machine lacks comes from conda-forge, for the matrix and for an environment that is named.
 
 The last line has the totals of all environments: `N passed, N failed, N skipped`. A check without tests of its own
 (lint, types, docs) counts as one, and so does an environment that could not start.
@@ -33,7 +34,7 @@ from pathlib import Path
 from types import FrameType
 
 from tools.progress import over_progress, show_progress
-from tools.testing.interpreters import SUPPORTED, Interpreter, dotted, find_interpreters
+from tools.testing.interpreters import SUPPORTED, Interpreter, dotted, fetch_interpreter, find_interpreters
 from tools.testing.matrix_report import Result, print_summary, read_result, summary_faults
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -206,11 +207,17 @@ def main() -> int:
     chosen: list[str] = arguments.environment
     everything: bool = arguments.all
 
-    interpreters = find_interpreters(os.environ)
-    present = {each.version: each for each in interpreters}
+    present = {each.version: each for each in find_interpreters(os.environ)}
     for version in SUPPORTED:
+        is_needed = everything or any(name.startswith("py{}{}-".format(*version)) for name in chosen)
+        if is_needed and version not in present:
+            try:
+                present[version] = fetch_interpreter(version, os.environ)
+            except RuntimeError as error:
+                print(f"warning: {error}", flush=True)
         found = present[version].release if version in present else "missing on this machine"
         print(f"Python {dotted(version)}: {found}")
+    interpreters = sorted(present.values())
     checks = CHECKS if everything else GATE_CHECKS
     # The gate uses the oldest and the newest: versions between the two rarely fail alone.
     used = interpreters if everything or chosen else interpreters[:1] + interpreters[1:][-1:]

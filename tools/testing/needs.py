@@ -21,6 +21,8 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from tools.testing.interpreters import find_conda
+
 __all__ = [
     "EXAMPLES",
     "MACHINE",
@@ -94,6 +96,7 @@ MACHINE: Mapping[str, Need] = {
     "postgresql": Need("needs PostgreSQL's server", lambda: postgresql_programs() is not None),
     "user_namespaces": Need("needs user namespaces", lambda: _runs("unshare", "--user", "--map-user=65534", "true")),
     "chromium": Need("needs Chromium", lambda: shutil.which("chromium") is not None),
+    "conda": Need("needs micromamba, mamba or conda", lambda: find_conda(os.environ) is not None),
     "npm": Need("needs Node.js and npm", lambda: shutil.which("npm") is not None),
     "zsh": Need("needs zsh", lambda: shutil.which("zsh") is not None),
     "fish": Need("needs fish", lambda: shutil.which("fish") is not None),

@@ -25,25 +25,25 @@ STOP_TIMEOUT_S = 60.0
 VALUE = b"survives a restart\x00\xff"
 
 
-def start_write_restart(raftkv: Path, directory: Path) -> None:
+def start_write_restart(raftkv: Path, directory: Path, nodes: int = 1) -> None:
     """Run the check. Raises AssertionError with the node's output if anything fails."""
-    port = free_http_port(nodes=1)
-    with _node(raftkv, directory, port):
+    port = free_http_port(nodes=nodes)
+    with _node(raftkv, directory, port, nodes):
         assert _request("PUT", f"http://127.0.0.1:{port}/v1/kv/greeting", VALUE) in {200, 201, 204}
         assert _read(port) == VALUE
-    with _node(raftkv, directory, port):
+    with _node(raftkv, directory, port, nodes):
         assert _read(port) == VALUE
 
 
 @contextlib.contextmanager
-def _node(raftkv: Path, directory: Path, port: int) -> Iterator[None]:
-    """Run one node. At the end it is stopped like with Ctrl-C, and must exit with status 0."""
+def _node(raftkv: Path, directory: Path, port: int, nodes: int) -> Iterator[None]:
+    """Run `raftkv up`. At the end it is stopped like with Ctrl-C, and must exit with status 0."""
     log = directory / "output.txt"
     environ = {key: value for key, value in os.environ.items() if not key.startswith(("RAFTKV_", "PYTHONPATH"))}
     environ["RAFTKV_LIMITS__REQUEST_TIMEOUT_S"] = "30"  # the disk may be busy
     with log.open("wb") as output:
         node = subprocess.Popen(  # noqa: S603 - the installation under test
-            [raftkv, "up", "--nodes", "1", "--data-dir", directory / "data", "--http-port", str(port)],
+            [raftkv, "up", "--nodes", str(nodes), "--data-dir", directory / "data", "--http-port", str(port)],
             cwd=directory,
             env=environ,
             stdin=subprocess.DEVNULL,

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tools.testing.interpreters import find_interpreters
+import pytest
+
+from tools.testing.interpreters import fetch_interpreter, find_interpreters
 
 
 def fake_python(path: Path, answer: str) -> Path:
@@ -44,3 +46,20 @@ def test_oldest_first_and_one_of_each(tmp_path: Path) -> None:
     fake_python(tmp_path / "a/python3.11", says("3 11", "3.11.1", tmp_path, implementation="pypy"))
     found = find_interpreters({"PATH": f"{tmp_path / 'a'}:{tmp_path / 'b'}", "HOME": "/nowhere"})
     assert [each.release for each in found] == ["3.10.2", "3.13.1"]
+
+
+def test_a_missing_version_is_fetched_once(tmp_path: Path) -> None:
+    """The gate does not find it afterwards, so it stays the same on this machine."""
+    environ = {"PATH": str(tmp_path / "bin"), "HOME": str(tmp_path)}
+    with pytest.raises(RuntimeError, match="install it, or micromamba"):
+        fetch_interpreter((3, 14), environ)
+    conda = fake_python(tmp_path / "bin/micromamba", "echo no channel >&2; exit 1")
+    with pytest.raises(RuntimeError, match="no channel"):
+        fetch_interpreter((3, 14), environ)
+    path = tmp_path / ".cache/raftkv-pythons/3.14/bin/python3.14"
+    built = fake_python(tmp_path / "built", says("3 14", "3.14.0", path))
+    fake_python(conda, f"export PATH=/usr/bin:/bin; install -D {built} {path}")
+    assert fetch_interpreter((3, 14), environ).path == path
+    conda.unlink()
+    assert fetch_interpreter((3, 14), environ).path == path
+    assert find_interpreters(environ) == []
