@@ -113,6 +113,19 @@ class ReadTransaction(ABC):
         thousand; override it if the engine can leave the values unread."""
         return [key for key, _row in self.scan(table, start, end, limit=limit)]
 
+    def scan_heads(
+        self,
+        table: str,
+        start: bytes,
+        end: bytes,
+        head_bytes: int,  # noqa: ARG002
+        *,
+        reverse: bool = False,
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Like `scan`, but each value may be cut anywhere after its first `head_bytes`. Lists of keys call this;
+        override it if the engine can leave the rest unread."""
+        return self.scan(table, start, end, reverse=reverse)
+
     def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
         """Return the rows that exist, by key. Override this if the engine has a faster way."""
         rows = ((key, self.get(table, key)) for key in keys)

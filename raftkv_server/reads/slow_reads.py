@@ -161,6 +161,10 @@ class _CancellableTransaction(ReadTransaction):
         self._work.check(1)
         return chain.from_iterable(self._batches(self._txn.scan(*table_and_range, **options)))
 
+    def scan_heads(self, *table_and_range: Any, **options: Any) -> Iterator[tuple[bytes, bytes]]:
+        self._work.check(1)
+        return chain.from_iterable(self._batches(self._txn.scan_heads(*table_and_range, **options)))
+
     def _batches(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[Iterable[tuple[bytes, bytes]]]:
         """Split a scan, and check between the parts. No Python code runs for the rows within one."""
         yield islice(rows, CHECK_EVERY_ROWS)

@@ -168,6 +168,20 @@ class BasicsContract(StorageKit):
                     f"scan_keys must give the first {limit} keys with {_short(start)} <= key < {_short(end)}"
                 )
 
+    def test_scan_heads_gives_the_beginnings_of_a_scan(self, storage: Storage) -> None:
+        """`scan_heads` returns every row of any range, in both directions, with enough of its value."""
+        rows = {key: (b"%03d" % number) * (4_000 if number % 2 else number) for number, key in enumerate(KEYS)}
+        fill(storage, {"kv": rows})
+        with storage.read() as txn:
+            for start, end, reverse in itertools.product(BOUNDS, BOUNDS, (False, True)):
+                found = [*txn.scan_heads("kv", start, end, 100, reverse=reverse)]
+                assert [key for key, _head in found] == sorted(
+                    (key for key in KEYS if start <= key < end), reverse=reverse
+                ), f"scan_heads must give the keys with {_short(start)} <= key < {_short(end)}, in order"
+                assert all(head == rows[key][: max(100, len(head))] for key, head in found), (
+                    "scan_heads may cut a value only after head_bytes"
+                )
+
     def test_long_reads_miss_no_row(self, storage: Storage) -> None:
         """Engines read in batches, and may lose or repeat a row between two. Scans and `get_many` of more rows than
         any usual batch return each once."""

@@ -7,9 +7,11 @@ all transactions of the process to enlarge a map.
 from __future__ import annotations
 
 import errno
+import os
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -18,8 +20,10 @@ import lmdb
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.generations import free_bytes
 from raftkv_core.interfaces.storage import TABLES
-from raftkv_storage_lmdb.environment import can_map, open_environment, storage_errors, to_storage_error
+from raftkv_storage_lmdb.environment import DATA_NAME, can_map, open_environment, storage_errors, to_storage_error
+from raftkv_storage_lmdb.heads import IS_SUPPORTED, Heads
 from raftkv_storage_lmdb.plugin import LmdbSettings
+from raftkv_storage_lmdb.read_ahead import ReadAhead
 from raftkv_storage_lmdb.space import Pages, Room, measure
 from raftkv_storage_lmdb.transactions import LmdbRead, LmdbWrite
 
@@ -60,11 +64,14 @@ class Database:
         try:
             with storage_errors(f"opening the tables in {folder}"):
                 self._tables = {name: self._env.open_db(name.encode(), create=create) for name in TABLES}
+                self._file = os.open(folder / DATA_NAME, os.O_RDONLY)
         except StorageError:
             self._env.close()
             raise
         self._map_bytes = self._env.info()["map_size"]
         self._page_bytes = self._env.stat()["psize"]
+        self._has_known_format = IS_SUPPORTED and settings.engine == "0.9"
+        self.read_ahead = ReadAhead(folder / DATA_NAME)
 
     # ---------------------------------------------------------------- transactions
 
@@ -72,6 +79,8 @@ class Database:
         with self.lock:
             if self._closed:
                 raise StorageError(_CLOSED)
+            if self.read_ahead.until_s:
+                self.read_ahead.end_if_due()
             try:
                 txn = self._env.begin()
             except lmdb.Error:
@@ -123,6 +132,25 @@ class Database:
     def sync(self) -> None:
         with storage_errors("syncing"):
             self._env.sync(True)
+
+    def heads(self, read: LmdbRead, table: str, head_bytes: int) -> Heads | None:
+        """Return a reader of the table's rows in that snapshot, or None if it does not know the file's format."""
+        if not self._has_known_format:
+            return None
+        with storage_errors("reading"), self.lock:
+            read.check_open()
+            row = read.txn.get(table.encode())
+        assert row is not None
+        return Heads(row, partial(self._read_file, read), self._page_bytes, head_bytes)
+
+    def _read_file(self, read: LmdbRead, size: int, offset: int) -> bytes:
+        try:
+            return os.pread(self._file, size, offset)
+        except OSError as error:
+            raise StorageError(f"lmdb: reading failed: {error}") from error
+        finally:
+            with self.lock:  # afterwards, as only a snapshot that is still open has kept its pages
+                read.check_open()
 
     # ---------------------------------------------------------------- the map
 
@@ -179,6 +207,7 @@ class Database:
         snapshots = {read: read.txn.id() for read in self.reads}
         self._env.set_mapsize(size)
         self._map_bytes = self._env.info()["map_size"]
+        self.read_ahead = ReadAhead(self._folder / DATA_NAME)
         for read, snapshot in snapshots.items():
             read.txn = self._env.begin()
             if read.txn.id() != snapshot:
@@ -242,4 +271,5 @@ class Database:
             for read in self.reads:
                 read.ended = "ended with its storage, which was closed"
             self.reads.clear()
+        os.close(self._file)
         self._env.close()

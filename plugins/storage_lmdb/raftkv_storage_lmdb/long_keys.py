@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
+from raftkv_storage_lmdb.heads import Heads
 from raftkv_storage_lmdb.pieces import NOTE_BYTES, whole
 
 if TYPE_CHECKING:
@@ -59,13 +60,20 @@ def prune(txn: Transaction[bytes], db: _Database, branches: list[_Row]) -> None:
 
 
 def walk(
-    txn: Transaction[bytes], db: _Database | None, start: bytes, end: bytes | None, reverse: bool
+    txn: Transaction[bytes],
+    db: _Database | None,
+    start: bytes,
+    end: bytes | None,
+    reverse: bool,
+    *,
+    heads: Heads | None = None,
 ) -> Iterator[_Row]:
-    """Iterate over the rows with start <= key < end, with their whole keys and values."""
+    """Iterate over the rows with start <= key < end, with their whole keys. Values are whole too, unless `heads`
+    reads the table in place of the cursor."""
     first = start[:BRANCH_BYTES]
     stop = _ABOVE_ALL_KEYS if end is None else end
     with txn.cursor(db) as cursor:
-        for row in _steps(cursor, first, stop, reverse):
+        for row in heads.rows(stop if reverse else first, reverse) if heads else _steps(cursor, first, stop, reverse):
             if not first <= row[0] < stop:
                 return
             if len(row[1]) != NOTE_BYTES:

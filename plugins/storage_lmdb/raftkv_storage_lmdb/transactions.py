@@ -20,8 +20,10 @@ from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.interfaces.storage import ReadTransaction, WriteTransaction
 from raftkv_core.limits import LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
 from raftkv_storage_lmdb.environment import to_storage_error
+from raftkv_storage_lmdb.heads import Heads
 from raftkv_storage_lmdb.long_keys import BRANCH_BYTES, has_long_keys, prune, split, walk
 from raftkv_storage_lmdb.pieces import NOTE_BYTES, cut, has_pieces, is_note, pieces, whole
+from raftkv_storage_lmdb.read_ahead import LARGE_VALUE_BYTES, LONG_SCAN_ROWS, ReadAhead
 from raftkv_storage_lmdb.space import Room
 
 if TYPE_CHECKING:
@@ -34,6 +36,9 @@ __all__ = ["LmdbRead", "LmdbWrite", "Owner"]
 _ROW_COST_BYTES: Final = 16
 """Size of a node header and its slot in the page."""
 
+_UNREAD_BYTES_MIN: Final = 8 << 10
+"""Smaller values cost less to read than to leave out."""
+
 _Rows = Iterator[tuple[bytes, bytes]]
 
 
@@ -42,6 +47,9 @@ class Owner(Protocol):
 
     lock: Lock
     reads: set[LmdbRead]
+    read_ahead: ReadAhead
+
+    def heads(self, read: LmdbRead, table: str, head_bytes: int) -> Heads | None: ...
 
     def end_write(self) -> None: ...
 
@@ -94,7 +102,11 @@ class LmdbRead(_Scanned):
         txn = self.txn
         try:
             value = txn.get(key, None, db) if len(key) < BRANCH_BYTES else txn.get(split(table, key)[1])
-            return value if value is None or len(value) != NOTE_BYTES else whole(txn, value)
+            if value is None:
+                return None
+            if (size := len(value)) > LARGE_VALUE_BYTES:  # too late for this one, but more are likely to follow
+                self._owner.read_ahead.begin()
+            return value if size != NOTE_BYTES else whole(txn, value)
         except lmdb.Error as error:
             self._check(txn, error)
             return self.get(table, key)
@@ -112,6 +124,8 @@ class LmdbRead(_Scanned):
             return self.get_many(table, keys)
 
     def scan_keys(self, table: str, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        if limit > LONG_SCAN_ROWS:
+            self._owner.read_ahead.begin()
         txn = self.txn
         try:
             with txn.cursor(self._tables[table]) as cursor:
@@ -124,13 +138,35 @@ class LmdbRead(_Scanned):
             return self.scan_keys(table, start, end, limit)
         return super().scan_keys(table, start, end, limit) if has_branch else keys
 
-    def _scan(self, db: _Database, start: bytes, end: bytes | None, reverse: bool) -> _Rows:
+    def scan_heads(self, table: str, start: bytes, end: bytes, head_bytes: int, *, reverse: bool = False) -> _Rows:
+        """Use the cursor up to the first large value: for small rows it is twice as quick as `Heads`."""
+        db = self._tables[table]
+        for row in self._scan(db, start, end, reverse):
+            yield row
+            if len(row[1]) > _UNREAD_BYTES_MIN:
+                start, end = (start, row[0]) if reverse else (row[0] + b"\x00", end)
+                heads = self._owner.heads(self, table, max(head_bytes, NOTE_BYTES + 1))  # so that none is a note
+                yield from self._scan(db, start, end, reverse, heads)
+                return
+
+    def _scan(
+        self, db: _Database, start: bytes, end: bytes | None, reverse: bool, heads: Heads | None = None
+    ) -> _Rows:
         row = None
         while True:
             txn = self.txn
             try:
-                for row in walk(txn, db, start, end, reverse):
+                rows = walk(txn, db, start, end, reverse, heads=heads)
+                for row in islice(rows, LONG_SCAN_ROWS):
+                    if len(row[1]) > LARGE_VALUE_BYTES:
+                        self._owner.read_ahead.begin()
                     yield row
+                for row in rows:
+                    if heads is None:
+                        self._owner.read_ahead.begin()
+                    yield row
+                    for row in islice(rows, LONG_SCAN_ROWS):  # noqa: PLW2901 - the last one is needed below
+                        yield row
                 return
             except lmdb.Error as error:
                 self._check(txn, error)
@@ -145,11 +181,14 @@ class LmdbRead(_Scanned):
                 owner.reads.discard(self)
                 self.txn.abort()
 
+    def check_open(self) -> None:
+        if self.ended:
+            raise StorageError(f"lmdb: this read transaction {self.ended}; begin a new one")
+
     def _check(self, txn: Transaction[bytes], error: lmdb.Error) -> None:
         """Return if the call can be repeated. Otherwise raises StorageError."""
         if not self._owner.renewed(self, txn):
-            if self.ended:
-                raise StorageError(f"lmdb: this read transaction {self.ended}; begin a new one") from error
+            self.check_open()
             raise to_storage_error(error, "reading") from error
 
 

@@ -12,7 +12,7 @@ bytes.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftkv_core.commands.records import (
@@ -26,6 +26,7 @@ from raftkv_core.commands.records import (
     table_key,
 )
 from raftkv_core.interfaces.storage import WriteTransaction
+from raftkv_core.limits import LONG_KEY_BYTES_MAX
 from raftkv_server.fsm.storage.meta import State
 
 __all__ = ["Get", "HistoryBound", "total_before", "trim_rows", "without_forgotten_preimages"]
@@ -35,6 +36,9 @@ Get = Callable[[str, bytes], bytes | None]
 TRIM_ROWS_MIN: Final = 2_500
 """Least number of rows that a commit removes, if there are as many. If it wrote more than half of that, it removes
 twice as many as it wrote, so that trimming keeps up with writing."""
+
+_HEAD_BYTES: Final = 2 * LONG_KEY_BYTES_MAX
+"""More than a change takes before the record that it replaced."""
 
 _STUB: Final = (1 << 64) - 1
 """Takes the place of `total_before` in a stub."""
@@ -111,10 +115,10 @@ def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
     If an older release removed the first change of `compacted`, the others are of no use and are removed too."""
     has_first = txn.get("changes", change_key(compacted, 0)) is not None
     kept = change_key(compacted if has_first else compacted + 1, 0)
-    rows = [*txn.scan("changes", b"", kept, limit=rows_max)]
+    rows = _heads(txn.scan("changes", b"", kept, limit=rows_max))
     if has_first and len(rows) < rows_max:
         first = change_key(compacted, _count_stubs(txn, compacted))
-        rows += txn.scan("changes", first, change_key(compacted + 1, 0), limit=rows_max - len(rows))
+        rows += _heads(txn.scan("changes", first, change_key(compacted + 1, 0), limit=rows_max - len(rows)))
     stubs: list[tuple[bytes, bytes]] = []
     tombstones: list[bytes] = []
     for key, row in rows:
@@ -131,6 +135,11 @@ def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
     txn.delete_many("next", changes)
     txn.delete_many("tombstones", tombstones)
     return len(rows) == rows_max
+
+
+def _heads(rows: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    """Collect changes without most of their replaced records, of which thousands could take gigabytes."""
+    return [(key, row[:_HEAD_BYTES]) for key, row in rows]
 
 
 def _count_stubs(txn: WriteTransaction, revision: int) -> int:

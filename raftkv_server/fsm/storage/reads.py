@@ -18,6 +18,7 @@ from raftkv_core.commands.principal import user_of
 from raftkv_core.commands.records import (
     CHANGE_DELETE,
     CHANGE_KEY,
+    KEY_LENGTH,
     KEY_PREFIX,
     KEYS_END,
     NO_CHANGE,
@@ -29,7 +30,6 @@ from raftkv_core.commands.records import (
     decode_pointer,
     decode_record,
     table_key,
-    without_value,
 )
 from raftkv_core.errors import Compacted, InvalidRequest, StorageError
 from raftkv_core.interfaces.storage import ReadTransaction
@@ -47,6 +47,8 @@ _EXAMINED_MAX: Final = 1_000
 """Limit on changes examined for one page, unless `limit` is higher."""
 _PAGE_BYTES: Final = 4 << 20
 """Size of the records after which a page ends."""
+_HEAD_BYTES: Final = 512
+"""What a list of keys needs of a record, with the usual attributes."""
 _MOD_REVISION: Final = slice(10, 18)
 """Its place in `RECORD_HEAD`."""
 
@@ -118,8 +120,13 @@ def range_rows(
     bounds = table_key(start), KEYS_END if end is None else table_key(end)
     if revision is not None and revision == _check_revision(txn, revision).revision:
         revision = None
-    rows = txn.scan("kv", *bounds, reverse=reverse) if revision is None else _rows_at(txn, bounds, revision, reverse)
-    page = _decode_page(islice(rows, limit), keys_only, inf if bytes_max is None else bytes_max)
+    if keys_only:
+        rows = txn.scan_heads("kv", *bounds, _HEAD_BYTES, reverse=reverse)
+    else:
+        rows = txn.scan("kv", *bounds, reverse=reverse)
+    if revision is not None:
+        rows = _rows_at(txn, rows, bounds, revision, reverse)
+    page = _decode_page(txn, islice(rows, limit), keys_only, inf if bytes_max is None else bytes_max)
     more = next(rows, None) is not None
     if not count or not more:
         return page, more, len(page) if count else None
@@ -129,7 +136,7 @@ def range_rows(
 
 
 def _decode_page(
-    rows: Iterable[tuple[bytes, bytes]], keys_only: bool, bytes_left: float
+    txn: ReadTransaction, rows: Iterable[tuple[bytes, bytes]], keys_only: bool, bytes_left: float
 ) -> list[tuple[bytes, Record]]:
     """Decode rows, up to the one that uses up `bytes_left`. Rows without attributes need no call of `decode_record`,
     which would take a quarter of the time."""
@@ -141,7 +148,7 @@ def _decode_page(
             value = b"" if keys_only else row[head_bytes:]
             record = new(Record, (create, mod, version, lease, value, None))
         else:
-            record = decode_record(without_value(row) if keys_only else row)
+            record = decode_record(_without_value(txn, tkey, row) if keys_only else row)
             value = record.value
         key = tkey[1:]
         page.append((key, record))
@@ -149,6 +156,12 @@ def _decode_page(
         if bytes_left <= 0:
             break
     return page
+
+
+def _without_value(txn: ReadTransaction, tkey: bytes, head: bytes) -> bytes:
+    """Return a record that has attributes, without its value. `scan_heads` may have cut long ones."""
+    size = RECORD_HEAD.size + KEY_LENGTH.size + int.from_bytes(head[RECORD_HEAD.size :][: KEY_LENGTH.size], "big")
+    return (head if len(head) >= size else txn.get("kv", tkey) or head)[:size]
 
 
 def changes(
@@ -295,13 +308,16 @@ def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: i
 
 
 def _rows_at(
-    txn: ReadTransaction, bounds: tuple[bytes, bytes], revision: int, reverse: bool
+    txn: ReadTransaction,
+    live: Iterator[tuple[bytes, bytes]],
+    bounds: tuple[bytes, bytes],
+    revision: int,
+    reverse: bool,
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Iterate over the rows of a range at `revision`, in order. This includes keys that have been deleted since."""
+    """Iterate over the rows of a range at `revision`, in order, given its newest rows. This includes keys that have
+    been deleted since."""
     compacted, as_stored = read_state(txn).compacted, revision.to_bytes(8, "big")
-    for tkey, newest in _merge(
-        txn.scan("kv", *bounds, reverse=reverse), txn.scan("tombstones", *bounds, reverse=reverse), reverse
-    ):
+    for tkey, newest in _merge(live, txn.scan("tombstones", *bounds, reverse=reverse), reverse):
         if newest is not None and newest[_MOD_REVISION] <= as_stored:
             yield tkey, newest
         elif (row := _row_at(txn, tkey, newest, revision, compacted)) is not None:

@@ -4,6 +4,7 @@ A commit covers everything applied so far. It begins on the event loop, writes i
 loop. It starts at once when a caller waits for it or the buffer is half full, and otherwise `commit_delay_s` after
 the first pending change. Changes applied during a commit go into the next one. A change that watches wait for is
 committed soon, but only after a short pause: back-to-back commits would halve the speed of a single client.
+Each commit also removes some compacted history; while more is left, commits follow as closely as the writes allow.
 
 Waiting for commits:
 
@@ -21,6 +22,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Executor
 from contextlib import suppress
+from math import inf
 from typing import Any, Final
 
 from raftkv_core.errors import StorageError, StorageFull
@@ -38,6 +40,9 @@ SYNC_EVERY_LOG_BYTES: Final = 64 << 20
 
 WATCHED_PAUSE_S: Final = 0.02
 """Pause between two commits that only watchers wait for."""
+
+TRIM_PAUSE_FACTOR: Final = 4
+"""While compacted history is left and writes arrive, commits pause this many times as long as the last one took."""
 
 SNAPSHOT_RETRY_INTERVAL_S: Final = 1.0
 """Delay before writing the snapshot file again after the disk was full, unless a caller waits for it."""
@@ -96,6 +101,8 @@ class Committer:
         """A watched key has changed since the last commit began."""
         self._not_before = 0.0
         """Loop time before which no commit starts that only watchers wait for."""
+        self._began_at = 0.0
+        """Loop time at which the last commit began."""
         self.on_visible: Callable[[], None] = lambda: None
         """Called after `visible` has moved."""
         self.on_durable: Callable[[Position], None] = lambda _durable: None
@@ -190,8 +197,8 @@ class Committer:
             self._visible_waiters or self._durable_waiters or self._room_waiters or self.room * 2 < self._buffer_bytes
         )
 
-    def _start_later(self) -> None:
-        delay_s = self._delay_s
+    def _start_later(self, delay_s: float = inf) -> None:
+        delay_s = min(delay_s, self._delay_s)
         if self._watched or self._is_due_soon:
             delay_s = min(delay_s, max(0.0, self._not_before - self._loop.time()))
         self._timer = self._loop.call_later(delay_s, self._start)
@@ -232,7 +239,7 @@ class Committer:
 
     def _run(self, layer: Layer | None, sync: bool) -> None:
         self._busy = self._loop.create_future()
-        began = time.monotonic()
+        began, self._began_at = time.monotonic(), self._loop.time()
         covers = self._machine.visible if layer is None else None
         if layer is None:
             work = self._loop.run_in_executor(self._writer, self._storage.sync)
@@ -294,7 +301,11 @@ class Committer:
         machine = self._machine
         if self._urgent() and (machine.commit_pending or self._sync_wanted()):
             self._start_soon()
-        elif self._timer is None and (machine.commit_pending or machine.trim_pending):
+        elif self._timer is None and machine.trim_pending:
+            self._start_later(
+                TRIM_PAUSE_FACTOR * (self._loop.time() - self._began_at) if machine.commit_pending else 0
+            )
+        elif self._timer is None and machine.commit_pending:
             self._start_later()
 
     def _durable_moved(self, before: Position) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from raftkv_storage_memory.memory_storage import MemoryStorage
 
+from raftkv_core import commands
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.interfaces.consensus import Position
 from raftkv_core.interfaces.storage import WriteTransaction
@@ -105,6 +106,28 @@ def test_without_anybody_waiting_a_commit_comes_after_the_delay(run: Run, tape: 
         bench.committer.on_visible = moved.set
         await moved.wait()
         assert bench.stored_index == 1
+        await bench.close()
+
+    run(work())
+
+
+def test_compacted_history_goes_without_waiting_for_the_delay(
+    run: Run, tape: Any, eventually: Any, monkeypatch: Any
+) -> None:
+    """One commit removes only some of it, and the next ones follow although nobody asks for them."""
+    monkeypatch.setattr("raftkv_server.fsm.state.TRIM_ROWS_MIN", 2)
+
+    def changes(bench: Bench) -> int:
+        with bench.storage.read() as txn:
+            return len([*txn.scan("changes")])
+
+    async def work() -> None:
+        bench = Bench(tape)
+        bench.apply(*(tape.put() for _ in range(20)))
+        await bench.committer.visible(21)
+        bench.apply(tape.entry(commands.compact(20)))
+        await bench.committer.visible(22)
+        await eventually(lambda: changes(bench) == 1)
         await bench.close()
 
     run(work())

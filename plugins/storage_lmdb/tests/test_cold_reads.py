@@ -1,0 +1,95 @@
+"""What reads take from the file: a get few pages, a list of keys no large values."""
+
+from __future__ import annotations
+
+import os
+import random
+from pathlib import Path
+
+import pytest
+from raftkv_storage_lmdb import read_ahead
+
+from plugins.storage_lmdb.tests.conftest import Opens
+from raftkv_core.commands.records import encode_record, table_key
+from raftkv_core.errors import StorageDamaged, StorageError
+from raftkv_server.fsm.storage.reads import range_rows
+from raftkv_testing.storage.kit import fill
+
+
+def reads_ahead(directory: Path) -> bool:
+    """Ask the kernel about the map of the store."""
+    area = Path("/proc/self/smaps").read_text().partition(f"{directory}/generation-1/data.mdb")[2]
+    return "rr" not in area.partition("VmFlags:")[2].splitlines()[0].split()
+
+
+@pytest.mark.parametrize("map_size", [1 << 20, 1 << 30])
+def test_only_long_reads_read_ahead(
+    opens: Opens, directory: Path, monkeypatch: pytest.MonkeyPatch, map_size: int
+) -> None:
+    """A cold get would otherwise read hundreds of pages. It holds after the map has moved, too."""
+    monkeypatch.setattr(read_ahead, "HOLD_S", 0.0)
+    storage = opens(map_size=map_size)
+    fill(storage, {"kv": {b"%03d" % number: b"v" for number in range(200)}, "meta": {b"large": bytes(1 << 20)}})
+    for read, is_long in (
+        (lambda txn: txn.get("kv", b"007"), False),
+        (lambda txn: [*txn.scan("kv")], True),
+        (lambda txn: [*txn.scan("kv", limit=20)], False),
+        (lambda txn: txn.get("meta", b"large"), True),
+        (lambda txn: [*txn.scan("meta")], True),
+        (lambda txn: txn.scan_keys("kv", b"", b"z", 1_000), True),
+    ):
+        with storage.read() as txn:
+            read(txn)
+            assert reads_ahead(directory) == is_long
+
+
+def test_heads_agree_with_the_cursor(opens: Opens) -> None:
+    """In a deep tree with long keys and deleted rows, and in a snapshot that later commits have left behind."""
+    dice, storage = random.Random(1), opens()
+    keys = [dice.randbytes(2).ljust(dice.choice((2, 300, 511, 600)), b"k") + dice.randbytes(1) for _ in range(1_500)]
+    fill(storage, {"kv": {key: dice.randbytes(dice.choice((0, 29, 900, 2_100, 9_000))) for key in keys}})
+    with storage.write() as writing:
+        writing.delete_many("kv", keys[:500])
+        writing.commit()
+    with storage.read() as txn:
+        for _ in range(3):
+            fill(storage, {"kv": dict.fromkeys(keys, b"newer")})
+        assert storage.figures()["depth"] >= 3
+        for start, end in [(b"", b"\xff" * 9), *(sorted(dice.sample(keys, 2)) for _ in range(15))]:
+            for reverse in (False, True):
+                heads = [*txn.scan_heads("kv", start, end, 1_000, reverse=reverse)]
+                rows = txn.scan("kv", start, end, reverse=reverse)
+                assert [(key, head[:1_000]) for key, head in heads] == [(key, row[:1_000]) for key, row in rows]
+
+
+def test_a_list_of_keys_leaves_large_values_unread(opens: Opens) -> None:
+    """The first shows that there are large ones. Attributes of any length come whole."""
+    storage = opens()
+    attributes = {b"a": None, b"b": {"x": "y" * 3_000}, b"c": {"x": "y"}, b"d": None}
+    for key, each in attributes.items():
+        fill(storage, {"kv": {table_key(key): encode_record(1, 2, 3, 0, 0, bytes(1 << 20), each)}})
+    with storage.read() as txn:
+        assert [len(head) for _key, head in txn.scan_heads("kv", b"", b"z", 100)][1:] == [100] * 3
+        page, _more, _count = range_rows(txn, b"", None, keys_only=True)
+    assert page == [(key, (1, 2, 3, 0, b"", each)) for key, each in attributes.items()]
+
+
+def test_heads_end_with_their_snapshot(opens: Opens) -> None:
+    """Its pages may hold other rows by then."""
+    storage = opens()
+    fill(storage, {"kv": dict.fromkeys((b"a", b"b", b"c"), bytes(9_000))})
+    with storage.read() as txn:
+        heads = txn.scan_heads("kv", b"", b"z", 100)
+        next(heads), next(heads)
+    with pytest.raises(StorageError, match="was closed"):
+        next(heads)
+
+
+def test_heads_notice_a_damaged_page(opens: Opens, directory: Path) -> None:
+    """They return no bytes from a page that is not the one they asked for."""
+    storage = opens()
+    fill(storage, {"kv": {b"a": bytes(9_000), b"b": b"marked" * 2_000}})
+    with (directory / "generation-1/data.mdb").open("r+b") as file:
+        os.pwrite(file.fileno(), bytes(16), file.read().index(b"marked") - 16)
+    with storage.read() as txn, pytest.raises(StorageDamaged, match="replace this node"):
+        list(txn.scan_heads("kv", b"", b"z", 100))
