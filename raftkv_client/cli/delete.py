@@ -12,8 +12,9 @@ import typer
 from raftkv_client import transactions
 from raftkv_client.cli.asking import CliClient, Connect, Json, client_command, document
 from raftkv_client.cli.keys import IdempotencyKey, IfRevision, write_headers
-from raftkv_client.cli.printing import print_result, progress, shell_line
-from raftkv_client.errors import Compacted, InvalidRequest, RequestError
+from raftkv_client.cli.printing import print_result, shell_line
+from raftkv_client.cli.progress_bar import progress_bar
+from raftkv_client.errors import Compacted, InvalidRequest, RequestError, Unavailable
 from raftkv_client.handles import Stream
 from raftkv_client.operations import query, quoted
 from raftkv_client.transactions import Operation
@@ -79,7 +80,7 @@ def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
             leased += entry.lease is not None
             undo_bytes += _CHANGE_BYTES + len(octets(entry.key))
             if count % _REPORT_EVERY == 0:
-                report(f"{sum(removed):,} keys removed")
+                show(count, total)
             yield transactions.delete(entry.key)
 
     def print_undo() -> None:
@@ -88,7 +89,8 @@ def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
             typer.echo(advice, err=True)
 
     try:
-        with progress("removing") as report:
+        with progress_bar("removing", unit="keys") as show:
+            total = _count(db, prefix) if sys.stderr.isatty() else 0
             revision = db.execute(deletions(), removed)
     except KeyboardInterrupt:
         print_undo()
@@ -100,6 +102,15 @@ def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
         raise
     print_undo()
     return sum(removed), revision or keys.revision
+
+
+def _count(db: CliClient, prefix: str) -> int:
+    """Return the number of keys for the progress bar; 0 if they are too many to count in time."""
+    target = f"/v1/kv{query(prefix=os.fsencode(prefix), keys_only='true', count='true', limit=1)}"
+    try:
+        return int(db.ask("GET", target, read=document)["count"])
+    except Unavailable:
+        return 0
 
 
 def _outlast_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]) -> Iterator[Entry]:

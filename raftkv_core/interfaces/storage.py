@@ -77,6 +77,8 @@ class Space:
     """Space that the engine holds back until `release_reserve`."""
     limit_bytes: int = 0
     """Maximum size of the store in the engine's own settings; 0 if there is none."""
+    file_bytes: int = 0
+    """Size of the engine's files, with their free pages; 0 if it is no more than `used_bytes`."""
 
 
 class ReadTransaction(ABC):

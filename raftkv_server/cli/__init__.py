@@ -8,7 +8,7 @@ supervisor fast. Read it in this order:
     serve, up/                     run one node, or a cluster on this machine
     config, plugins, version       write and inspect a configuration and an installation
     backup, seal                   backup and restore; the first step of a migration
-    recover, migrate, offline/     change the data directory of a stopped node
+    recover, migrate, shrink       change the data directory of a stopped node, with offline/
 """
 
 from __future__ import annotations

@@ -27,6 +27,7 @@ COMMANDS: Final = (
     CommandPlugin(
         "migrate", "raftkv_server.cli.migrate:migrate", "Switch a sealed node to another consensus engine."
     ),
+    CommandPlugin("shrink", "raftkv_server.cli.shrink:shrink", "Give a stopped node's unused disk space back."),
     CommandPlugin("version", "raftkv_server.cli.version:version", "Show the version."),
 )
 """The command line reads these directly, so that it works even if no plugin can be loaded. They are also registered,

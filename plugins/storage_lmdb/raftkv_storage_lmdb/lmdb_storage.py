@@ -116,7 +116,7 @@ class LmdbStorage(Storage):
         held = self._reserve.size_bytes if self._reserve.held else 0
         if limit:
             free = min(free, max(0, limit - pages.used * pages.size_bytes - held))
-        return Space(pages.used * pages.size_bytes, free, held, limit)
+        return Space(pages.used * pages.size_bytes, free, held, limit, pages.end_bytes)
 
     def release_reserve(self) -> None:
         """Free the reserve. Then commit once more, because LMDB only reuses pages freed by earlier commits."""

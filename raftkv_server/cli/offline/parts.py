@@ -1,5 +1,5 @@
-"""The parts of a stopped node, for commands that work on its data directory: `raftkv recover` and `raftkv
-migrate`."""
+"""The parts of a stopped node, for commands that work on its data directory: `raftkv recover`, `raftkv migrate` and
+`raftkv shrink`."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from raftkv_core.config import Config
-from raftkv_core.errors import DataDirectoryError
+from raftkv_core.errors import DataDirectoryError, StorageFull, StreamInvalid
+from raftkv_core.generations import free_bytes
 from raftkv_core.interfaces.consensus import Member, Position
-from raftkv_core.interfaces.storage import WriteTransaction
+from raftkv_core.interfaces.storage import Restore, WriteTransaction
 from raftkv_core.registry import Registry
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
 from raftkv_server.node.assembly import Assembly, NodeEnvironment
@@ -40,9 +41,13 @@ def change_store(
         storage.close()
 
 
-def rewrite_store(config: Config, registry: Registry, data: DataDirectory) -> None:
+def rewrite_store(
+    config: Config, registry: Registry, data: DataDirectory, progress: Callable[[int, int], None] | None = None
+) -> None:
     """Copy the store into new files and remove the old ones, whose free pages still hold compacted values. After a
-    crash or an error there is the old store or the new one."""
+    crash or an error there is the old store or the new one.
+
+    Raises StorageError, or DataDirectoryError if the disk has no room for the copy or the store is damaged."""
     storage, snapshot_file = make_storage(config, registry, data)
     try:
         if snapshot_file is not None:
@@ -52,13 +57,27 @@ def rewrite_store(config: Config, registry: Registry, data: DataDirectory) -> No
         copy = storage.begin_restore()
         try:
             with storage.read() as txn:
-                install(SnapshotSource(txn).chunks(), copy)
+                _copy(SnapshotSource(txn), copy, data, progress)
         except BaseException:
             copy.discard()
             raise
         copy.activate()
     finally:
         storage.close()
+
+
+def _copy(
+    source: SnapshotSource, copy: Restore, data: DataDirectory, progress: Callable[[int, int], None] | None
+) -> None:
+    remedy = "nothing was changed. Free some space, or replace this node"
+    if (missing := source.length_bytes - free_bytes(data.storage)) > 0:
+        raise DataDirectoryError(f"{data.storage} lacks at least {missing:,} bytes for a copy of the store; {remedy}")
+    try:
+        install(source.chunks(), copy, progress)
+    except StorageFull as error:
+        raise DataDirectoryError(f"{data.storage} has no room for a copy of the store; {remedy}") from error
+    except StreamInvalid as error:
+        raise DataDirectoryError(f"the store in {data.storage} is damaged ({error}); replace this node") from error
 
 
 async def begin_engine(env: NodeEnvironment, members: Sequence[Member], *, begins_log: bool = False) -> None:

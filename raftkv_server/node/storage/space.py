@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,6 +23,7 @@ from raftkv_core.commands.cluster_settings import DEFAULTS
 from raftkv_core.config import LimitSettings
 from raftkv_core.interfaces.storage import Storage
 from raftkv_core.limits import COMMAND_BYTES_MAX, FORMATS_REPORTED
+from raftkv_core.values import Finding
 from raftkv_server.fsm.sizes import held_by, to_report
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.storage.committer import Committer
@@ -54,6 +55,8 @@ MEASUREMENTS_MIN: Final = 8
 BUFFER_BYTES_MIN: Final = 64 << 10
 QUEUE_BYTES_MIN: Final = COMMAND_BYTES_MAX + (64 << 10)
 """Room for the largest command, and small ones besides."""
+SHRINK_BYTES_MIN: Final = 256 << 20
+"""Free pages that are worth a restart: more than a compaction of the default history leaves."""
 LOW_BYTES_MIN: Final = 8 << 20
 """Least threshold for a store with its own size limit. Below it, two large commands and the pages that commits copy
 would not fit."""
@@ -184,6 +187,7 @@ class SpaceMonitor:
         """Limit on leases while growth is refused."""
         self._live_bytes_max = 0
         self.used_bytes = 0
+        self.file_bytes = 0
         self.free_bytes = 0
         self._lacking_bytes = 0
         """How much must be freed until space is no longer low, in the place that lacks most."""
@@ -221,6 +225,18 @@ class SpaceMonitor:
             "more; see why no client compacts, run `raftkv compact`, or lower history_bytes with `raftkv settings`"
         )
 
+    def file_findings(self) -> Iterator[Finding]:
+        """Say when `raftkv shrink` would give back much."""
+        if self.file_bytes - self.used_bytes >= max(SHRINK_BYTES_MIN, self.used_bytes):
+            yield Finding(
+                "file_size",
+                "note",
+                f"the store's file takes {self.file_bytes >> 20:,} MiB for {self.used_bytes >> 20:,} MiB of data",
+                "New data will fill the rest. To give it back to the file system, stop the node, shrink it and start "
+                "it again, one member at a time",
+                "raftkv shrink --config FILE",
+            )
+
     def accepts_claims(self) -> bool:
         """Return whether leases and locks can still be acquired while growth is refused. They take space only while
         they are held. One lease may have any number of claims, so their bytes have a limit too."""
@@ -240,6 +256,7 @@ class SpaceMonitor:
         self._measured_at_bytes = self._committer.logged_bytes
         space = self._storage.space()
         self.used_bytes = space.used_bytes
+        self.file_bytes = max(space.file_bytes, space.used_bytes)
         places = [(space.free_bytes, self.store_low_bytes)]
         places += [(self._free(directory), self._low_bytes) for directory in self._directories]
         self.free_bytes = min(free for free, _low in places)

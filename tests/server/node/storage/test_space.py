@@ -41,9 +41,11 @@ REPORTED = [1, 3, 4, 5, 4_096, 1_572_864]
 class Store(MemoryStorage):
     free = 10_000
     limit = 0
+    used = 1
+    file = 0
 
     def space(self) -> Space:
-        return Space(used_bytes=1, free_bytes=self.free, limit_bytes=self.limit)
+        return Space(used_bytes=self.used, free_bytes=self.free, limit_bytes=self.limit, file_bytes=self.file)
 
 
 class Bench:
@@ -493,3 +495,21 @@ def test_a_store_with_a_limit_of_its_own_is_there_to_be_used() -> None:
     ):
         storage.limit = limit_mib << 20
         assert low_bytes_of(storage, LimitSettings(space_low_bytes=low_mib << 20)) == expected_mib << 20
+
+
+@pytest.mark.parametrize(
+    ("used_mib", "file_mib", "is_worth_it"), [(10, 0, False), (10, 200, False), (10, 300, True), (900, 1_500, False)]
+)
+def test_a_note_says_when_shrinking_is_worth_it(
+    virtual: Virtual, tape: Any, logger: Any, used_mib: int, file_mib: int, is_worth_it: bool
+) -> None:
+    """The free pages must be many, and most of the file."""
+
+    async def work() -> None:
+        bench = Bench(tape, logger)
+        bench.storage.used, bench.storage.file = used_mib << 20, file_mib << 20
+        bench.space.measure()
+        assert bench.space.file_bytes == max(used_mib, file_mib) << 20
+        assert [each.command for each in bench.space.file_findings()] == ["raftkv shrink --config FILE"] * is_worth_it
+
+    virtual(work())
