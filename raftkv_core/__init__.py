@@ -88,9 +88,9 @@ _HOMES = (
     "errors",
     "limits",
     "interfaces.storage",
+    "interfaces.extensions",
     "interfaces.consensus",
     "interfaces.transport",
-    "interfaces.extensions",
     "generations",
 )
 

@@ -10,12 +10,15 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final
 
+from raftkv_core.interfaces.extensions import SignIn
 from raftkv_core.interfaces.transport import Store
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server._util.renamed import renamed_arguments
 from raftkv_server.auth.callers import Caller, Unauthorized, Validity
 from raftkv_server.auth.limited import LimitedStore
+from raftkv_server.auth.sign_ins import SignIns, selected_sign_ins
 from raftkv_server.auth.token_files import TokenFile
+from raftkv_server.auth.tokens import TOKEN_PREFIX
 from raftkv_server.auth.user_cache import UserCache
 from raftkv_server.locks import Claims
 
@@ -38,15 +41,19 @@ def subject_of(certificate: Mapping[str, Any] | None) -> str:
 class Access:
     """The users and rights of one process. Use it only on the event loop's thread."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, sign_ins: Mapping[str, SignIn] | None = None) -> None:
+        """`sign_ins`, by name, default to those of the node's configuration. Raises ConfigError."""
         self._store = store
+        self._sign_ins = SignIns(store, selected_sign_ins() if sign_ins is None else sign_ins)
+        self._files: list[TokenFile] = []
         self._users = UserCache(store)
         self._claims: dict[bytes, Claims] = {}
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
         """Start following the node's users. Until they are known, users get Unavailable."""
-        self._tasks = [asyncio.ensure_future(work) for work in (self._users.follow(), self._users.review())]
+        work = (self._users.follow(), self._users.review(), *self._sign_ins.background_work())
+        self._tasks = [*map(asyncio.ensure_future, work)]
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._users.has_asked.wait(), START_TIMEOUT_S)
 
@@ -64,7 +71,18 @@ class Access:
         """Make the authenticator of one listener. It is open to everybody unless it has a `token_file`, or `names` is
         set. Raises ConfigError for an unusable file."""
         limit = partial(LimitedStore, self._store, self._users, self._claims)
-        return Authenticator(self._users, limit, TokenFile(Path(token_file)) if token_file else None, names=names)
+        file = TokenFile(Path(token_file)) if token_file else None
+        self._files += [file] if file else []
+        return Authenticator(self._users, limit, file, names=names, find=self._find)
+
+    def _find(self, token: bytes, subject: str) -> Caller:
+        """Look up a credential that is not in its listener's file. No sign-in sees a token of ours, also if it is
+        wrong or belongs to another listener."""
+        if not token or token.startswith(TOKEN_PREFIX):
+            return self._users.caller(token, subject)
+        if any(file.allows(token) for file in self._files):
+            raise self._sign_ins.unknown()
+        return self._users.signed_in(self._sign_ins.identify(token))
 
 
 class Authenticator:
@@ -78,7 +96,9 @@ class Authenticator:
         file: TokenFile | None,
         *,
         names: bool,
+        find: Callable[[bytes, str], Caller] | None = None,
     ) -> None:
+        self._find = find or users.caller
         self._users = users
         self._limit = limit
         self._file = file
@@ -119,4 +139,4 @@ class Authenticator:
             return Caller(Validity(boottime() + file.unchanged_s()))
         if not token and not subject:
             raise Unauthorized("this listener requires a token")
-        return self._users.caller(token, subject)
+        return self._find(token, subject)

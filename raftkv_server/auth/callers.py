@@ -48,7 +48,7 @@ class _DatedValidity:
     """The validity of a group, which for one token also ends at a time of day."""
 
     group: Validity
-    expires_s: int
+    expires_s: float
 
     @property
     def until(self) -> float:
@@ -71,10 +71,13 @@ class Caller:
         "writable",
     )
 
-    def __init__(self, trust: Validity, name: str = "", known: User | None = None, expires_s: int = 0) -> None:
+    def __init__(
+        self, trust: Validity, name: str = "", known: User | None = None, expires_s: float = 0, *, keep_s: float = inf
+    ) -> None:
+        """A caller whose credential expires is looked up again after `keep_s` at the latest."""
         self._known = known = known or User(0, admin=True)
-        self._expires_s = expires_s
-        self.trust = _DatedValidity(trust, expires_s) if expires_s else trust
+        self._expires_s = int(expires_s)
+        self.trust = _DatedValidity(trust, min(expires_s, time() + keep_s)) if expires_s else trust
         self.name = name
         self.is_admin = known.admin
         self.sees_metrics = known.admin or known.metrics

@@ -11,12 +11,14 @@ from math import inf
 from time import time
 from typing import Any, Final
 
+from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import RequestError, Unavailable
+from raftkv_core.interfaces.extensions import Identity
 from raftkv_core.interfaces.transport import NamesNews, Store
 from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth.callers import Caller, Unauthorized, Validity
-from raftkv_server.auth.tokens import TOKEN_PREFIX, UNKNOWN_TOKEN, digest_of, refusal_of
+from raftkv_server.auth.tokens import digest_of, refusal_of
 from raftkv_server.fsm.users import User, decode_users
 
 __all__ = ["UserCache"]
@@ -25,6 +27,8 @@ RETRY_INTERVAL_S: Final = 0.1
 """Delay before retrying a node that did not answer."""
 CHECK_INTERVAL_S: Final = 1.0
 """Interval between checks of running watches and waits against token files, expiry and unconfirmed users."""
+SIGN_IN_KEEP_S: Final = 10.0
+"""How long a sign-in's answer is used before it is asked again: its issuer may have withdrawn a key."""
 REFUSALS_PER_S_MAX: Final = 10
 """Limit on the refusals that one process writes to the audit log for each user, so that a flood from strangers hides
 nothing else. The next line that is written counts the omitted ones.
@@ -70,22 +74,34 @@ class UserCache:
 
         Raises Unauthorized, or Unavailable if this node cannot confirm its users.
         """
-        if token and not token.startswith(TOKEN_PREFIX):
-            raise Unauthorized(UNKNOWN_TOKEN)
         name, expires_s = self._credentials.get(digest_of(token) if token else subject, ("", 0))
         if 0 < expires_s <= time():
             raise refusal_of(token, time())
-        if boottime() > self._trust.until and not (name and _only_monitors(self._users[name])):
-            raise Unavailable(
-                "this node cannot confirm that names and rights are up to date, because it has no contact with a "
-                "leader; retry later, or ask another node",
-                code="names_unconfirmed",
-            )
+        self._require_confirmed(name)
         if token and not name:
             raise refusal_of(token, time())
         if not name:
             raise Unauthorized(f"no name has the certificate's subject {subject!r}")
         return Caller(self._trust, name, self._users[name], expires_s)
+
+    def signed_in(self, identity: Identity) -> Caller:
+        """Look up the user that a sign-in has named. Raises like `caller`."""
+        name = identity.name
+        self._require_confirmed(name)
+        if name not in self._users:
+            raise Unauthorized(
+                f"the token stands for the name {safe_repr(name)}, which does not exist; an admin adds it with "
+                "`raftkv token add NAME --no-token`"
+            )
+        return Caller(self._trust, name, self._users[name], identity.expires_s, keep_s=SIGN_IN_KEEP_S)
+
+    def _require_confirmed(self, name: str) -> None:
+        if boottime() > self._trust.until and not (name in self._users and _only_monitors(self._users[name])):
+            raise Unavailable(
+                "this node cannot confirm that names and rights are up to date, because it has no contact with a "
+                "leader; retry later, or ask another node",
+                code="names_unconfirmed",
+            )
 
     async def follow(self) -> None:
         try:

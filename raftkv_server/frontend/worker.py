@@ -24,13 +24,14 @@ import msgspec
 from raftkv_core.commands import check_key
 from raftkv_core.commands.records import decode_record
 from raftkv_core.config import Config
-from raftkv_core.errors import ConfigError, Overloaded, StorageError, Unavailable, node_stopping
+from raftkv_core.errors import Overloaded, StorageError, Unavailable, node_stopping
 from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
 from raftkv_core.interfaces.transport import ChangesPage, Lease, NamesNews, Range, ReadInfo, Record, Standing, Store
 from raftkv_core.registry import Registry
 from raftkv_core.values import Finding, History, Outcome
 from raftkv_server._util.gc_tuning import tune_gc
+from raftkv_server._util.resolved import resolved_config
 from raftkv_server.auth import Administration
 from raftkv_server.ipc.calls import (
     AdvertiseCall,
@@ -59,7 +60,6 @@ from raftkv_server.ipc.client import NodeClient
 from raftkv_server.ipc.messages import PROTOCOL
 from raftkv_server.process.children import PARENT_PID, die_with_parent, follow_supervisor, notify_ready, wait_for_node
 from raftkv_server.process.datadir import Layout
-from raftkv_server.process.launch import RESOLVED
 from raftkv_server.process.observability import configure_logging, keep_logging
 from raftkv_server.process.temporary import temporary_places
 from raftkv_server.reads.leader import Monitor
@@ -120,22 +120,6 @@ async def administration(config: Config) -> AsyncIterator[Administration]:
     """Manage users through `local_store`."""
     async with local_store(config) as store:
         yield Administration(store)
-
-
-def resolved_config(path: Path | str | None = None) -> Config:
-    """Return the node's complete configuration, from the file in RAFTKV_RESOLVED. Raises ConfigError."""
-    path = path or os.environ.get(RESOLVED)
-    if not path:
-        raise ConfigError(
-            f"{RESOLVED} is not set: start this process through `raftkv serve`, or set it to the path "
-            "of the resolved configuration"
-        )
-    try:
-        return Config.from_json(Path(path).read_bytes())
-    except (OSError, msgspec.MsgspecError) as error:
-        raise ConfigError(
-            f"the resolved configuration {path} cannot be read: {error}; `raftkv serve` writes it"
-        ) from error
 
 
 def _open(config: Config) -> SharedStore | SocketStore:

@@ -17,6 +17,7 @@ from raftkv_core.config.checks import capabilities, check_machine
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_core.registry.files import FILES
+from raftkv_server._util.resolved import RESOLVED
 from raftkv_server.process.datadir import LOCK_FD, DirectoryLock, Layout
 from raftkv_server.process.join_credentials import check_join_files
 
@@ -24,9 +25,6 @@ __all__ = ["RESOLVED", "Launch", "LogFunction", "prepare"]
 
 NODE_LABEL: Final = "raftkv_core.node"
 """An argument that the node ignores. Scripts and test kits of earlier releases find its process by this word."""
-
-RESOLVED: Final = "RAFTKV_RESOLVED"
-"""Environment variable of a transport's processes: the path of the resolved configuration."""
 
 
 class LogFunction(Protocol):

@@ -1,0 +1,109 @@
+"""The sign-ins of one process: plugins that turn credentials of other issuers into users."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Coroutine, Mapping, Sequence
+from contextlib import suppress
+from time import time
+from typing import Any, Final
+
+from raftkv_core.errors import InvalidRequest, RaftkvError, RequestError, Unavailable
+from raftkv_core.interfaces.extensions import Identity, SignIn
+from raftkv_core.interfaces.transport import Finding, Store
+from raftkv_core.registry import Registry
+from raftkv_server._util.pause_detector import boottime
+from raftkv_server._util.resolved import own_config
+from raftkv_server.auth.callers import Unauthorized
+from raftkv_server.auth.tokens import UNKNOWN_TOKEN
+
+__all__ = ["SignIns", "selected_sign_ins"]
+
+RETRY_FIRST_S: Final = 1.0
+RETRY_MAX_S: Final = 60.0
+RECOVERED_S: Final = 30.0
+"""A failure of a sign-in's `run` stays a finding until the next run has lasted this long."""
+FAULT_LOG_INTERVAL_S: Final = 10.0
+"""Strangers can provoke a sign-in's exceptions, and must not flood the log with them."""
+EXPIRES_MAX_S: Final = 253_402_300_799
+"""The end of the year 9999, beyond which clients cannot show a date."""
+
+_logger = logging.getLogger("raftkv.sign_in")
+
+
+def selected_sign_ins() -> dict[str, SignIn]:
+    """Make the sign-ins of the node that this process belongs to, by name. Raises ConfigError."""
+    config = own_config()
+    if config is None or "sign_in" not in config.extensions:
+        return {}
+    registry = Registry.discover(config.disabled)
+    selected = config.extensions_of("sign_in", registry)
+    return {plugin.name: registry.load(plugin)(settings) for plugin, settings in selected}
+
+
+class SignIns:
+    """Asks each sign-in in order, and keeps their background work running."""
+
+    def __init__(self, store: Store, sign_ins: Mapping[str, SignIn]) -> None:
+        self._store = store
+        self._sign_ins = sign_ins
+        self._quiet_until = 0.0
+
+    def identify(self, credential: bytes) -> Identity:
+        """Return an identity that has not expired. Raises Unauthorized or Unavailable."""
+        for name, sign_in in self._sign_ins.items():
+            try:
+                identity = sign_in.identify(credential)
+                if identity is None:
+                    continue
+                if not identity.expires_s > time():
+                    raise InvalidRequest("the token has expired; get a new one from its issuer")
+                return Identity(str(identity.name), min(identity.expires_s, EXPIRES_MAX_S))
+            except Unavailable:
+                raise
+            except InvalidRequest as error:
+                raise Unauthorized(str(error)) from None
+            except Exception as error:
+                if boottime() >= self._quiet_until:
+                    self._quiet_until = boottime() + FAULT_LOG_INTERVAL_S
+                    _logger.exception("the sign-in %s failed", name)
+                raise Unauthorized(f"the sign-in {name} failed; the node's log has the cause") from error
+        raise self.unknown()
+
+    def unknown(self) -> Unauthorized:
+        """Make the error for a credential that nobody recognises."""
+        return Unauthorized(UNKNOWN_TOKEN + "".join(f", also to the sign-in {name}" for name in self._sign_ins))
+
+    def background_work(self) -> list[Coroutine[Any, Any, None]]:
+        """Return the coroutines to run as tasks."""
+        return [self._keep_running(name, sign_in) for name, sign_in in self._sign_ins.items()]
+
+    async def _keep_running(self, name: str, sign_in: SignIn) -> None:
+        delay_s = RETRY_FIRST_S
+        while True:
+            recovery = asyncio.ensure_future(self._recover(name))
+            try:
+                await sign_in.run()
+                await recovery
+                return
+            except Exception as error:
+                is_explained = isinstance(error, RaftkvError)
+                why = str(error) if is_explained else type(error).__name__
+                _logger.error("the sign-in %s failed: %s", name, why, exc_info=not is_explained)
+            finally:
+                delay_s = RETRY_FIRST_S if recovery.done() else delay_s
+                recovery.cancel()
+            remedy = f"It retries by itself, and may refuse valid tokens meanwhile. Check [sign_in.{name}]"
+            summary = f"the sign-in {name} failed: {why}"
+            await self._tell(name, [Finding("sign_in_failed", "warning", summary, remedy)])
+            await asyncio.sleep(delay_s)
+            delay_s = min(2 * delay_s, RETRY_MAX_S)
+
+    async def _recover(self, name: str) -> None:
+        await asyncio.sleep(RECOVERED_S)
+        await self._tell(name, [])
+
+    async def _tell(self, name: str, findings: Sequence[Finding]) -> None:
+        with suppress(RequestError):  # the node is down, and forgets its findings anyway
+            await self._store.tell_findings(f"sign_in.{name}", findings)

@@ -1,0 +1,149 @@
+"""A sign-in names the caller; the name's rules and their changes then apply as for tokens."""
+
+import asyncio
+import time
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftkv_core import ConfigError, Identity, InvalidRequest, SignIn, commands
+from raftkv_core.errors import Unavailable
+from raftkv_server.auth import Access, Forbidden, Unauthorized, sign_ins, user_cache
+
+
+class Table(SignIn):
+    """Answers from a table, whose values may be exceptions."""
+
+    def __init__(self, settings):
+        self.table = settings
+        self.asked = []
+        self.failures = []
+
+    async def run(self):
+        if self.failures:
+            raise self.failures.pop(0)
+
+    def identify(self, credential):
+        self.asked.append(credential)
+        if isinstance(answer := self.table.get(credential), Exception):
+            raise answer
+        return answer
+
+
+def later(name, seconds=3_600):
+    return Identity(name, time.time() + seconds)
+
+
+@asynccontextmanager
+async def access_with(teams, **plugins):
+    access = Access(teams.store, plugins)
+    await access.start()
+    yield access
+    await access.close()
+
+
+async def test_the_name_has_its_rules_and_signing_in_writes_nothing(teams):
+    """Only the caller's own put reaches the log, with its name; the answer is kept for the next request."""
+    mine = Table({b"badge": later("red")})
+    async with access_with(teams, first=Table({}), mine=mine) as access:
+        door = access.door(names=True)
+        store = door.enter(b"badge")
+        assert (teams.store.commands, door.enter(b"badge"), mine.asked) == ([], store, [b"badge"])
+        assert store.whoami()["expires"] == int(mine.table[b"badge"].expires_s)
+        await store.propose(commands.put(b"red/a", b"1"))
+        assert teams.store.record(b"red/a").writer == "red"
+        with pytest.raises(Forbidden):
+            await store.propose(commands.put(b"blue/a", b"1"))
+
+
+async def test_changes_of_the_name_act_at_once(teams):
+    """A withdrawn rule ends a watch, and a removed name is refused although its credential is still valid."""
+    async with access_with(teams, mine=Table({b"badge": later("red")})) as access:
+        door = access.door(names=True)
+        store = door.enter(b"badge")
+        watching = asyncio.ensure_future(anext(store.watch(teams.store.revision, start=b"config/", end=b"config0")))
+        await teams.names.remove("red", read=["config/*"])
+        with pytest.raises(Forbidden):
+            await watching
+        await teams.names.remove("red")
+        with pytest.raises(Unauthorized, match="name 'red', which does not exist"):
+            await store.propose(commands.put(b"red/a", b"1"))
+        with pytest.raises(Unauthorized):
+            door.enter(b"badge")
+
+
+@pytest.mark.parametrize("why", ["expired", "withdrawn"])
+async def test_a_watch_ends_with_the_credential(teams, monkeypatch, why):
+    """Its end has come, or the sign-in no longer accepts it when it is asked again."""
+    monkeypatch.setattr(user_cache, "CHECK_INTERVAL_S", 0.01)
+    mine = Table({b"badge": later("red")})
+    async with access_with(teams, mine=mine) as access:
+        store = access.door(names=True).enter(b"badge")
+        watching = asyncio.ensure_future(anext(store.watch(teams.store.revision, start=b"red/", end=b"red0")))
+        await teams.until(lambda: teams.store.asked)
+        now = time.time() + (3_601 if why == "expired" else user_cache.SIGN_IN_KEEP_S + 1)
+        if why == "withdrawn":
+            mine.table.clear()
+        for module in ("callers", "sign_ins"):
+            monkeypatch.setattr(f"raftkv_server.auth.{module}.time", lambda: now)
+        with pytest.raises(Unauthorized, match="expired" if why == "expired" else "unknown token"):
+            await watching
+
+
+async def test_our_tokens_never_reach_it(teams, tmp_path):
+    """Neither do wrong ones, those of another listener's file, or anything at an open listener."""
+    (tmp_path / "tokens").write_text("managers\n")
+    mine = Table({})
+    async with access_with(teams, mine=mine) as access:
+        clients, managers = access.door(names=True), access.door(token_file=str(tmp_path / "tokens"))
+        assert (clients.enter(teams.tokens["red"]).name, managers.enter(b"managers").name) == ("red", "")
+        access.door().enter(b"anything")
+        for token, subject in ((b"rkv_wrong", ""), (b"managers", ""), (b"", "subject"), (b"", "")):
+            with pytest.raises(Unauthorized):
+                clients.enter(token, subject)
+    assert mine.asked == []
+
+
+@pytest.mark.parametrize(
+    ("answer", "error", "text"),
+    [
+        (None, Unauthorized, "unknown token, also to the sign-in mine"),
+        (InvalidRequest("wrong audience"), Unauthorized, "wrong audience"),
+        (Unavailable("no keys yet"), Unavailable, "no keys yet"),
+        (KeyError("secret"), Unauthorized, "^the sign-in mine failed; the node's log has the cause$"),
+        ("red", Unauthorized, "the sign-in mine failed"),
+        (Identity("red", 0), Unauthorized, "expired"),
+        (Identity("red", float("nan")), Unauthorized, "expired"),
+        (later(""), Unauthorized, "does not exist"),
+    ],
+)
+async def test_anything_but_a_valid_identity_refuses(teams, answer, error, text):
+    """An empty name is not the admin of a token file, and an end of 0 does not mean never."""
+    async with access_with(teams, mine=Table({b"badge": answer})) as access:
+        with pytest.raises(error, match=text):
+            access.door(names=True).enter(b"badge")
+
+
+async def test_a_node_that_cannot_confirm_its_names_refuses(teams, monkeypatch):
+    """The name may have been removed meanwhile."""
+    async with access_with(teams, mine=Table({b"badge": later("red")})) as access:
+        monkeypatch.setattr(user_cache, "boottime", lambda: float("inf"))
+        with pytest.raises(Unavailable, match="cannot confirm"):
+            access.door(names=True).enter(b"badge")
+
+
+async def test_failed_background_work_is_a_finding_until_it_runs_again(teams, monkeypatch):
+    """It is called again; only our own errors are quoted."""
+    monkeypatch.setattr(sign_ins, "RETRY_FIRST_S", 0.0)
+    monkeypatch.setattr(sign_ins, "RECOVERED_S", 0.0)
+    told = []
+
+    async def tell(_source, findings):
+        told.append([finding.summary for finding in findings])
+
+    monkeypatch.setattr(teams.store, "tell_findings", tell)
+    mine = Table({})
+    mine.failures = [ConfigError("no issuer"), OSError("password")]
+    async with access_with(teams, mine=mine):
+        await teams.until(lambda: len(told) == 3)
+    assert told == [["the sign-in mine failed: no issuer"], ["the sign-in mine failed: OSError"], []]
