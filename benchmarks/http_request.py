@@ -105,8 +105,6 @@ async def run(operation: str, rounds: int, requests: int, profiler: cProfile.Pro
     site = Site(service, connect)
     await site.open()
     manager = ConnectionManager(site.data, None, settings, counters.of(0), node_id="node1")
-    state = manager.server_state
-    state.default_headers = [(b"date", b"Mon, 01 Jan 2024 00:00:00 GMT")]
     clients = [Client() for _ in range(CONNECTIONS)]
     connections = [ServerConnection(manager, loop) for _ in clients]
     for client, connection in zip(clients, connections, strict=True):

@@ -19,7 +19,7 @@ def main(connect: Callable[[], Awaitable[Store]] = connect_to_node) -> int:
     follow_supervisor()
     try:
         try:
-            import httptools  # noqa: F401, PLC0415 - without it, uvicorn would silently use a slower parser
+            import httptools  # noqa: F401, PLC0415 - one line is clearer than a worker's traceback
             import uvloop  # noqa: F401, PLC0415
         except ImportError as error:
             raise ConfigError(f"{error}; reinstall raftkv") from error

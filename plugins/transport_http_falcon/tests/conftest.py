@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import http.client
 import json
+import math
 import os
 import signal
 import socket
@@ -26,7 +27,6 @@ from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.app import Site
 from raftkv_transport_http_falcon.serving.routes import route_labels
-from uvicorn.server import ServerState
 
 from raftkv_core.config import Config, LoggingSettings, Selected
 from raftkv_server.auth import Administration
@@ -161,20 +161,13 @@ class Served(Endpoint):
         assert site.management is not None
         sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(2)]
         self.ports = [each.getsockname()[1] for each in sockets]
-        self.manager = ConnectionManager(
+        self.state = ConnectionManager(
             site.data, (site.management, ("127.0.0.1", self.ports[1])), settings, counters.of(0), node_id="node1"
         )
-        self.state = ServerState()
-        self.state.default_headers = [(b"date", b"Mon, 01 Jan 2024 00:00:00 GMT")]
-
-        self.manager.start(self.state, sockets)
+        self.state.start(sockets)
         self._ready.set()
         await self._stop.wait()
-        await self.manager.acceptor.stop()
-        for each in list(self.state.connections):
-            each.shutdown()
-        while self.state.connections or self.state.tasks:  # noqa: ASYNC110 - uvicorn's sets have no event
-            await asyncio.sleep(0.005)
+        await self.state.stop(math.inf)
         await site.close()
 
     def call(self, function: Callable[[], Any]) -> Any:
@@ -196,7 +189,7 @@ class Served(Endpoint):
         )
 
     def connections(self) -> int:
-        return int(self.call(lambda: len(self.state.connections) + len(self.manager.acceptor.opening)))
+        return int(self.call(lambda: len(self.state.connections) + len(self.state.acceptor.opening)))
 
     def close(self) -> None:
         if self._thread.is_alive():

@@ -10,6 +10,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import falcon.asgi
 import pytest
 from raftkv_transport_http_falcon.hookspecs import HttpFiles, HttpRoute
 from raftkv_transport_http_falcon.serving import plugin_routes
@@ -109,6 +110,84 @@ def test_added_routes_have_the_same_gate_and_errors(served: Any, install: Any, e
     served.request("POST", "/visits/a", b"", {"Origin": "http://evil"}).assert_problem(403, "cross_origin")
     served.request("PUT", "/visits/a", b"").assert_problem(405, "method_not_allowed")
     served.get("/visits/" + "a" * 5_000).assert_problem(400, "key_too_long")
+
+
+class Features:
+    """Uses the parts of Falcon that only its own loop serves."""
+
+    def __init__(self, _store: Any) -> None:
+        Features.happened: list[str] = []
+
+    async def on_head(self, _req: Any, resp: Any, part: bytes) -> None:
+        resp.content_length = 5
+
+    async def on_post(self, req: Any, resp: Any, part: bytes) -> None:
+        async def later() -> None:
+            self.happened.append("scheduled")
+
+        resp.media = await req.get_media()
+        resp.schedule(later)
+
+    async def on_get(self, _req: Any, resp: Any, part: bytes) -> None:
+        resp.set_cookie("a", "1", secure=False, http_only=False)
+        resp.append_header("Set-Cookie", "b=2")
+        if part == b"missing":
+            raise falcon.HTTPNotFound
+        if part == b"events":
+            resp.sse = self._events()
+        if part == b"broken":
+            resp.stream = self._broken()
+
+    async def _events(self) -> Any:
+        try:
+            yield falcon.asgi.SSEvent(text="hello")
+            await asyncio.Event().wait()
+        finally:
+            self.happened.append("ended")
+
+    async def _broken(self) -> Any:
+        yield b"first"
+        raise OSError
+
+
+class TestFalconFeatures:
+    """A plugin's route is an ordinary Falcon resource."""
+
+    @pytest.fixture(autouse=True)
+    def installed(self, install: Any) -> None:
+        install(plugin("p", ("/features/{part}", f"{__name__}:Features")))
+
+    @pytest.mark.parametrize(("part", "status"), [(b"plain", b"200"), (b"missing", b"404")])
+    def test_every_cookie_is_sent(self, served: Any, part: bytes, status: bytes) -> None:
+        """Each has its own header, also beside an error."""
+        head = served.raw(b"GET /features/%b HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % part).partition(b"\r\n\r\n")[0]
+        assert head.split()[1] == status
+        assert sorted(each for each in head.split(b"\r\n") if b"cookie" in each) == [
+            b"set-cookie: a=1",
+            b"set-cookie: b=2",
+        ]
+
+    def test_a_body_is_read_and_a_callback_runs(self, served: Any, eventually: Any) -> None:
+        """`get_media` and `schedule` work, and HEAD keeps the length that the route states."""
+        assert served.request("POST", "/features/a", b"[1]", {"Content-Type": "application/json"}).json() == [1]
+        eventually(lambda: Features.happened == ["scheduled"], "the callback")
+        assert served.request("HEAD", "/features/a").headers["content-length"] == "5"
+
+    def test_events_flow_until_the_client_leaves(self, served: Any, eventually: Any) -> None:
+        """The generator is then closed."""
+        with served.connect() as connection:
+            connection.sendall(b"GET /features/events HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
+            received = b""
+            while b"data: hello" not in received:
+                received += connection.recv(65_536) or pytest.fail("the stream ended early")
+        assert b"content-type: text/event-stream" in received
+        eventually(lambda: Features.happened == ["ended"], "the end of the generator")
+
+    def test_a_stream_that_fails_is_cut_off(self, served: Any) -> None:
+        """The client sees that the last chunk is missing."""
+        with served.connect() as connection:
+            connection.sendall(b"GET /features/broken HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
+            assert read_all(connection).endswith(b"first\r\n")
 
 
 class Secrets:

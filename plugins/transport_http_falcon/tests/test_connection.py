@@ -92,7 +92,7 @@ def test_utf_8_in_a_target_in_pieces(served: Any) -> None:
     assert [status for status, _, _ in answers(served.raw(before + request))] == [204, 200]
     taken: list[bytes] = []
     receiver = SimpleNamespace(take=lambda scope, *_, **__: taken.append(scope["query_string"]))
-    reader = Reader(receiver, served.manager, served.loop, {})
+    reader = Reader(receiver, served.state, served.loop, {})
     for first in range(request.index(b"/") + 1, len(request)):
         for cut in (first, first + 1):
             for part in (request[:first], request[first:cut], request[cut:]):
@@ -122,9 +122,7 @@ def test_early_refusals_keep_their_status(
 def test_many_pipelined_offers_of_an_upgrade(served: Any) -> None:
     """The server parses each request twice, without recursion."""
     taken: list[Any] = []
-    reader = Reader(
-        SimpleNamespace(take=lambda scope, *_, **__: taken.append(scope)), served.manager, served.loop, {}
-    )
+    reader = Reader(SimpleNamespace(take=lambda scope, *_, **__: taken.append(scope)), served.state, served.loop, {})
     reader.feed((b"GET /livez HTTP/1.1\r\n" + HOST + OFFER + b"\r\n") * 1_000)
     assert len(taken) == 1_000
 
@@ -363,14 +361,14 @@ class TestBodies:
         try:
             for connection in held:
                 connection.sendall(head)
-            eventually(lambda: served.manager.bodies_bytes == 4 << 20, "both reservations")
+            eventually(lambda: served.state.bodies_bytes == 4 << 20, "both reservations")
             assert_refused(served.raw(head), 503, "overloaded")
         finally:
             for connection in held:
                 connection.close()
-        eventually(lambda: served.manager.bodies_bytes == 0, "the room")
+        eventually(lambda: served.state.bodies_bytes == 0, "the room")
         assert served.request("PUT", "/v1/kv/a", b"x" * 1_000_000).status == 204
-        eventually(lambda: served.manager.bodies_bytes == 0, "the room of a whole one")
+        eventually(lambda: served.state.bodies_bytes == 0, "the room of a whole one")
 
     def test_strangers_take_no_room(self, serve: Callable[..., Any], tmp_path: Path) -> None:
         """Requests without a token are refused before their body, and bodies of health checks are not read, so
@@ -385,7 +383,7 @@ class TestBodies:
                 connection = held.enter_context(served.connect())
                 connection.sendall(head)
                 assert connection.recv(65_536).startswith(b"HTTP/1.1 %d" % status)
-            assert served.call(lambda: served.manager.bodies_bytes) == 0
+            assert served.call(lambda: served.state.bodies_bytes) == 0
             good = {"Authorization": "Bearer good"}
             assert served.request("PUT", "/v1/kv/a", b"x" * 1_000_000, good).status == 204
 
@@ -575,7 +573,7 @@ class TestConnections:
             assert_refused(served.raw(request + rest), 503, "stood_still")
         [(status, headers, _body)] = answers(served.raw(b"GET /livez" + rest + b"PUT /v1/kv/a" + rest))
         assert (status, headers["connection"]) == (200, "close")
-        assert (served.store.commands, served.call(lambda: served.manager.bodies_bytes)) == ([], 0)
+        assert (served.store.commands, served.call(lambda: served.state.bodies_bytes)) == ([], 0)
 
     @pytest.mark.parametrize(("closes", "statuses"), [(False, [404, 204]), (True, [404, 503])])
     def test_a_write_that_waited_long_in_a_pipeline_needs_an_open_connection(
@@ -592,7 +590,7 @@ class TestConnections:
                 connection.shutdown(socket.SHUT_WR)
             served.call(served.store.release)
             assert [status for status, _headers, _body in answers(read_all(connection))] == statuses
-        assert (len(served.store.commands), served.call(lambda: served.manager.bodies_bytes)) == (not closes, 0)
+        assert (len(served.store.commands), served.call(lambda: served.state.bodies_bytes)) == (not closes, 0)
 
     def test_half_closed_clients_get_their_answer(self, served: Any) -> None:
         """A client may shut down its sending side after the request."""

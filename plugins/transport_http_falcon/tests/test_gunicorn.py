@@ -59,7 +59,7 @@ def test_without_a_management_listener(gunicorn: Start) -> None:
 
 @pytest.mark.long
 def test_no_environment_variable_decides(gunicorn: Start, tmp_path: Path) -> None:
-    """Variables that gunicorn and uvicorn normally read have no effect."""
+    """Variables that gunicorn normally reads have no effect."""
     server = gunicorn(
         environ={
             "WEB_CONCURRENCY": "3",

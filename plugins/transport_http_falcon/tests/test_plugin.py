@@ -19,7 +19,7 @@ from raftkv_core.hookspecs import CommandPlugin, TransportPlugin
 from raftkv_core.registry import Registry
 from raftkv_server.process.launch import prepare
 
-LIBRARIES = ("falcon", "gunicorn", "uvicorn", "uvicorn_worker", "httptools", "uvloop", "msgpack", "prometheus_client")
+LIBRARIES = ("falcon", "gunicorn", "httptools", "uvloop", "msgpack", "prometheus_client")
 
 
 def registered(hook: Any) -> list[Any]:

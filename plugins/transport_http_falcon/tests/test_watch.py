@@ -308,7 +308,7 @@ def test_many_who_never_read_share_a_limit(serve: Callable[..., Any], eventually
         eventually(lambda: served.connections() <= 5, "the limit")
         served.request("PUT", "/v1/kv/b", b"")
         assert stream.event()[1]["key"] == "b"
-        assert served.call(lambda: len(served.manager.unread.behind)) == 4
+        assert served.call(lambda: len(served.state.unread.behind)) == 4
 
 
 def test_one_large_event_for_many_watchers_drops_none(serve: Callable[..., Any]) -> None:

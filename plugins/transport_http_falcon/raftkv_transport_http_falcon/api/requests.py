@@ -13,7 +13,6 @@ from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 import falcon.asgi
-from falcon.asgi import BoundedStream
 
 from raftkv_core.commands import LeaseIdGenerator
 from raftkv_core.errors import OutcomeUnknown, RequestError
@@ -54,12 +53,6 @@ class Request(falcon.asgi.Request):
             )
         body: bytes = self.scope[BODY]
         return body
-
-    @property
-    def stream(self) -> BoundedStream:  # type: ignore[override]
-        """The body as Falcon's stream, for `get_media` and the like."""
-        self._first_event = {"type": "http.request", "body": self.scope[BODY], "more_body": False}
-        return super().stream
 
     def query(self) -> Query:
         """Parse the query. Raises Problem 400 for a parameter that the route does not describe."""

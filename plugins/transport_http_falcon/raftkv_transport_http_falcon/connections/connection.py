@@ -12,7 +12,7 @@ import socket
 import struct
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from raftkv_core.errors import RequestOutcome
 from raftkv_server.auth import subject_of
@@ -74,7 +74,6 @@ class ServerConnection(asyncio.Protocol):
         "_next_is_due",
         "_queue",
         "_reader",
-        "_server_state",
         "is_lost",
         "loop",
         "output",
@@ -89,7 +88,6 @@ class ServerConnection(asyncio.Protocol):
         self.loop = loop
         self.is_lost = False
         self._limits = shared.limits
-        self._server_state = shared.server_state
         self._exchange: Exchange | None = None
         self._queue: deque[Exchange | bytes] = deque()
         self._next_is_due = False
@@ -122,8 +120,8 @@ class ServerConnection(asyncio.Protocol):
             ROUTE: 0,
         }
         self._reader = Reader(self, self.shared, self.loop, base_scope)
-        connections = self._server_state.connections
-        connections.add(cast(Any, self))  # the server only calls their shutdown()
+        connections = self.shared.connections
+        connections.add(self)
         if len(connections) > self._limits.connections_max:
             self.shared.metrics.count_refused()
             detail = "this worker has reached connections_max; try again"
@@ -133,7 +131,7 @@ class ServerConnection(asyncio.Protocol):
         self.is_lost = True
         self._input.discard()
         self.output.discard()
-        self._server_state.connections.discard(self)
+        self.shared.connections.discard(self)
         self._wake_drain()
         self.shared.bodies_bytes -= self._reader.reserved
         for exchange in (self._exchange, *self._queue):
@@ -141,8 +139,8 @@ class ServerConnection(asyncio.Protocol):
                 continue
             self.shared.bodies_bytes -= exchange.reserved
             if (task := exchange.abandon()) is not None:
-                self._server_state.tasks.add(task)  # the server waits for these before it stops
-                task.add_done_callback(self._server_state.tasks.discard)
+                self.shared.tasks.add(task)  # the worker waits for these before it stops
+                task.add_done_callback(self.shared.tasks.discard)
         self._queue.clear()
         self._reader.close()
 
@@ -258,7 +256,6 @@ class ServerConnection(asyncio.Protocol):
 
     def finished(self, exchange: Exchange) -> None:
         self._exchange = None
-        self._server_state.total_requests += 1
         self.shared.bodies_bytes -= exchange.reserved
         streamed_body = self._reader.streamed_body
         if streamed_body is not None and exchange.scope.get(STREAMED_BODY) == streamed_body:
@@ -361,7 +358,7 @@ class ServerConnection(asyncio.Protocol):
         self._reader.phase = DISCARDING
         self._reader.deadline = self.loop.time() + deadline_s if deadline_s else 0.0
 
-    # called by the connection manager and by uvicorn's server
+    # called by the connection manager
 
     def expire(self, now: float) -> None:
         """Called periodically: act on a deadline that has passed."""
@@ -392,7 +389,7 @@ class ServerConnection(asyncio.Protocol):
             self._discard_input()  # sending the rest shows whether the client is there
 
     def shutdown(self) -> None:
-        """Called when the server stops. Idle connections, watches and requests that wait for a lock end now; other
+        """Called when the worker stops. Idle connections, watches and requests that wait for a lock end now; other
         requests still get their answer."""
         exchange = self._exchange
         problem = from_error(node_stopping())

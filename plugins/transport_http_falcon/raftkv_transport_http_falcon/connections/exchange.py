@@ -176,14 +176,14 @@ class Exchange:
             return
         if STREAMED_BODY in scope and not scope[STREAMED_BODY].is_whole:
             self.keep_alive = False
-        headers.pop("content-length", None)  # Falcon's answer to OPTIONS has one
+        length = headers.pop("content-length", None)  # Falcon states it for OPTIONS and for a plugin's HEAD
         lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
         if lines.count("\n") != len(headers):
             raise ValueError("a response header contains a line break")
         if status in _BODYLESS:
             body = b""
         elif not is_stream:
-            lines += f"content-length: {len(body)}\r\n"
+            lines += f"content-length: {length or len(body)}\r\n"
         elif scope["http_version"] == "1.1":
             lines += "transfer-encoding: chunked\r\n"
         else:
@@ -192,11 +192,8 @@ class Exchange:
             body = b""
         end = b"\r\n" if self.keep_alive else b"connection: close\r\n\r\n"
         shared = connection.shared
-        if shared.uvicorn_headers is shared.server_state.default_headers and shared.fixed.keys().isdisjoint(headers):
-            cached_headers = shared.cached_headers
-        else:
-            cached_headers = shared.common_headers(headers)
-        connection.write(b"".join((_STATUS_LINES[status], cached_headers, lines.encode("latin-1"), end, body)))
+        common = shared.cached_headers if shared.fixed.keys().isdisjoint(headers) else shared.common_headers(headers)
+        connection.write(b"".join((_STATUS_LINES[status], common, lines.encode("latin-1"), end, body)))
         if is_stream:
             self.state = self.STREAMING
         else:

@@ -7,11 +7,11 @@ checks all of them periodically.
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 from collections.abc import Iterable
 from functools import partial
-
-from uvicorn.server import ServerState
+from typing import Final
 
 from raftkv_server.frontend.connections import Acceptor
 from raftkv_transport_http_falcon.connections.connection import ServerConnection
@@ -19,19 +19,23 @@ from raftkv_transport_http_falcon.connections.worker_state import WorkerState
 
 __all__ = ["ConnectionManager"]
 
+POLL_INTERVAL_S: Final = 0.01
+"""How often a stopping worker looks whether its requests have ended."""
+
+_logger = logging.getLogger("raftkv.http")
+
 
 class ConnectionManager(WorkerState):
-    """Accepts connections in place of uvicorn's server, which still stops them."""
+    """Accepts connections, enforces their deadlines, and ends them."""
 
     acceptor: Acceptor
 
-    def start(self, server_state: ServerState, listeners: Iterable[socket.socket]) -> None:
+    def start(self, listeners: Iterable[socket.socket]) -> None:
         loop = asyncio.get_running_loop()
-        self.server_state = server_state
         self.acceptor = Acceptor(
             self.limits,
             partial(ServerConnection, self, loop),
-            server_state.connections,
+            self.connections,
             self.metrics.count_refused,
             handshake_timeout_s=self.limits.header_timeout_s,
             protocol_refuses=True,
@@ -40,13 +44,25 @@ class ConnectionManager(WorkerState):
             self.acceptor.start(listener)
         self._sweep(loop)
 
+    async def stop(self, timeout_s: float) -> None:
+        """Stop accepting, and let running requests finish, for at most `timeout_s`."""
+        await self.acceptor.stop()
+        for connection in list(self.connections):
+            connection.shutdown()
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        while self.connections or self.tasks:
+            if loop.time() > deadline:
+                _logger.error("%d requests did not end in graceful_timeout_s", len(self.connections | self.tasks))
+                return
+            await asyncio.sleep(POLL_INTERVAL_S)
+
     def _sweep(self, loop: asyncio.AbstractEventLoop) -> None:
         now = loop.time()
-        connections = self.server_state.connections
-        for connection in list(connections):
-            assert isinstance(connection, ServerConnection)
+        self.renew_date()
+        for connection in list(self.connections):
             connection.expire(now)
-        self.metrics.set_connections(len(connections) + len(self.acceptor.opening))
+        self.metrics.set_connections(len(self.connections) + len(self.acceptor.opening))
         limits = self.limits
         shortest = min(limits.header_timeout_s, limits.body_timeout_s, limits.write_timeout_s, limits.keepalive_s)
         late_s = min(1.0, max(0.05, shortest / 4))  # the longest delay of a deadline

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Container, Coroutine
+from email.utils import formatdate
 from typing import Any, Final, Protocol
-
-from uvicorn.server import ServerState
 
 from raftkv_server.frontend.connections import UnreadBudget
 from raftkv_transport_http_falcon.metrics import WorkerMetrics
@@ -45,7 +45,10 @@ class WorkerState:
         self.metrics = metrics
         self.bodies_bytes = 0
         self.unread = UnreadBudget(limits.answers_bytes_max, spares_last=True)
-        self.server_state = ServerState()
+        self.connections: set[Any] = set()
+        """The open `ServerConnection`s."""
+        self.tasks: set[asyncio.Task[None]] = set()
+        """The requests that still run, although their connection is closed."""
         self._data = data
         self._management = management
         self.fixed = {
@@ -54,10 +57,13 @@ class WorkerState:
             "content-security-policy": "default-src 'none'; sandbox",
             "cache-control": "no-store",
         }
-        self.uvicorn_headers: list[tuple[bytes, bytes]] | None = None
-        """The uvicorn headers that are in `cached_headers`. uvicorn replaces its list once a second."""
-        self.cached_headers = b""
-        """Cached `common_headers()`, valid while `uvicorn_headers` is still uvicorn's list."""
+        """The headers of every response: node, date, and protection in browsers."""
+        self.renew_date()
+
+    def renew_date(self) -> None:
+        """Set the header `Date`. Call this at least once a second."""
+        self.fixed["date"] = formatdate(usegmt=True)
+        self.cached_headers = self.common_headers()
 
     def application_at(self, server: tuple[Any, ...]) -> Application:
         """The application of the listener that accepted a connection. `server`: the connection's local address."""
@@ -67,10 +73,6 @@ class WorkerState:
         return application if server[1] == port and host in (server[0], *_WILDCARDS) else self._data
 
     def common_headers(self, own: Container[str] = ()) -> bytes:
-        """The headers of every response: node, date, and protection in browsers. `own`: names that the response sets
-        itself."""
-        self.uvicorn_headers = self.server_state.default_headers
-        lines = {name.decode(): value.decode("latin-1") for name, value in self.uvicorn_headers} | self.fixed
-        encoded = {name: f"{name}: {value}\r\n".encode("latin-1") for name, value in lines.items()}
-        self.cached_headers = b"".join(encoded.values())
-        return b"".join(line for name, line in encoded.items() if name not in own)
+        """Encode the headers of every response, except those that a response sets itself, `own`."""
+        lines = [f"{name}: {value}\r\n" for name, value in self.fixed.items() if name not in own]
+        return "".join(lines).encode("latin-1")

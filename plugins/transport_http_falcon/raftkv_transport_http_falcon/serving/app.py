@@ -1,52 +1,44 @@
-"""The Falcon applications of the two listeners, and the ASGI application that uvicorn sees.
+"""The Falcon applications of the two listeners.
 
 site = Site(service, connect)
+await site.open()                  # connects to the node
 site.data, site.management         # answer the requests of the two listeners
-await site(scope, receive, send)   # lifespan: connects to the node, and disconnects at the end
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from typing import Any, cast
 
-import falcon
 import falcon.asgi
 
-from raftkv_core.errors import RequestError, RequestOutcome, StorageError
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth import Access
-from raftkv_server.frontend.worker import tune_gc
 from raftkv_transport_http_falcon.api.access_control import AccessControl
 from raftkv_transport_http_falcon.api.answers import Response
 from raftkv_transport_http_falcon.api.requests import Request
 from raftkv_transport_http_falcon.api.service import Service
-from raftkv_transport_http_falcon.connections.exchange import SAFE, Exchange
-from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, from_error, title_of
-from raftkv_transport_http_falcon.serving.plugin_routes import add_routes
+from raftkv_transport_http_falcon.connections.exchange import Exchange
+from raftkv_transport_http_falcon.serving.errors import answer_errors
 from raftkv_transport_http_falcon.serving.routes import Router
 
 __all__ = ["Connect", "Site"]
 
 Connect = Callable[[], Awaitable[Store]]
 
-_logger = logging.getLogger("raftkv.http")
-
 
 class App(falcon.asgi.App[Request, Response]):
     """Falcon's application, called directly by our connections. Falcon's ASGI interface, with its middleware and
     messages, would cost as much as the rest of a request. Requests, responses, responders and error handlers are
-    Falcon's."""
+    Falcon's. This uses private names of Falcon, so `pyproject.toml` allows no newer minor version than the tested."""
 
     router: Router
     """Set once the store is connected, before the first request."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.add_error_handler(Exception, _on_error)
-        self.add_error_handler(falcon.HTTPError, _on_error)  # otherwise Falcon's own handler would be used
+        answer_errors(self)
 
     async def __call__(self, exchange: Exchange) -> None:  # type: ignore[override]
         """Answer a request."""
@@ -82,41 +74,6 @@ async def _receive() -> Any:
     raise AssertionError("a request has its whole body")
 
 
-async def _on_error(req: Request, resp: Response | None, error: Exception, _parameters: Any) -> None:
-    assert resp is not None
-    problem = _problem(req, error)
-    resp.status = problem.status
-    if problem.status in (401, 403):
-        resp.fields.clear()  # they may describe data
-    resp.stream = None
-    resp.text = None
-    resp.set_headers(problem.headers)
-    resp.content_type = CONTENT_TYPE
-    resp.data = problem.body()
-
-
-def _problem(req: Request, error: Exception) -> Problem:
-    if isinstance(error, Problem):
-        return error
-    if isinstance(error, RequestError):
-        return from_error(error)
-    if isinstance(error, falcon.HTTPError):  # raised by Falcon itself, for example for a missing method
-        status = error.status_code
-        code = title_of(status).lower().replace(" ", "_").replace("-", "_")
-        detail = (
-            f"{req.method} is not allowed on this path" if status == 405 else error.description or error.title or code
-        )
-        return Problem(
-            status, code, detail, headers={name.lower(): text for name, text in dict(error.headers or {}).items()}
-        )
-    if isinstance(error, StorageError):  # only reads touch storage in this process, so nothing was applied
-        _logger.error("%s %s failed: %s", req.method, req.path, error)
-        return Problem(500, "storage_failed", "reading the storage failed; see the node's log")
-    _logger.error("%s %s failed", req.method, req.path, exc_info=error)
-    outcome: RequestOutcome = "not_applied" if req.method in SAFE else "unknown"
-    return Problem(500, "internal_error", "the request failed; see the node's log", outcome=outcome)
-
-
 class Site:
     """The applications of both listeners, and their common connection to the node."""
 
@@ -147,17 +104,6 @@ class Site:
     async def close(self) -> None:
         await self._access.close()
         await self.service.node.close()
-
-    async def __call__(self, _scope: Any, receive: Callable[[], Awaitable[Any]], send: Callable[..., Any]) -> None:
-        """Run ASGI's lifespan. uvicorn calls this for nothing else, because our connections call the applications."""
-        await receive()
-        await self.open()
-        add_routes(self.data.router, self.service)
-        tune_gc()
-        await send({"type": "lifespan.startup.complete"})
-        await receive()
-        await self.close()
-        await send({"type": "lifespan.shutdown.complete"})
 
 
 def _hosts(hosts: list[str], advertise: str) -> list[str]:

@@ -44,6 +44,7 @@ from raftkv_transport_http_falcon.hookspecs import HttpFiles
 from raftkv_transport_http_falcon.legacy import keys as legacy_keys
 from raftkv_transport_http_falcon.legacy import management
 from raftkv_transport_http_falcon.problems import Problem, from_error
+from raftkv_transport_http_falcon.serving.falcon_loop import in_falcon_loop
 from raftkv_transport_http_falcon.serving.files import FilesResource, RedirectResource
 
 __all__ = ["ROUTES", "Route", "Router", "route_labels"]
@@ -231,8 +232,10 @@ class Router:
             responder = responders[method]
             if is_own and operation.changes and "If-Match" not in operation.parameters:
                 responder = _without_conditions(responder)
-            if not is_own and not operation.changes:
-                responder = _checked_again(responder, operation.right, self._access_control)
+            if not is_own:
+                responder = in_falcon_loop(responder)
+                if not operation.changes:
+                    responder = _checked_again(responder, operation.right, self._access_control)
             methods[method] = _Handler(responder, operation.right, operation.changes, operation.limits, number)
         self._paths[route.path] = operations
         if brace:

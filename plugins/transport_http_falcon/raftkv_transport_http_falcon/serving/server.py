@@ -1,7 +1,7 @@
 """Embeds gunicorn: its master binds the listeners and keeps the workers running.
 
-Environment variables have no effect: those of gunicorn are removed, and settings that it or uvicorn would read from
-others are set here. Nothing is preloaded, because each worker opens the storage and connects to the node itself.
+Environment variables have no effect: those of gunicorn are removed, and settings that it would read from others are
+set here. Nothing is preloaded, because each worker opens the storage and connects to the node itself.
 """
 
 from __future__ import annotations
@@ -73,7 +73,6 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
             "worker_tmp_dir": next(iter(self._heartbeat_directories()), None),
             "timeout": _WORKER_TIMEOUT_S,
             "graceful_timeout": math.ceil(settings.graceful_timeout_s),
-            "keepalive": math.ceil(settings.keepalive_s),
             "forwarded_allow_ips": "",
             "preload_app": False,
             "reuse_port": False,

@@ -1,0 +1,60 @@
+"""Answers every exception of a responder with a problem document."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import falcon
+import falcon.asgi
+
+from raftkv_core.errors import RequestError, RequestOutcome, StorageError
+from raftkv_transport_http_falcon.api.answers import Response
+from raftkv_transport_http_falcon.api.requests import Request
+from raftkv_transport_http_falcon.connections.exchange import SAFE
+from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, from_error, title_of
+
+__all__ = ["answer_errors"]
+
+_logger = logging.getLogger("raftkv.http")
+
+
+def answer_errors(app: falcon.asgi.App[Request, Response]) -> None:
+    """Give an application our error handler."""
+    app.add_error_handler(Exception, _on_error)
+    app.add_error_handler(falcon.HTTPError, _on_error)  # otherwise Falcon's own handler would be used
+
+
+async def _on_error(req: Request, resp: Response | None, error: Exception, _parameters: Any) -> None:
+    assert resp is not None
+    problem = _problem(req, error)
+    resp.status = problem.status
+    if problem.status in (401, 403):
+        resp.fields.clear()  # they may describe data
+    resp.stream = resp.sse = None
+    resp.text = None
+    resp.set_headers(problem.headers)
+    resp.content_type = CONTENT_TYPE
+    resp.data = problem.body()
+
+
+def _problem(req: Request, error: Exception) -> Problem:
+    if isinstance(error, Problem):
+        return error
+    if isinstance(error, RequestError):
+        return from_error(error)
+    if isinstance(error, falcon.HTTPError):  # raised by Falcon itself, for example for a missing method
+        status = error.status_code
+        code = title_of(status).lower().replace(" ", "_").replace("-", "_")
+        detail = (
+            f"{req.method} is not allowed on this path" if status == 405 else error.description or error.title or code
+        )
+        return Problem(
+            status, code, detail, headers={name.lower(): text for name, text in dict(error.headers or {}).items()}
+        )
+    if isinstance(error, StorageError):  # only reads touch storage in this process, so nothing was applied
+        _logger.error("%s %s failed: %s", req.method, req.path, error)
+        return Problem(500, "storage_failed", "reading the storage failed; see the node's log")
+    _logger.error("%s %s failed", req.method, req.path, exc_info=error)
+    outcome: RequestOutcome = "not_applied" if req.method in SAFE else "unknown"
+    return Problem(500, "internal_error", "the request failed; see the node's log", outcome=outcome)
