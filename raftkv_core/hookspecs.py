@@ -73,13 +73,16 @@ class StoragePlugin:
     load: str
     """`package.module:attribute`, imported only when the configuration selects the plugin."""
     capabilities: Callable[[Any], frozenset[StorageCapability]]
-    """The capabilities with these settings, which may be fewer than the engine's best."""
+    """The capabilities with these settings, which may be fewer than the engine's best. An engine that wraps another
+    may ask `Registry.discover()` for it here."""
     settings: type[msgspec.Struct] = NoSettings
     """Schema of `[storage.<name>]`, with `forbid_unknown_fields=True` and a description for each field
     (`msgspec.Meta(description=…)`)."""
     summary: str = ""
     """One line of description, for `raftkv plugins --json`."""
     kind: Literal["storage"] = "storage"
+    check: Callable[[Any], None] = field(default=lambda _settings: None)
+    """Raises ConfigError if this machine lacks something that these settings name, as for a transport."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,13 +12,21 @@ from typing import Final
 import typer
 
 from raftkv_client.cli.printing import printable
-from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, OutcomeUnknown, RequestError, Unavailable
+from raftkv_client.errors import (
+    ClientError,
+    Forbidden,
+    Held,
+    InvalidRequest,
+    OutcomeUnknown,
+    RequestError,
+    Unavailable,
+)
 
-__all__ = ["HELD", "reported"]
+__all__ = ["HELD", "exit_code_of", "report", "reported"]
 
 HELD: Final = 7
 """The exit code if another client holds the lock."""
-_EXIT_CODES: Final = ((InvalidRequest, 2), (Unavailable, 4), (OutcomeUnknown, 5))
+_EXIT_CODES: Final = ((InvalidRequest, 2), (Unavailable, 4), (OutcomeUnknown, 5), (Held, HELD))
 """Other errors end with 1. The server's commands use the same codes."""
 
 
@@ -28,18 +36,27 @@ def reported() -> Iterator[None]:
     try:
         yield
     except (ClientError, OSError) as error:
-        _drop_what_cannot_be_written()
-        if isinstance(error.__cause__ or error, BrokenPipeError) and not isinstance(error, RequestError):
-            raise typer.Exit(1) from None  # the reader closed the pipe, as `head` does
-        if os.environ.get("RAFTKV_DEBUG", "") not in {"", "0", "false"}:
-            sys.excepthook(type(error), error, error.__traceback__)
-        text = str(error)
-        if isinstance(error, OSError) and error.strerror:
-            text = f"{error.filename}: {error.strerror}" if error.filename else error.strerror
-        if isinstance(error, Forbidden) and (line := _grant_command(error)):
-            text += f"; an admin can allow it: {line}"
-        typer.echo(f"raftkv: {printable(text)}", err=True)  # it may quote other clients' keys and names
-        raise typer.Exit(next((code for kind, code in _EXIT_CODES if isinstance(error, kind)), 1)) from None
+        raise typer.Exit(report(error)) from None
+
+
+def report(error: ClientError | OSError) -> int:
+    """Print an error in one line, and return the exit code."""
+    _drop_what_cannot_be_written()
+    if isinstance(error.__cause__ or error, BrokenPipeError) and not isinstance(error, RequestError):
+        return 1  # the reader closed the pipe, as `head` does
+    if os.environ.get("RAFTKV_DEBUG", "") not in {"", "0", "false"}:
+        sys.excepthook(type(error), error, error.__traceback__)
+    text = str(error)
+    if isinstance(error, OSError) and error.strerror:
+        text = f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    if isinstance(error, Forbidden) and (line := _grant_command(error)):
+        text += f"; an admin can allow it: {line}"
+    typer.echo(f"raftkv: {printable(text)}", err=True)  # it may quote other clients' keys and names
+    return exit_code_of(error)
+
+
+def exit_code_of(error: BaseException) -> int:
+    return next((code for kind, code in _EXIT_CODES if isinstance(error, kind)), 1)
 
 
 def _grant_command(error: Forbidden) -> str:

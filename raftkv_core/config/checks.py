@@ -88,10 +88,10 @@ def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
         raise ConfigError(
             "cluster.previous_secret_file is set without cluster.secret_file; name the new secret there"
         )
-    for kind, chosen in {"transport": config.transports, **config.extensions}.items():
+    for kind, chosen in {"storage": [config.storage], "transport": config.transports, **config.extensions}.items():
         for selected in chosen:
             plugin: Any = registry.plugin(kind, selected.name)
-            if kind != "transport":  # the node's process never imports these
+            if kind in config.extensions:  # the node's process never imports these
                 registry.load(plugin)
             try:
                 plugin.check(registry.settings(plugin, selected.settings))

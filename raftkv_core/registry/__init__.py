@@ -35,6 +35,7 @@ from raftkv_core.hookspecs import (
 from raftkv_core.registry.loading import (
     CORE,
     PluginEntryPoint,
+    default_capabilities,
     file_entry_point,
     installed_entry_points,
     load_entry_point,
@@ -202,7 +203,7 @@ class Registry:
                 base,
                 kind=descriptor.kind,
                 name=descriptor.name,
-                capabilities=_default_capabilities(descriptor) if base.status == "ok" else (),
+                capabilities=default_capabilities(descriptor) if base.status == "ok" else (),
                 summary=descriptor.help if isinstance(descriptor, CommandPlugin) else descriptor.summary,
                 descriptor=descriptor,
             )
@@ -252,15 +253,6 @@ def _if_complete(row: PluginRow) -> PluginRow:
                 reason = f"module {module!r} is missing; install it with: pip install '{remedy}'"
                 return replace(row, status="incomplete", reason=reason)
     return row
-
-
-def _default_capabilities(descriptor: Descriptor) -> tuple[str, ...]:
-    if not isinstance(descriptor, StoragePlugin | ConsensusPlugin):
-        return ()
-    try:
-        return tuple(sorted(descriptor.capabilities(descriptor.settings())))
-    except TypeError:  # it has required settings, so its capabilities are unknown
-        return ()
 
 
 def _with_conflicts(rows: list[PluginRow]) -> list[PluginRow]:

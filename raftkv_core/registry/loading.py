@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module, metadata
@@ -44,6 +45,7 @@ __all__ = [
     "CAPABILITIES",
     "CORE",
     "PluginEntryPoint",
+    "default_capabilities",
     "file_entry_point",
     "installed_entry_points",
     "load_entry_point",
@@ -68,6 +70,7 @@ _INTERFACES: Final = {
 CORE: Final = "raftkv"
 """The distribution of the core and its own plugins."""
 
+_IS_ASKING: Final = ContextVar("is_asking_for_capabilities", default=False)
 _GROUP = re.compile(r"raftkv\.v(?P<version>.+)")
 _NAME = re.compile(r"[a-z][a-z0-9]*([_-][a-z0-9]+)*")
 _LOAD = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*")
@@ -290,15 +293,23 @@ def _fault_of_descriptor(descriptor: Any) -> str:  # noqa: PLR0911  (one return 
         return "settings must be a msgspec.Struct class"
     if not settings.__struct_config__.forbid_unknown_fields:
         return f"{settings.__name__} needs forbid_unknown_fields=True, otherwise misspelt keys would be ignored"
-    return _fault_of_capabilities(descriptor) if isinstance(descriptor, StoragePlugin | ConsensusPlugin) else ""
-
-
-def _fault_of_capabilities(descriptor: StoragePlugin | ConsensusPlugin) -> str:
-    try:
-        settings = descriptor.settings()
-    except TypeError:
-        return ""  # it has required settings, so it is checked with a configuration
-    known = CAPABILITIES[descriptor.kind]
-    for capability in sorted(set(descriptor.capabilities(settings)) - known):
+    known = CAPABILITIES.get(descriptor.kind, frozenset())
+    for capability in sorted(set(default_capabilities(descriptor)) - known):
         return f"capability {capability!r} is not in plugin API v{API_VERSION}.{did_you_mean(capability, known)}"
     return ""
+
+
+def default_capabilities(descriptor: Descriptor) -> tuple[str, ...]:
+    """Return an engine's capabilities with default settings, sorted. An engine that wraps another may make a registry
+    meanwhile, which asks no engine, or it would never end."""
+    if not isinstance(descriptor, StoragePlugin | ConsensusPlugin) or _IS_ASKING.get():
+        return ()
+    try:
+        settings = descriptor.settings()
+    except TypeError:  # it has required settings, so it is checked with a configuration
+        return ()
+    token = _IS_ASKING.set(True)
+    try:
+        return tuple(sorted(descriptor.capabilities(settings)))
+    finally:
+        _IS_ASKING.reset(token)

@@ -20,6 +20,7 @@ from __future__ import annotations
 import sys
 import traceback
 from enum import IntEnum
+from importlib import import_module
 from typing import Any
 
 from raftkv_core.errors import InvalidRequest, NotApplied, OutcomeUnknown, RaftkvError, debugging
@@ -43,6 +44,8 @@ class ExitCode(IntEnum):
 
 def exit_code_of(error: BaseException) -> int:
     """Return the exit code for an error that ends a command."""
+    if failures := _client_failures(error):
+        return int(failures.exit_code_of(error))
     if isinstance(error, InvalidRequest):
         return ExitCode.CONFIGURATION
     if isinstance(error, NotApplied):
@@ -54,6 +57,8 @@ def exit_code_of(error: BaseException) -> int:
 
 def report(error: BaseException) -> int:
     """Print an error in one line and return the exit code."""
+    if failures := _client_failures(error):
+        return int(failures.report(error))
     if not isinstance(error, RaftkvError) and (code := _report_click(error)) is not None:
         return code
     if debugging():
@@ -66,6 +71,16 @@ def report(error: BaseException) -> int:
         text = f"unexpected {type(error).__name__}: {error}; run `raftkv --debug …` for a traceback"
     print(f"raftkv: {' '.join(text.split())}", file=sys.stderr)  # noqa: T201
     return exit_code_of(error)
+
+
+def _client_failures(error: BaseException) -> Any:
+    """Return the client's module for errors if this is one of the client's, as from a plugin's command; else None.
+    Only a command that has imported the client can raise one. An older client beside this server lacks `report`."""
+    client = sys.modules.get("raftkv_client.errors")
+    if client is None or not isinstance(error, client.ClientError):
+        return None
+    failures = import_module("raftkv_client.cli.failures")
+    return failures if hasattr(failures, "report") else None
 
 
 def _report_click(error: Any) -> int | None:

@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from raftkv_core.errors import ConfigError, PluginError
-from raftkv_core.hookspecs import ConsensusPlugin
+from raftkv_core.hookspecs import ConsensusPlugin, StoragePlugin
 from raftkv_core.registry import PluginRow, Registry
 from raftkv_server.cli.lazy import installed_plugins
 
@@ -53,13 +53,21 @@ def _checked(row: PluginRow, registry: Registry) -> PluginRow:
         plugin = registry.plugin(row.kind, row.name)
         try:
             settings_of(plugin)
-            if isinstance(plugin, ConsensusPlugin) and row.capabilities:  # so the defaults are valid
-                plugin.check(plugin.settings())
+            if isinstance(plugin, StoragePlugin | ConsensusPlugin) and (defaults := _defaults(plugin)) is not None:
+                plugin.check(defaults)
         except PluginError as error:
             return replace(row, status="broken", reason=str(error))
         except ConfigError as error:
             return replace(row, status="incomplete", reason=str(error))
     return row
+
+
+def _defaults(plugin: StoragePlugin | ConsensusPlugin) -> object:
+    """Return an engine's default settings; None if some are required."""
+    try:
+        return plugin.settings()
+    except TypeError:
+        return None
 
 
 def _print_table(rows: list[PluginRow]) -> None:

@@ -112,7 +112,7 @@ PLUGINS: Mapping[str, PluginUnderTest] = {
     "lmdb": PluginUnderTest("plugins/storage_lmdb", ("raftkv_storage_lmdb", "lmdb")),
     "http": PluginUnderTest(
         "plugins/transport_http_falcon",
-        ("raftkv_transport_http_falcon", "falcon", "gunicorn", "uvicorn", "httptools"),
+        ("raftkv_transport_http_falcon", "falcon", "gunicorn", "httptools"),
     ),
     "etcd": PluginUnderTest("plugins/transport_etcd", ("raftkv_transport_etcd", "hpack")),
     "memory": PluginUnderTest("plugins/storage_memory", ("raftkv_storage_memory",)),

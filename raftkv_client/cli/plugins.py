@@ -1,0 +1,18 @@
+"""What a plugin's command needs to behave like `raftkv get`: the same options, variables, messages and exit codes.
+
+    @client_command
+    def count(connect: Connect, prefix: str) -> None:
+        with connect() as db:                        # a `Client`
+            print(sum(1 for _ in db.range(prefix)))
+
+`client_command` replaces the first parameter by `--url`, `--token-file`, `--ca-file` and `--timeout`. typer makes
+arguments and options of the others. Pass keys and values through `printable` before they reach a terminal.
+"""
+
+from __future__ import annotations
+
+from raftkv_client.cli.asking import Connect, Json, client_command
+from raftkv_client.cli.printing import print_result, print_table, printable
+from raftkv_client.cli.surveying import ask_node
+
+__all__ = ["Connect", "Json", "ask_node", "client_command", "print_result", "print_table", "printable"]
