@@ -6,8 +6,8 @@ A command is a `CommandPlugin`: a name, a help text, and `load`, the path of one
 - a click command.
 
 The module is imported when the command runs, or when its own help or completion is requested. To exit with a status
-other than 0, a command raises `typer.Exit(code)`, a `RaftkvError` or an error of the client (`cli/errors.py` lists the
-codes).
+other than 0, a command raises `typer.Exit(code)`, a `RaftkvError` or an error of the client (`cli/errors.py` lists
+the codes).
 """
 
 from __future__ import annotations

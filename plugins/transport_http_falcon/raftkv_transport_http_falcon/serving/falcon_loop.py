@@ -35,7 +35,8 @@ class _Repeated(str):
 def in_falcon_loop(responder: Responder) -> Responder:
     """Return a responder that lets Falcon answer with `responder`, and passes that answer on."""
 
-    async def sink(req: Request, resp: Response, /, **_groups: Any) -> None:
+    async def sink(req: Request, resp: Response | None, **_groups: Any) -> None:
+        assert resp is not None  # only a WebSocket has none
         routed, parameters = req.scope[_ROUTED]
         req.limits, req.store = routed.limits, routed.store
         await responder(req, resp, **parameters)
