@@ -230,7 +230,7 @@ def _read_current(directory: Path, name: str) -> Current | None:
         return msgspec.json.decode(path.read_bytes(), type=Current)
     except (FileNotFoundError, NotADirectoryError):
         return None
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise StorageDamaged(
             f"{name}: {path} is damaged or of a newer release ({error}): restore it, or replace this node"
         ) from error

@@ -15,6 +15,7 @@ from msgspec import Struct
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.consensus import Level, Member
 from raftkv_core.interfaces.transport import Finding, ReadInfo, Store
+from raftkv_server.ipc.frames import UNDECODABLE
 
 __all__ = [
     "CHANGES",
@@ -233,7 +234,7 @@ class Calls:
         decoder, function = self._methods[method]
         try:
             call = decoder.decode(arguments)
-        except msgspec.MsgspecError as error:
+        except UNDECODABLE as error:
             raise InvalidRequest(f"{method}: {error}", code="malformed") from error
         return await function(**msgspec.structs.asdict(call), timeout_s=timeout_s)
 

@@ -28,7 +28,7 @@ from raftkv_server._util.deadlines import Deadlines
 from raftkv_server._util.pause_detector import CHECK_INTERVAL_S, PauseDetector
 from raftkv_server.ipc.acknowledged import IndexReader
 from raftkv_server.ipc.calls import CHANGES
-from raftkv_server.ipc.frames import FrameProtocol
+from raftkv_server.ipc.frames import FrameError, FrameProtocol
 from raftkv_server.ipc.incoming import IncomingSnapshot
 from raftkv_server.ipc.messages import (
     CALLS_PROTOCOL,
@@ -373,11 +373,15 @@ class NodeClient:
         elif isinstance(message, News):
             self.news.announce(message.revision)
         elif isinstance(message, Watching):
+            if not self.feed.awaits_confirmation:
+                raise FrameError("it confirms a watch that was not asked for")
             self.feed.watching(message.revision, message.applied)
         elif isinstance(message, Chunk) and message.id in self._streams:
             self._streams[message.id].put(message)
 
     def _refused(self, message: Failed) -> None:
+        if message.count > self._pending_max:
+            raise FrameError(f"it fails {message.count} requests, more than can be waiting")
         for request_id in range(message.first_id, message.first_id + message.count):
             command = self._commands.pop(request_id, None)
             request = self._requests.pop(request_id, None)

@@ -23,7 +23,10 @@ import msgspec
 from raftkv_core.errors import RaftkvError
 from raftkv_server.ipc.messages import FRAME_BYTES_MAX, FRAME_BYTES_TARGET, Outcomes
 
-__all__ = ["FrameError", "FrameProtocol"]
+__all__ = ["UNDECODABLE", "FrameError", "FrameProtocol"]
+
+UNDECODABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+"""All that a decoder of msgspec raises for bad bytes."""
 
 _HEAD: Final = 4
 
@@ -172,7 +175,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
                 at += length
                 if self._transport is None or self._transport.is_closing():
                     return
-        except (FrameError, msgspec.MsgspecError, RecursionError) as error:
+        except (FrameError, *UNDECODABLE) as error:
             self.refuse(f"not a frame of this protocol: {error}")
             return
         if buffer is data or at:

@@ -135,6 +135,6 @@ def claim_of(prefix: bytes, key: bytes, record: Record) -> Claim:
         )
     try:
         who = msgspec.json.decode(record.value, type=HolderInfo)
-    except msgspec.MsgspecError:
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         who = HolderInfo(holder=record.value.decode(errors="replace"))
     return Claim(key, record.lease, record.create_revision, who)

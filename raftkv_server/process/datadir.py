@@ -388,7 +388,7 @@ def read_identity(layout: Layout) -> DirectoryIdentity | None:
         return None
     try:
         return msgspec.json.decode(data, type=DirectoryIdentity)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise DataDirectoryError(
             f"{layout.identity_file} is damaged ({error}); restore it from a copy, "
             "or move the directory away and start with an empty one"
@@ -401,7 +401,7 @@ def read_migration(layout: Layout) -> Migration | None:
         return msgspec.json.decode(layout.migration_file.read_bytes(), type=Migration)
     except FileNotFoundError:
         return None
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise DataDirectoryError(
             f"{layout.migration_file} is damaged ({error}); replace this node (a new node id and an empty data "
             "directory)"

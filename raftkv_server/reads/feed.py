@@ -264,6 +264,10 @@ class Feed:
             self._asked.append(([*self._subscriptions], []))
             self._subscribe([*self._subscriptions], [], False)
 
+    @property
+    def awaits_confirmation(self) -> bool:
+        return bool(self._asked)
+
     def watching(self, revision: int, applied: int) -> None:
         ranges, progress_requests = self._asked.popleft()
         unreported = []

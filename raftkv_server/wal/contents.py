@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import Final
@@ -288,8 +289,9 @@ def _read_frame(segment: Segment, extent: Extent) -> list[Entry]:
     header = decode_header(segment.seed, data)
     if header is not None:
         payload = data[HEADER_BYTES : HEADER_BYTES + header.payload_bytes]
-        if decode_content(segment.seed, header, payload) is not None:
-            return decode_entries(header, payload)
+        with suppress(ValueError):
+            if decode_content(segment.seed, header, payload) is not None:
+                return decode_entries(header, payload)
     raise LogDamaged(
         f"{segment.path} at offset {offset}: the frame with the entries {first} to {last} "
         "is damaged; replace this node"

@@ -159,12 +159,19 @@ def decode_header(seed: int, data: bytes) -> Header | None:
 
 
 def decode_content(seed: int, header: Header, payload: bytes) -> Content | None:
-    """Decode a payload. Returns None if it does not match the header."""
+    """Decode a payload. Returns None if it does not match the header's checksum. Raises ValueError if it does, but
+    its parts do not add up: no crash leaves that behind."""
     if len(payload) != header.payload_bytes or zlib.crc32(payload, seed) != header.payload_crc:
         return None
-    base = Position(*_BASE.unpack_from(payload)) if header.flags & _OPENS else None
-    state = _state(header, payload)
-    table = _table(header, payload)
+    try:
+        base = Position(*_BASE.unpack_from(payload)) if header.flags & _OPENS else None
+        state = _state(header, payload)
+        table = _table(header, payload)
+    except struct.error as error:
+        raise ValueError("the payload is too short") from error
+    used = _table_offset(header, payload) + header.entry_count * _RECORD.size + sum([size for _, _, size in table])
+    if used != len(payload):
+        raise ValueError(f"the payload has {len(payload)} bytes, and its parts have {used}")
     return Content(base, state, [term for term, _, _ in table])
 
 

@@ -197,7 +197,13 @@ def _frames(segment: Segment) -> Iterator[_Frame]:
                 f"{segment.path} at offset {offset}: a frame of log format {header.format}, this release reads "
                 f"{FORMAT}; start the release that wrote it"
             )
-        content = decode_content(segment.seed, header, window.read(offset + HEADER_BYTES, header.payload_bytes))
+        payload = window.read(offset + HEADER_BYTES, min(header.payload_bytes, segment.size))
+        try:
+            content = decode_content(segment.seed, header, payload)
+        except ValueError as error:
+            raise LogDamaged(
+                f"{segment.path} at offset {offset}: the frame is malformed ({error}); replace this node"
+            ) from error
         if content is None:
             return
         yield _Frame(header, content, offset)

@@ -19,6 +19,7 @@ from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
 from raftkv_consensus_pysyncobj.wire import BACKOFF_S, HANDSHAKE_TIMEOUT_S
 from raftkv_core.errors import IdentityMismatch
 from raftkv_core.interfaces.consensus import Member
+from raftkv_server.ipc.frames import UNDECODABLE
 
 __all__ = ["STANDING_BYTES_MAX", "BootstrapCheck", "Standing"]
 
@@ -113,7 +114,7 @@ class BootstrapCheck:
             return _decoder.decode(
                 await wire.with_timeout(connection.receive_bytes(STANDING_BYTES_MAX), HANDSHAKE_TIMEOUT_S)
             )
-        except msgspec.MsgspecError as error:
+        except UNDECODABLE as error:
             raise WireError(f"{node_id} does not say whether it belongs to a cluster: {error}") from error
         finally:
             connection.close()

@@ -12,6 +12,7 @@ from raftkv_consensus_pysyncobj.messages import Answer, MembersAsked
 from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import MemberStatus, Role
+from raftkv_server.ipc.frames import UNDECODABLE
 
 __all__ = ["Statuses"]
 
@@ -95,9 +96,9 @@ class Statuses:
         return self.here()
 
     async def _ask_peer(self, peer: str, timeout_s: float) -> list[MemberStatus]:
-        """Return a peer's view; empty if it does not lead or does not answer."""
+        """Return a peer's view; empty if it does not lead, or gives no usable answer."""
         engine = self._engine
-        with suppress(Unavailable):
+        with suppress(Unavailable, *UNDECODABLE):
             answer = await engine.ask(peer, MembersAsked, engine.deadline(timeout_s))
             if answer is not None and not answer.refused:
                 return _decoder.decode(answer.data)

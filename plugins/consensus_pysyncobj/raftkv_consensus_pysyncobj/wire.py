@@ -28,7 +28,7 @@ from raftkv_consensus_pysyncobj.tls import TlsError
 from raftkv_core.addresses import Address
 from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import ConsensusContext
-from raftkv_server.ipc.frames import FrameProtocol
+from raftkv_server.ipc.frames import UNDECODABLE, FrameProtocol
 from raftkv_server.tls import MemberTlsSettings, Reloading
 
 __all__ = ["Link", "Wire"]
@@ -304,7 +304,7 @@ class Wire:
             connection.end_when_silent(self._silence_s)
         try:
             connection.directory_id = await self.with_timeout(greet(), HANDSHAKE_TIMEOUT_S, f"; {CLEAR_TEXT_HINT}")
-        except msgspec.MsgspecError as error:
+        except UNDECODABLE as error:
             connection.close()
             raise WireError(f"the server at {address} is not a RaftKV member: {error}") from error
         except BaseException:
@@ -351,7 +351,7 @@ class Wire:
             pass  # the peer connects again
         except asyncio.CancelledError:
             pass  # cancelled by `close`; asyncio before Python 3.12 would report a cancelled handler as an error
-        except (WireError, msgspec.MsgspecError, RecursionError) as error:
+        except (WireError, *UNDECODABLE) as error:
             self._log_ended(str(error))
         finally:
             del self._accepted[connection]

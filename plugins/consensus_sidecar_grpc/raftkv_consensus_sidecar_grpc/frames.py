@@ -15,7 +15,7 @@ from struct import Struct
 from typing import Final, cast
 
 import grpc
-from google.protobuf.message import Message
+from google.protobuf.message import DecodeError, Message
 
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_core.errors import RaftkvError
@@ -100,7 +100,11 @@ class FrameSocket(asyncio.Protocol):
             end = start + _LENGTH_BYTES + length
             if end > len(received):
                 break
-            self._take(kind, number, bytes(memoryview(received)[start + _HEAD.size : end]))
+            try:
+                self._take(kind, number, bytes(memoryview(received)[start + _HEAD.size : end]))
+            except DecodeError:
+                self.close()
+                return
             start = end
         del received[:start]
 
@@ -122,6 +126,8 @@ class FrameSocket(asyncio.Protocol):
     async def _serve(self, kind: int, number: int, message: bytes) -> None:
         try:
             self._send(pb.FRAME_ANSWER, number, await self._answer(kind, message))
+        except DecodeError:
+            self.close()
         except CallFailed as error:
             if error.code is not None:
                 self._send(pb.FRAME_FAILURE, number, pb.Failure(code=error.code.value[0], reason=str(error)))

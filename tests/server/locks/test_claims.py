@@ -13,8 +13,9 @@ import pytest
 from raftkv_core import commands
 from raftkv_core.commands import Op, Status
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Refused, StorageError, Unavailable
+from raftkv_core.values import Record
 from raftkv_server.locks import Claim, Claims, Held, HolderInfo
-from raftkv_server.locks.layout import LISTED_MAX
+from raftkv_server.locks.layout import LISTED_MAX, claim_of
 from raftkv_testing.machine_store import MachineStore
 from raftkv_testing.simulation.virtual import run_virtual
 
@@ -244,6 +245,13 @@ def test_names_do_not_touch_each_other() -> None:
                 await claim(claims, wrong)
 
     on_a_store(work)
+
+
+@pytest.mark.parametrize("value", [b'{"holder":"\xff"}', b'{"other":' + b"[" * 2_000], ids=["not UTF-8", "too deep"])
+def test_any_value_can_name_a_holder(value: bytes) -> None:
+    """etcd's clients put what they like into a claim."""
+    record = Record(1, 1, 1, 10, value)
+    assert claim_of(b"a/", b"a/a", record).who.holder == value.decode(errors="replace")
 
 
 def test_a_key_that_is_no_claim_is_named() -> None:
