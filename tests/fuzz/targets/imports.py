@@ -1,0 +1,39 @@
+"""The files of `raftkv import`. An input is the number of a format, then the file. The numbers after the formats
+leave it to detection, by the name of a file or without one. What was read must also survive an export."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+
+from raftkv_client.cli import formats
+from raftkv_client.cli.formats.contents import BadFile, Format, Row, Unfit
+from tests.client.cli.test_formats import SAMPLES
+
+EXPECTED = {"read", "refused"}
+_CHOICES = [*(("-", each) for each in Format), *((name, None) for name in ("-", *SAMPLES))]
+_WRITABLE = [each for each in Format if hasattr(formats._module(each), "write")]  # imported now, to be instrumented
+
+
+def run(data: bytes) -> str:
+    if not data:
+        return ""
+    try:
+        contents = formats.read(data[1:], *_CHOICES[data[0] % len(_CHOICES)])
+    except BadFile:
+        return "refused"
+    with suppress(Unfit):
+        formats.write(contents.rows[:10], _WRITABLE[data[0] % len(_WRITABLE)])
+    return "read"
+
+
+def seeds() -> Iterator[bytes]:
+    for name, text in SAMPLES.items():
+        for choice in (name, None), ("-", None):
+            yield bytes([_CHOICES.index(choice)]) + text.encode()
+        yield bytes([_CHOICES.index((name, None))]) + text.encode("utf-16")
+        yield bytes([_CHOICES.index((name, None))]) + text.encode()[:-3]
+    rows = [Row(b"a/b", b"1"), Row(b"a/c", b' "x",\n\ty '), Row(b"d", "ü".encode())]
+    for each in _WRITABLE:
+        with suppress(Unfit):
+            yield bytes([_CHOICES.index(("-", each))]) + formats.write(rows, each)

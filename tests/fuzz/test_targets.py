@@ -1,0 +1,67 @@
+"""The fuzz targets still run, reach their parsers and notice a defect. None of this needs atheris."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from tests.fuzz import trial
+from tests.fuzz.trial import TARGETS, Hang, load_target, try_input
+
+pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.pysyncobj, pytest.mark.sidecar, pytest.mark.memory]
+
+
+class Planted(Exception):
+    """A defect that a test has put into a parser."""
+
+
+@pytest.mark.parametrize("name", TARGETS)
+def test_seeds_are_both_accepted_and_refused(name: str) -> None:
+    """No seed finds anything, and together they have each outcome that the target expects."""
+    target = load_target(name)
+    assert {try_input(target, seed) for seed in target.seeds()} >= target.EXPECTED
+
+
+PARSERS = [
+    ("backup", "raftkv_server.fsm.snapshots.snapshot.decode_change"),
+    ("etcd", "raftkv_transport_etcd.connections.http1.Http1._parse"),
+    ("etcd", "raftkv_transport_etcd.connections.http2.Http2._continue"),
+    ("gateway", "raftkv_transport_etcd.calls.gateway.Gateway.requests"),
+    ("gateway", "raftkv_transport_etcd.calls.grpc._message"),
+    ("http", "raftkv_transport_http_falcon.api.bulk_import._put"),
+    ("http", "raftkv_transport_http_falcon.connections.reader.Reader.feed"),
+    ("imports", "raftkv_client.cli.formats.csv_file.read"),
+    ("log", "raftkv_server.wal.format._table"),
+    ("members", "raftkv_consensus_pysyncobj.wire._Inbox.frame_received"),
+    ("processes", "raftkv_consensus_sidecar_grpc.boundary.entries_of"),
+    ("processes", "raftkv_server.ipc.calls.Calls.run"),
+    ("processes", "raftkv_server.ipc.client.NodeClient._refused"),
+]
+
+
+@pytest.mark.parametrize(("name", "parser"), PARSERS)
+def test_a_planted_defect_is_found(name: str, parser: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It counts also where the server catches the exception and only logs it."""
+    target = load_target(name)
+    seeds = [*target.seeds()]
+
+    def fail(*_arguments: Any) -> None:
+        raise Planted
+
+    monkeypatch.setattr(parser, fail)
+    with pytest.raises(Planted):
+        [try_input(target, seed) for seed in reversed(seeds)]
+
+
+def test_every_target_has_a_planted_defect() -> None:
+    """A new target must prove that it reaches its parser."""
+    assert {name for name, _parser in PARSERS} == set(TARGETS)
+
+
+def test_a_hang_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An endless loop ends after its processor time."""
+    monkeypatch.setattr(trial, "HANG_S", 0.01)
+    with pytest.raises(Hang):
+        try_input(SimpleNamespace(run=lambda _data: any(False for _ in iter(int, 1))), b"")
