@@ -31,7 +31,7 @@ if TYPE_CHECKING:
         hookimpl,
     )
     from raftkv_core.interfaces.consensus import Consensus, ConsensusContext
-    from raftkv_core.interfaces.extensions import Identity, SignIn, WriteCheck
+    from raftkv_core.interfaces.extensions import SignedIn, SignIn, WriteCheck
     from raftkv_core.interfaces.storage import (
         TABLES,
         ReadTransaction,
@@ -57,7 +57,6 @@ __all__ = [
     "ConsensusPlugin",
     "Generations",
     "HeldGeneration",
-    "Identity",
     "InProcessTransport",
     "InvalidRequest",
     "Listener",
@@ -68,6 +67,7 @@ __all__ = [
     "ServicePlugin",
     "SignIn",
     "SignInPlugin",
+    "SignedIn",
     "Space",
     "Storage",
     "StorageError",
@@ -88,9 +88,9 @@ _HOMES = (
     "errors",
     "limits",
     "interfaces.storage",
-    "interfaces.extensions",
     "interfaces.consensus",
     "interfaces.transport",
+    "interfaces.extensions",
     "generations",
 )
 

@@ -46,9 +46,9 @@ default."""
 SMALL_LOG = ("RAFTKV_LOG__SEGMENT_BYTES", "16MiB")
 """Default for tests that set no size, because a node preallocates two segments at start."""
 
-ProcessKind = Literal["supervisor", "node", "engine", "master", "worker"]
-"""A node's processes: `raftkv serve`, the node, children of its consensus engine, the transport's first process, and
-its workers."""
+ProcessKind = Literal["supervisor", "node", "engine", "master", "worker", "service"]
+"""A node's processes: `raftkv serve`, the node, children of its consensus engine, the transport's first process, its
+workers, and services."""
 
 
 class Answer(NamedTuple):
@@ -227,8 +227,11 @@ management_bind = "127.0.0.1:{self.management_port}"
                 if not entry.name.isdecimal() or mark not in (entry / "environ").read_bytes().split(b"\0"):
                     continue
                 pid = int(entry.name)
-                if b"raftkv_server.node" in (entry / "cmdline").read_bytes().split(b"\0"):
+                arguments = (entry / "cmdline").read_bytes().split(b"\0")
+                if b"raftkv_server.node" in arguments:
                     yield pid, "node"
+                elif b"raftkv_server.services" in arguments:
+                    yield pid, "service"
                 elif os.getsid(pid) == self._session_of_node():
                     yield pid, "engine"
                 else:

@@ -8,21 +8,22 @@ from typing import Any, NamedTuple, Protocol
 
 from raftkv_core.interfaces.transport import Store
 
-__all__ = ["Identity", "Service", "SignIn", "WriteCheck"]
+__all__ = ["Service", "SignIn", "SignedIn", "WriteCheck"]
 
 
 class Service(Protocol):
     """`async def run(store, settings)`: a job that runs in a process of its own, with an admin's rights.
 
-    It is cancelled when the node stops, and with `leader_only` when the node stops leading. Two nodes may both run it
-    for a moment then. If it raises or returns, it runs again in a new process, after a delay that doubles up to ten
-    seconds; the node goes on. It publishes with `store.tell_figures` and `store.tell_findings`, under its own name.
+    It starts once the node is ready. It is cancelled when the node stops, and with `leader_only` when the node stops
+    leading; two nodes may both run it for a moment then. It has five seconds to end, so it must not block its loop.
+    If it raises or returns, it runs again in a new process, after a delay that doubles up to ten seconds.
+    It publishes with `store.tell_figures` and `store.tell_findings`, under its own name.
     """
 
     async def __call__(self, store: Store, settings: Any, /) -> None: ...
 
 
-class Identity(NamedTuple):
+class SignedIn(NamedTuple):
     """The user that a credential proves, until `expires_s` (seconds since 1970). The user's rules give the rights."""
 
     name: str
@@ -40,11 +41,11 @@ class SignIn(ABC):
         """Do background work, such as fetching keys, until cancelled. It is called again after an exception."""
 
     @abstractmethod
-    def identify(self, credential: bytes) -> Identity | None:
+    def identify(self, credential: bytes) -> SignedIn | None:
         """Return the user; None for a credential of another kind, which the next sign-in gets. Never block.
 
-        Anybody can send any bytes. The worker keeps the result until it expires. Raises InvalidRequest to refuse with
-        a reason for the client, and Unavailable if `run` must fetch something first. Any other exception refuses too.
+        Anybody can send any bytes. A worker asks again after ten seconds. Raises InvalidRequest to refuse with a
+        reason for the client, and Unavailable if `run` must fetch something first. Any other exception refuses too.
         """
 
 

@@ -10,7 +10,7 @@ from time import time
 from typing import Any, Final
 
 from raftkv_core.errors import InvalidRequest, RaftkvError, RequestError, Unavailable
-from raftkv_core.interfaces.extensions import Identity, SignIn
+from raftkv_core.interfaces.extensions import SignedIn, SignIn
 from raftkv_core.interfaces.transport import Finding, Store
 from raftkv_core.registry import Registry
 from raftkv_server._util.pause_detector import boottime
@@ -50,7 +50,7 @@ class SignIns:
         self._sign_ins = sign_ins
         self._quiet_until = 0.0
 
-    def identify(self, credential: bytes) -> Identity:
+    def identify(self, credential: bytes) -> SignedIn:
         """Return an identity that has not expired. Raises Unauthorized or Unavailable."""
         for name, sign_in in self._sign_ins.items():
             try:
@@ -59,7 +59,7 @@ class SignIns:
                     continue
                 if not identity.expires_s > time():
                     raise InvalidRequest("the token has expired; get a new one from its issuer")
-                return Identity(str(identity.name), min(identity.expires_s, EXPIRES_MAX_S))
+                return SignedIn(str(identity.name), min(identity.expires_s, EXPIRES_MAX_S))
             except Unavailable:
                 raise
             except InvalidRequest as error:

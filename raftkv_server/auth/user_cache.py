@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import RequestError, Unavailable
-from raftkv_core.interfaces.extensions import Identity
+from raftkv_core.interfaces.extensions import SignedIn
 from raftkv_core.interfaces.transport import NamesNews, Store
 from raftkv_server._util.guards import Guard
 from raftkv_server._util.pause_detector import boottime
@@ -84,7 +84,7 @@ class UserCache:
             raise Unauthorized(f"no name has the certificate's subject {subject!r}")
         return Caller(self._trust, name, self._users[name], expires_s)
 
-    def signed_in(self, identity: Identity) -> Caller:
+    def signed_in(self, identity: SignedIn) -> Caller:
         """Look up the user that a sign-in has named. Raises like `caller`."""
         name = identity.name
         self._require_confirmed(name)

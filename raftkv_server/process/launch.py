@@ -21,10 +21,15 @@ from raftkv_server._util.resolved import RESOLVED
 from raftkv_server.process.datadir import LOCK_FD, DirectoryLock, Layout
 from raftkv_server.process.join_credentials import check_join_files
 
-__all__ = ["RESOLVED", "Launch", "LogFunction", "prepare"]
+__all__ = ["RESOLVED", "SERVICE_FAILED", "SERVICE_STOP_S", "Launch", "LogFunction", "prepare"]
 
 NODE_LABEL: Final = "raftkv_core.node"
 """An argument that the node ignores. Scripts and test kits of earlier releases find its process by this word."""
+
+SERVICE_FAILED: Final = 75
+"""Exit status of a service's process that has reported its failure to the node."""
+SERVICE_STOP_S: Final = 5
+"""Seconds that a cancelled service may take; then its process ends anyway."""
 
 
 class LogFunction(Protocol):
@@ -43,8 +48,10 @@ class Launch:
     environ: Mapping[str, str]
     waiting: Collection[str] = ()
     """Transports that may start together with the node, because they wait for it."""
+    services: Sequence[tuple[str, Sequence[str]]] = ()
+    """Name and command line of each service."""
     transport_stop_s: float = 30.0
-    """Seconds that transports may take to stop."""
+    """Seconds that transports and services may take to stop."""
     stall_s: float = 0.0
     """Seconds after which a node that is blocked by its disk is killed; 0: never."""
     lock: DirectoryLock | None = None
@@ -88,6 +95,8 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
             transports.append((plugin.name, _safe(plugin.command(settings))))
             stops_s.append(plugin.stop_s(settings))
             waiting += [plugin.name] * plugin.waits
+    services = [selected.name for selected in config.extensions.get("service", ())]
+    stops_s += [SERVICE_STOP_S + 1.0 for _name in services]
     lock = DirectoryLock.acquire(layout)
     layout.run.mkdir(mode=0o700, exist_ok=True)
     layout.write_running(layout.resolved_file, config.to_json())
@@ -96,6 +105,7 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
         transports=transports,
         environ={**os.environ, RESOLVED: str(layout.resolved_file), FILES: ",".join(config.plugin_files)},
         waiting=waiting,
+        services=[(name, _safe((sys.executable, "-m", "raftkv_server.services", name))) for name in services],
         transport_stop_s=max(stops_s),
         stall_s=config.log.stall_s,
         lock=lock,

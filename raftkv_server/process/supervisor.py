@@ -7,6 +7,8 @@ watch   A dead node is restarted, after a longer delay each time; transports kee
         fails before it was ever ready, everything stops.
 stop    First the transports, so that no new requests arrive, then the node.
 
+Services start and stop with the transports, but are always restarted: their end never stops anything.
+
 `NodeSupervisor` never blocks and has no thread. Its owner calls `step` when one of the `descriptors` is readable or
 `wake_at` has passed, so one loop can drive several nodes (`raftkv up` does). This module imports no plugin and no
 event loop.
@@ -24,7 +26,7 @@ from enum import Enum
 from typing import Final
 
 from raftkv_server.process.children import READY_FD, WAIT_FD, Child
-from raftkv_server.process.launch import Launch, LogFunction
+from raftkv_server.process.launch import SERVICE_FAILED, Launch, LogFunction
 from raftkv_server.process.signals import Signals
 from raftkv_server.process.stalls import CHECK_INTERVAL_S, StallDetector
 
@@ -80,6 +82,15 @@ class _Transport:
     has_served: bool = False
     """The transport has served before, so its failure may be temporary. For example, its port is only free after the
     last process of its predecessor has ended."""
+    kind: str = "transport"
+    """Or "service"."""
+    unreported: Sequence[str] = ()
+    """How a service's last process ended, if it could not report that itself; an argument for the next one."""
+
+    @property
+    def fields(self) -> dict[str, str]:
+        """Its name in log lines."""
+        return {self.kind: self.name}
 
 
 @dataclass
@@ -134,6 +145,7 @@ class NodeSupervisor:
         self.state, self.exit_code = Phase.STARTING, 0
         self._start_node()
         self._transports = [_Transport(name, command) for name, command in self.launch.transports]
+        self._transports += [_Transport(name, command, kind="service") for name, command in self.launch.services]
         self._let_transports_import()
 
     def step(self) -> None:
@@ -252,7 +264,7 @@ class NodeSupervisor:
         pipe, self._waiting_pipe = os.pipe2(os.O_CLOEXEC)
         environ = {**self.launch.environ, WAIT_FD: str(pipe)}
         for transport in self._transports:
-            if transport.name in self.launch.waiting:
+            if transport.kind == "transport" and transport.name in self.launch.waiting:
                 with suppress(OSError):
                     transport.child = Child(
                         transport.command, environ=environ, pass_fds=(pipe,), output=self.launch.output
@@ -274,12 +286,12 @@ class NodeSupervisor:
         transport.start_at = self.clock()
         try:
             transport.child = transport.child or Child(
-                transport.command, environ=self.launch.environ, output=self.launch.output
+                [*transport.command, *transport.unreported], environ=self.launch.environ, output=self.launch.output
             )
         except OSError as error:
             self._lose_transport(transport, EXIT_FAILED, str(error))
         else:
-            self.log("info", "transport started", transport=transport.name, pid=transport.child.pid)
+            self.log("info", f"{transport.kind} started", **transport.fields, pid=transport.child.pid)
 
     def _check_transports(self) -> None:
         """Restart dead transports. While the node starts, do nothing: its own error may explain why a transport
@@ -305,7 +317,9 @@ class NodeSupervisor:
         return self.clock() - transport.start_at >= self.timeouts.restart_max
 
     def _lose_transport(self, transport: _Transport, code: int, ended: str) -> None:
-        if not (self.restart and transport.has_served):
+        if transport.kind == "service":
+            transport.unreported = () if code in (0, SERVICE_FAILED) else (ended,)
+        elif not (self.restart and transport.has_served):
             self._transports.remove(transport)
             status = code if code in REFUSALS else EXIT_FAILED
             self._fail_with(status, "transport ended, so everything ends", transport=transport.name, ended=ended)
@@ -313,9 +327,9 @@ class NodeSupervisor:
         transport.delay = self.timeouts.next_delay(0.0 if self._lived_long(transport) else transport.delay)
         transport.start_at = self.clock() + transport.delay
         self.log(
-            "error",
-            "transport ended, starting it again",
-            transport=transport.name,
+            "info" if transport.kind == "service" and not code else "error",
+            f"{transport.kind} ended, starting it again",
+            **transport.fields,
             ended=ended,
             delay_s=transport.delay,
         )
@@ -350,7 +364,7 @@ class NodeSupervisor:
         """Act on a deadline of the current state."""
         if self.state is Phase.DRAINING:
             for transport in self._transports:
-                self.log("warning", "transport did not stop in time, killing it", transport=transport.name)
+                self.log("warning", f"{transport.kind} did not stop in time, killing it", **transport.fields)
             for child in self._transport_children:
                 child.kill()
         elif self.state is Phase.STOPPING and self._node is not None:

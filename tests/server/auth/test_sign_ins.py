@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from raftkv_core import ConfigError, Identity, InvalidRequest, SignIn, commands
+from raftkv_core import ConfigError, InvalidRequest, SignedIn, SignIn, commands
 from raftkv_core.errors import Unavailable
 from raftkv_server.auth import Access, Forbidden, Unauthorized, sign_ins, user_cache
 
@@ -31,7 +31,7 @@ class Table(SignIn):
 
 
 def later(name, seconds=3_600):
-    return Identity(name, time.time() + seconds)
+    return SignedIn(name, time.time() + seconds)
 
 
 @asynccontextmanager
@@ -112,8 +112,8 @@ async def test_our_tokens_never_reach_it(teams, tmp_path):
         (Unavailable("no keys yet"), Unavailable, "no keys yet"),
         (KeyError("secret"), Unauthorized, "^the sign-in mine failed; the node's log has the cause$"),
         ("red", Unauthorized, "the sign-in mine failed"),
-        (Identity("red", 0), Unauthorized, "expired"),
-        (Identity("red", float("nan")), Unauthorized, "expired"),
+        (SignedIn("red", 0), Unauthorized, "expired"),
+        (SignedIn("red", float("nan")), Unauthorized, "expired"),
         (later(""), Unauthorized, "does not exist"),
     ],
 )

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import psutil
@@ -372,6 +373,24 @@ def test_a_dead_transport_is_replaced_beside_the_node(fakes: Fakes) -> None:
     assert delays == pytest.approx([0.1, 0.2, 0.4])
     assert "error transport ended, starting it again transport=t0 ended=SIGKILL delay_s=0.1" in fakes.said
     assert (len(fakes.pids("node")), len(fakes.pids("t1")), fakes.notes("term")) == (1, 1, [])
+
+
+@pytest.mark.parametrize("restart", [True, False])
+def test_a_service_that_never_works_is_retried_with_back_off(fakes: Fakes, restart: bool) -> None:
+    """Even an exit status that would stop everything for a transport leaves the node running."""
+    launch = replace(fakes.launch(), services=[("job", ["sh", "-c", 'echo "job start $0" >> $NOTES; exit 2'])])
+    supervised = NodeSupervisor(launch, fakes.say, restart=restart, clock=lambda: fakes.time)
+    fakes.made.append(supervised)
+    supervised.start()
+    fakes.reach(supervised, Phase.RUNNING)
+    for delay in (0.1, 0.2, 0.4):
+        fakes.lose_transport(supervised)
+        assert supervised.wake_at == pytest.approx(fakes.time + delay)
+        fakes.time += delay
+        supervised.step()
+    assert (supervised.state, supervised.exit_code) == (Phase.RUNNING, 0)
+    assert "error service ended, starting it again service=job ended=exit status 2 delay_s=0.1" in fakes.said
+    assert "job start exit status 2" in fakes.notes_file.read_text()
 
 
 def test_a_transport_that_stood_may_fail_to_come_back_at_once(fakes: Fakes) -> None:

@@ -1,0 +1,111 @@
+"""Runs one service for as long as its node qualifies, and reports its failures as a finding.
+
+A process runs its service once. After a failure or the loss of leadership it exits, and the supervisor starts a new
+one, so that no task, thread or connection of the last run survives.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from raftkv_core.errors import RaftkvError, RequestError
+from raftkv_core.hookspecs import ServicePlugin
+from raftkv_core.interfaces.extensions import Service
+from raftkv_core.interfaces.transport import Finding, Store
+
+__all__ = ["ServiceRunner"]
+
+POLL_INTERVAL_S: Final = 0.5
+"""Interval between questions to the node about its role."""
+RECOVERED_S: Final = 60.0
+"""A failure stays a finding until the next process has lasted this long."""
+
+_logger = logging.getLogger("raftkv.service")
+
+
+class ServiceRunner:
+    """One run of a service."""
+
+    def __init__(self, store: Store, plugin: ServicePlugin, settings: Any, load: Callable[[], Service]) -> None:
+        """`load` imports the service; a follower that waits for leadership never calls it."""
+        self._store = store
+        self._plugin = plugin
+        self._settings = settings
+        self._load = load
+        self._source = f"{plugin.name}.process"
+        """Apart from the service's own findings."""
+
+    async def run(self, stop: asyncio.Event, ending: Callable[[], object]) -> bool:
+        """Run until the service ends, `stop` is set, or the node loses the leadership that the service needs. Calls
+        `ending` before it cancels the service. Returns False if the service failed."""
+        await self._tell(self._plugin.name, [])
+        with suppress(RequestError):
+            await self._store.tell_figures(self._plugin.name, {})
+        recovery, stopping = asyncio.ensure_future(self._recover()), asyncio.ensure_future(stop.wait())
+        started = asyncio.Event()
+        work, leading = asyncio.ensure_future(self._work(started)), asyncio.ensure_future(self._lead(started))
+        await asyncio.wait([work, leading, stopping], return_when=asyncio.FIRST_COMPLETED)
+        ending()
+        has_failed = work.done() and not stop.is_set()
+        for task in (tasks := (recovery, stopping, work, leading)):
+            task.cancel()
+        await asyncio.wait(tasks)
+        error = None if work.cancelled() else work.exception()
+        if error is not None:
+            _logger.error("the service failed", exc_info=error)
+        if has_failed:
+            await self.report(_describe(error))
+        return not has_failed
+
+    async def report(self, how: str) -> None:
+        """Publish that the service has ended in this way."""
+        name = self._plugin.name
+        remedy = f"It is started again by itself. The node's log has the cause, in the lines with process={name}"
+        await self._tell(self._source, [Finding("service_failed", "warning", f"the service {name} {how}", remedy)])
+
+    async def _work(self, started: asyncio.Event) -> None:
+        while not await self._qualifies(to_start=True):  # noqa: ASYNC110 - another process knows
+            await asyncio.sleep(POLL_INTERVAL_S)
+        service = self._load()
+        _logger.info("the service runs")
+        started.set()
+        await service(self._store, self._settings)
+
+    async def _lead(self, started: asyncio.Event) -> None:
+        """Return when a running service has lost the leadership that it needs."""
+        await (started if self._plugin.leader_only else asyncio.Event()).wait()
+        while await self._qualifies(to_start=False):  # noqa: ASYNC110 - another process knows
+            await asyncio.sleep(POLL_INTERVAL_S)
+        _logger.info("the node is no longer the leader, so the service stops")
+
+    async def _qualifies(self, *, to_start: bool) -> bool:
+        """A service starts only on a ready node, or its first request would fail after each start of a cluster."""
+        try:
+            status = await self._store.status()
+        except RequestError:  # the node is down, so it does not lead
+            return False
+        return (status["ready"] or not to_start) and (status["role"] == "leader" or not self._plugin.leader_only)
+
+    async def _recover(self) -> None:
+        await asyncio.sleep(RECOVERED_S)
+        while not await self._tell(self._source, []):  # noqa: ASYNC110 - another process must answer
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _tell(self, source: str, findings: Sequence[Finding]) -> bool:
+        """Return whether the node has taken the findings."""
+        try:
+            await self._store.tell_findings(source, findings)
+        except RequestError:
+            return False
+        return True
+
+
+def _describe(error: BaseException | None) -> str:
+    """The texts of other libraries' errors may hold secrets, so they go only to the log."""
+    if error is None:
+        return "ended by itself"
+    return f"failed: {error}" if isinstance(error, RaftkvError) else f"failed with {type(error).__name__}"

@@ -1,0 +1,50 @@
+"""What the contract suites of services and sign-ins share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any, ClassVar
+
+from raftkv_core.hookspecs import ExtensionPlugin
+from raftkv_testing.registry import registry_of
+
+__all__ = ["ExtensionKit"]
+
+
+class ExtensionKit:
+    """Loads the plugin as a node would, and runs scenarios on an event loop."""
+
+    plugin: ClassVar[ExtensionPlugin]
+    settings: Mapping[str, Any] = {}
+    """The plugin's table in the configuration. A fixture may set it on the instance."""
+    deadline_s = 60.0
+    """How long a test waits for anything."""
+
+    def load(self) -> tuple[Any, Any]:
+        """Return what the descriptor's `load` names, and the settings, after the descriptor's `check`."""
+        registry = registry_of(self.plugin)
+        plugin = registry.extension(self.plugin.kind, self.plugin.name)
+        settings = registry.settings(plugin, self.settings)
+        plugin.check(settings)
+        return registry.load(plugin), settings
+
+    def run(self, scenario: Coroutine[Any, Any, None]) -> None:
+        asyncio.run(scenario)
+
+    async def until(self, condition: Callable[[], object], what: str) -> None:
+        loop = asyncio.get_running_loop()
+        end = loop.time() + self.deadline_s
+        while not condition():
+            assert loop.time() < end, f"waited {self.deadline_s:g} s for {what}"
+            await asyncio.sleep(0.002)
+
+    async def cancel(self, tasks: Sequence[asyncio.Task[None]]) -> None:
+        """Cancel the plugin's tasks; they must end without an error, and so must all that they started."""
+        for task in tasks:
+            task.cancel()
+        await self.until(lambda: all(task.done() for task in tasks), "its end after it was cancelled")
+        for task in tasks:
+            if not task.cancelled():
+                task.result()
+        await self.until(lambda: len(asyncio.all_tasks()) == 1, "the end of the tasks that it started")

@@ -1,0 +1,139 @@
+"""The contract of services as a test suite. It runs yours on the real state machine, in memory.
+
+from raftkv_testing.service import ServiceContract
+
+class TestMine(ServiceContract):
+    plugin = MINE                                  # the ServicePlugin that is registered
+    settings = {"interval_s": 0.01}                # the table [service.mine]
+
+    def arrange(self, store):                      # optional; called before each run
+        store.put(b"jobs/1", b"waiting")
+
+    def has_worked(self, store):
+        return store.value(b"jobs/1") == b"done"
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any, ClassVar, Final, get_args, get_type_hints
+
+from raftkv_core.errors import RequestError, Unavailable
+from raftkv_core.hookspecs import ServicePlugin
+from raftkv_core.values import Finding
+from raftkv_testing.extension_kit import ExtensionKit
+from raftkv_testing.machine_store import MachineStore
+
+__all__ = ["ServiceContract"]
+
+_REQUESTS_IN_A_TURN_MAX: Final = 10_000
+
+
+class _Spins(BaseException):
+    """Gets past a service's `except Exception`."""
+
+
+class _ImpatientStore(MachineStore):
+    """Ends a service that repeats failed requests without ever waiting."""
+
+    _failures = 0
+
+    async def _enter(self, what: str, **options: Any) -> None:
+        if self.error is not None:
+            if not self._failures:
+                asyncio.get_running_loop().call_soon(setattr, self, "_failures", 0)
+            self._failures += 1
+            if self._failures > _REQUESTS_IN_A_TURN_MAX:
+                raise _Spins
+        await super()._enter(what, **options)
+
+
+class ServiceContract(ExtensionKit):
+    """Set `plugin` and `settings`, and implement `has_worked`."""
+
+    plugin: ClassVar[ServicePlugin]
+
+    def arrange(self, store: MachineStore) -> None:
+        """Give the service something to do, so that `has_worked` is false."""
+
+    def has_worked(self, store: MachineStore) -> bool:
+        """Return whether the service has done its job. `store.metrics` and `store.findings` have what it told."""
+        raise NotImplementedError
+
+    def test_it_works_and_stops_when_cancelled(self) -> None:
+        """It goes on after its job, and leaves no task behind."""
+
+        async def scenario() -> None:
+            await self._work(MachineStore())
+
+        self.run(scenario())
+
+    def test_it_works_again_after_a_restart(self) -> None:
+        """The next run, perhaps on another node, finds what the last one left in the store."""
+
+        async def scenario() -> None:
+            store = MachineStore()
+            await self._work(store)
+            store.metrics.clear()
+            store.findings.clear()
+            await self._work(store)
+
+        self.run(scenario())
+
+    def test_it_works_beside_itself(self) -> None:
+        """Every node runs it; or with `leader_only`, the old and the new leader for a moment."""
+
+        async def scenario() -> None:
+            await self._work(MachineStore(), count=2)
+
+        self.run(scenario())
+
+    def test_it_waits_or_raises_while_the_store_is_away(self) -> None:
+        """If it handles the error, it pauses before it retries, and works once the store is back."""
+
+        async def scenario() -> None:
+            store = _ImpatientStore()
+            self.arrange(store)
+            store.error = Unavailable("no leader")
+            task = self._start(store)
+            await self.until(lambda: store.asked or task.done() or self.has_worked(store), "a request")
+            store.error = None
+            await self.until(lambda: task.done() or self.has_worked(store), "its job, after the store was back")
+            assert not (task.done() and isinstance(task.exception(), _Spins)), "it retries without a pause"
+            if not (task.done() and isinstance(task.exception(), RequestError)):
+                await self._stop([task])
+
+        self.run(scenario())
+
+    def test_it_publishes_under_its_own_name(self) -> None:
+        """RaftKV clears only that source when the service stops, and needs numbers and known severities."""
+
+        async def scenario() -> None:
+            store = MachineStore()
+            await self._work(store)
+            assert {*store.metrics, *store.findings} <= {self.plugin.name}, "it publishes under another name"
+            figures: Mapping[str, object] = store.metrics.get(self.plugin.name, {})
+            assert all(isinstance(each, int | float) for each in figures.values()), f"not numbers: {figures}"
+            for finding in store.findings.get(self.plugin.name, ()):
+                assert finding.severity in get_args(get_type_hints(Finding)["severity"]), f"bad severity: {finding}"
+
+        self.run(scenario())
+
+    def _start(self, store: MachineStore) -> asyncio.Task[None]:
+        service, settings = self.load()
+        return asyncio.ensure_future(service(store, settings))
+
+    async def _work(self, store: MachineStore, count: int = 1) -> None:
+        self.arrange(store)
+        assert not self.has_worked(store), "has_worked is true before the service has run"
+        tasks = [self._start(store) for _each in range(count)]
+        await self.until(lambda: any(task.done() for task in tasks) or self.has_worked(store), "its job")
+        await self._stop(tasks)
+
+    async def _stop(self, tasks: list[asyncio.Task[None]]) -> None:
+        for task in tasks:
+            if task.done():
+                task.result()
+                raise AssertionError("it returned; a service runs until it is cancelled")
+        await self.cancel(tasks)

@@ -1,0 +1,128 @@
+"""The contract of sign-ins as a test suite.
+
+from raftkv_testing.sign_in import SignInContract
+
+class TestMine(SignInContract):
+    plugin = MINE                                  # the SignInPlugin that is registered
+    settings = {"key_file": "tests/key"}           # the table [sign_in.mine]
+    name = "deploy"                                # the user that `credential` proves
+
+    def credential(self, expires_s):
+        return make_my_token("deploy", expires_s)
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from typing import Any, ClassVar, Final
+from unittest.mock import patch
+
+from raftkv_core.errors import InvalidRequest, Unavailable
+from raftkv_core.hookspecs import SignInPlugin
+from raftkv_core.interfaces.extensions import SignedIn, SignIn
+from raftkv_testing.extension_kit import ExtensionKit
+
+__all__ = ["SignInContract"]
+
+_FOREIGN: Final = (b"x", b".", b"..", b":", b"::", b"a:b:c", b"e30.e30.", b"\xff\xfe\x00", b"{}", b"9" * 16_000)
+_BLOCKING: Final = ((time, "sleep"), (socket, "getaddrinfo"), (socket.socket, "connect"))
+
+
+class SignInContract(ExtensionKit):
+    """Set `plugin`, `settings` and `name`, and implement `credential`."""
+
+    plugin: ClassVar[SignInPlugin]
+    name: str
+
+    def credential(self, expires_s: int) -> bytes:
+        """Return a credential of `name` that ends at this time, in seconds since 1970."""
+        raise NotImplementedError
+
+    def test_a_credential_gives_its_name_until_it_ends(self) -> None:
+        """It does so each time: a worker asks again every few seconds, and so does every other worker."""
+
+        async def scenario() -> None:
+            end_s = int(time.time()) + 3_600
+            credential = self.credential(end_s)
+            async with self._running() as sign_in:
+                for _again in range(3):
+                    identity = await self._identify(sign_in, credential)
+                    assert identity is not None, "it refuses a valid credential"
+                    assert identity.name == self.name, f"it gives the name {identity.name!r}"
+                    assert time.time() < identity.expires_s <= end_s, f"it gives the end {identity.expires_s}"
+
+        self.run(scenario())
+
+    def test_an_expired_credential_gives_nothing(self) -> None:
+        """It is refused, or gets an end in the past, which RaftKV refuses."""
+
+        async def scenario() -> None:
+            async with self._running() as sign_in:
+                identity = await self._identify(sign_in, self.credential(int(time.time()) - 1))
+                assert identity is None or identity.expires_s <= time.time(), "it accepts an expired credential"
+
+        self.run(scenario())
+
+    def test_foreign_and_damaged_credentials_are_refused(self) -> None:
+        """They give None or InvalidRequest, and no other exception."""
+        valid = self.credential(int(time.time()) + 3_600)
+        places = range(0, len(valid) - 2, 1 + len(valid) // 50)  # the end of base64 may have unused bits
+        changed = [valid[:at] + (b"2" if valid[at] == ord("1") else b"1") + valid[at + 1 :] for at in places]
+
+        async def scenario() -> None:
+            async with self._running() as sign_in:
+                for credential in (*_FOREIGN, *changed, *(valid[: at + 1] for at in places)):
+                    assert await self._identify(sign_in, credential) is None, f"it accepts {credential[:200]!r}"
+
+        self.run(scenario())
+
+    @asynccontextmanager
+    async def _running(self) -> AsyncIterator[SignIn]:
+        make, settings = self.load()
+        sign_in: SignIn = make(settings)
+        task = asyncio.ensure_future(sign_in.run())
+        yield sign_in
+        await self.cancel([task])
+
+    async def _identify(self, sign_in: SignIn, credential: bytes) -> SignedIn | None:
+        """Ask until the answer is not Unavailable; None for a refusal, whose text goes to the audit log."""
+        answers: list[SignedIn | None] = []
+
+        def ask() -> object:
+            with _without_blocking(), suppress(Unavailable):
+                try:
+                    answers.append(sign_in.identify(credential))
+                except InvalidRequest as error:
+                    is_quoted = len(credential) > 16 and credential in str(error).encode()
+                    assert not is_quoted, "its refusal quotes the credential"
+                    answers.append(None)
+            return answers
+
+        await self.until(ask, "an answer other than Unavailable")
+        return answers[0]
+
+
+@contextmanager
+def _without_blocking() -> Iterator[None]:
+    """Fail if this thread sleeps or connects."""
+    calls: list[str] = []
+    thread = threading.get_ident()
+
+    def watched(name: str, real: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments: Any, **options: Any) -> Any:
+            if threading.get_ident() == thread:
+                calls.append(name)
+            return real(*arguments, **options)
+
+        return call
+
+    with ExitStack() as stack:
+        for owner, name in _BLOCKING:
+            stack.enter_context(patch.object(owner, name, watched(name, getattr(owner, name))))
+        yield
+    assert not calls, f"identify blocks the worker: it calls {calls[0]}; do that in `run`"

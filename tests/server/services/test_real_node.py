@@ -1,0 +1,65 @@
+"""Services of a plugin file beside a real node."""
+
+import pytest
+
+from raftkv_testing.deployment import Deployment, wait_for
+
+pytestmark = [pytest.mark.http, pytest.mark.memory]
+
+PLUGIN = """
+import asyncio, os, time
+from raftkv_core import ServicePlugin, commands, hookimpl
+from raftkv_core.values import Finding
+
+async def counts(store, settings):
+    await store.tell_figures("counts", {"runs_total": 1})
+    await store.tell_findings("counts", [Finding("my_check", "note", "it counts", "Nothing")])
+    await store.propose(commands.add(b"runs", 1))
+    await asyncio.Event().wait()
+
+async def raises(store, settings):
+    raise LookupError("planted")
+
+async def blocks(store, settings):
+    await store.propose(commands.put(b"blocks", b""))
+    time.sleep(3600)
+
+@hookimpl
+def raftkv_register_service(register):
+    for name in ("counts", "raises", "blocks"):
+        register(ServicePlugin(name, f"jobs:{name}", leader_only=name == "counts"))
+"""
+
+
+def node_with(folder, *services):
+    (folder / "jobs.py").write_text(PLUGIN)
+    extra = f"workers = 1\n[plugins]\nfiles = ['jobs.py']\n[service]\nuse = {[*services]}"
+    return Deployment(folder, storage="memory", extra=extra)
+
+
+def summaries(node):
+    return {finding["summary"] for finding in node.status()["findings"]}
+
+
+def test_a_service_publishes_and_comes_back_after_a_kill(tmp_path):
+    """Status and metrics show what it tells, and how its last process ended."""
+    with node_with(tmp_path, "counts").started() as node:
+        wait_for(lambda: node.request("GET", "/v1/kv/runs").body == b"1", "the first run")
+        assert "it counts" in summaries(node)
+        assert b"raftkv_node_figures_transports_counts_runs_total 1" in node.request("GET", "/metrics").body
+        node.kill("service")
+        wait_for(lambda: node.request("GET", "/v1/kv/runs").body == b"2", "the second run")
+        assert {"it counts", "the service counts ended with SIGKILL"} <= summaries(node)
+        assert node.stop() == 0
+
+
+@pytest.mark.long
+def test_bad_services_neither_end_the_node_nor_keep_it_from_stopping(tmp_path):
+    """One raises at once, each time; the other blocks its loop."""
+    with node_with(tmp_path, "raises", "blocks").started() as node:
+        pid = node.status()["pid"]
+        wait_for(lambda: node.output().count("LookupError: planted") >= 3, "three failures")
+        wait_for(lambda: node.request("GET", "/v1/kv/blocks").status == 200, "the other's start")
+        assert ("the service raises failed with LookupError" in summaries(node), node.status()["pid"]) == (True, pid)
+        assert node.stop() == 0
+        assert "did not stop in time" not in node.output()
