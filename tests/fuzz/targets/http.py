@@ -18,7 +18,6 @@ from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.app import Site
 from raftkv_transport_http_falcon.serving.routes import route_labels
-from uvicorn.server import ServerState
 
 from plugins.transport_http_falcon.tests.bad_requests import BAD_INSERTS, MALFORMED, NOT_SERVED
 from plugins.transport_http_falcon.tests.conftest import Patchable
@@ -55,11 +54,10 @@ async def _serve(manner: int, data: bytes) -> bytes:
         await site.open()
     management = site.management, ("127.0.0.1", _MANAGEMENT_PORT)
     manager = ConnectionManager(site.data, management, SETTINGS, site.service.counters.of(0), node_id="node1")
-    state = ServerState()
-    manager.start(state, [])
+    manager.start([])
     peer = Peer(manager.acceptor._connect(False), _MANAGEMENT_PORT if manner >> OWN_BITS_SHIFT else _PORT)
     await peer.play(manner, data)
-    held = state.connections, state.tasks, manager.bodies_bytes, manager.unread.held_bytes
+    held = manager.connections, manager.tasks, manager.bodies_bytes, manager.unread.held_bytes
     assert not any(held), held
     return bytes(peer.received)
 
