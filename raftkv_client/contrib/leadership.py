@@ -1,0 +1,66 @@
+"""An election for schedulers, which ask in their own loop whether they lead.
+
+Candidates do not queue: the waiting claims of stopped processes would each delay a takeover by their time to live.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+from collections.abc import Iterable
+from socket import gethostname
+from typing import Final
+
+from raftkv_client.client import Client, Lock
+from raftkv_client.errors import ClientError
+from raftkv_client.transactions import Compare, Operation
+from raftkv_client.values import Seconds
+
+__all__ = ["POLL_INTERVAL_S", "Leadership", "log"]
+
+POLL_INTERVAL_S: Final = 1.0
+"""How often a candidate asks whether the election has a leader."""
+
+log: Final = logging.getLogger("raftkv_client")
+
+
+class Leadership:
+    """One candidate in the election that is named after a prefix, without its last slash."""
+
+    def __init__(self, client: Client, prefix: str, ttl: Seconds) -> None:
+        if not prefix.strip("/") or not prefix.endswith("/"):
+            raise ValueError(f"the prefix must name a folder, such as 'shop/jobs/', not {prefix!r}")
+        self._client = client
+        self._name = prefix.removesuffix("/")
+        self._ttl = ttl
+        self.term: Lock | None = None
+        """The leadership that `poll` last found. Each term is a new object."""
+
+    def poll(self) -> Lock | None:
+        """Return the leadership if this process has it or wins it now. Raises RequestError."""
+        if self.term is not None and self.term.lost:
+            log.warning("lost the election %r", self._name)
+            self.resign()
+        if self.term is None and self._client.leader(self._name) is None:
+            term = self._client.elect(self._name, f"{gethostname()}:{os.getpid()}", ttl=self._ttl)
+            if term.acquire(blocking=False):
+                self.term = term
+                atexit.register(self.resign)
+                log.info("won the election %r", self._name)
+        return self.term
+
+    def write(self, changes: Iterable[Operation], when: Iterable[Compare] = ()) -> bool:
+        """Apply the changes if this process still leads and the conditions hold. Returns whether it did."""
+        term = self.term
+        return term is not None and not term.lost and self._client.txn([term.fence, *when], changes).succeeded
+
+    def resign(self) -> None:
+        """Let another candidate take over at once. If the store is out of reach, that takes the time to live."""
+        term, self.term = self.term, None
+        atexit.unregister(self.resign)
+        if term is not None:
+            try:
+                term.release()
+            except ClientError as error:
+                log.debug("left the election %r: %s", self._name, error)

@@ -1,0 +1,194 @@
+"""Settings from the keys of a prefix, for pydantic-settings: read once, or kept current.
+
+class Settings(BaseSettings):
+    pool_size: int = 5
+
+    @classmethod
+    def settings_customise_sources(cls, settings_cls, **sources):
+        return *sources.values(), SettingsSource(settings_cls, "shop/")
+
+live = LiveSettings(Settings)
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import closing, nullcontext
+from contextvars import ContextVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
+
+from pydantic import ValidationError
+from pydantic_settings import BaseSettings, EnvSettingsSource, SettingsError
+from pydantic_settings.sources.utils import parse_env_vars
+
+from raftkv_client.client import Client
+from raftkv_client.following import log
+from raftkv_client.snapshots import Snapshot
+from raftkv_client.view import View
+
+__all__ = ["LiveSettings", "SettingsSource"]
+
+S = TypeVar("S", bound=BaseSettings)
+F = TypeVar("F", bound=Callable[[Any], object])
+
+_NULL: Final = "\0null"
+"""Stands for JSON's null among the texts."""
+_READER: Final[ContextVar[Callable[[Client | None, str], Mapping[str, bytes]] | None]] = ContextVar(
+    "reader", default=None
+)
+"""Gives a source the keys while live settings are rebuilt."""
+
+
+class SettingsSource(EnvSettingsSource):
+    """Reads the keys of a prefix at one revision, like environment variables: `database/port` is the field `port` of
+    the model `database`, and lists and dictionaries are JSON. Raises RequestError if the store cannot be read.
+
+    client: by default one from RAFTKV_URL and the other variables.
+    typed: every value is JSON, as `raftkv import --typed` stores it.
+    """
+
+    def __init__(
+        self, settings_cls: type[BaseSettings], prefix: str, client: Client | None = None, *, typed: bool = False
+    ) -> None:
+        self._prefix = prefix
+        self._client = client
+        self._is_typed = typed
+        none = _NULL if typed else None
+        super().__init__(
+            settings_cls, env_prefix="", env_nested_delimiter="/", env_nested_max_split=0, env_parse_none_str=none
+        )
+
+    def __repr__(self) -> str:
+        return f"SettingsSource({self._prefix!r})"
+
+    def _load_env_vars(self) -> Mapping[str, str | None]:
+        values = (_READER.get() or _read)(self._client, self._prefix)
+        texts = {name: self._text(name, value) for name, value in values.items()}
+        return parse_env_vars(texts, self.case_sensitive, self.env_ignore_empty, self.env_parse_none_str)
+
+    def _text(self, name: str, value: bytes) -> str:
+        text = value.decode("utf-8", "surrogateescape")  # pydantic refuses such text, but only in a field
+        if not self._is_typed:
+            return text
+        try:
+            parsed = json.loads(text)
+        except ValueError as error:
+            raise SettingsError(f"{self._prefix}{name} is not JSON ({error}); text needs quotes") from None
+        return _NULL if parsed is None else parsed if isinstance(parsed, str) else text
+
+
+def _read(client: Client | None, prefix: str) -> Mapping[str, bytes]:
+    with nullcontext(client) if client else closing(Client()) as db:
+        return {entry.key.removeprefix(prefix): entry.value for entry in db.range(prefix)}
+
+
+class _Built(NamedTuple):
+    settings: Any
+    error: Exception | None
+
+
+class LiveSettings(Generic[S]):
+    """Builds settings again whenever the keys of their `SettingsSource` change, each time from one revision.
+
+    `build` is the settings class, or a function that calls it. The first build raises what that raises. After it, an
+    invalid change keeps the last valid settings, and is logged.
+    """
+
+    def __init__(self, build: Callable[[], S]) -> None:
+        self._build = build
+        self._view: View[bytes] | None = None
+        self._prefix = ""
+        self._snapshot: Snapshot[bytes] | None = None
+        self._callbacks: tuple[Callable[[S], object], ...] = ()
+        self._has_begun = threading.Event()
+        self._built: _Built | None = None
+        try:
+            settings = self._build_from_view()
+            if self._view is None:
+                raise TypeError(f"{build!r} reads no SettingsSource; add one in its `settings_customise_sources`")
+            self._built = _Built(settings, None)
+        except BaseException:
+            self.close()
+            raise
+        finally:
+            self._has_begun.set()
+
+    def __enter__(self) -> LiveSettings[S]:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Stop following the store. `current` stays as it is."""
+        if self._view is not None:
+            self._view.close()
+
+    @property
+    def current(self) -> S:
+        """The last valid settings. Reading this sends no request; keep the result for fields that belong together."""
+        self.view.snapshot()  # lets a view go on that a fork has stopped
+        assert self._built is not None
+        settings: S = self._built.settings
+        return settings
+
+    @property
+    def error(self) -> Exception | None:
+        """Why the keys are no valid settings now; None if `current` is made of them."""
+        return self._built and self._built.error
+
+    @property
+    def view(self) -> View[bytes]:
+        """The keys, with `age`, `connected` and `wait_for`. When that returns, the settings were rebuilt."""
+        assert self._view is not None
+        return self._view
+
+    def on_change(self, callback: F) -> F:
+        """Call `callback(settings)` in the view's thread after each valid change. This works as a decorator too."""
+        self._callbacks += (callback,)
+        return callback
+
+    def _build_from_view(self) -> S:
+        self._snapshot = None
+        reset = _READER.set(self._read)
+        try:
+            return self._build()
+        finally:
+            _READER.reset(reset)
+
+    def _read(self, client: Client | None, prefix: str) -> Mapping[str, bytes]:
+        if self._view is None:
+            self._view, self._prefix = (client or Client()).view(prefix, decode=bytes), prefix
+            self._view.on_change(self._rebuild)
+        if prefix != self._prefix:
+            raise TypeError(f"live settings follow one prefix, not both {self._prefix!r} and {prefix!r}")
+        if self._snapshot is None:
+            self._snapshot = self._view.snapshot()
+        return self._snapshot
+
+    def _rebuild(self, _names: frozenset[str]) -> None:
+        self._has_begun.wait()
+        if self._built is None:
+            return
+        last = self._built.settings
+        try:
+            settings = self._build_from_view()
+        except Exception as error:  # noqa: BLE001 - a model's validators may raise anything
+            self._built = _Built(last, error)
+            log.error("keeping the last valid settings of %r: %s", self._prefix, _without_values(error))
+            return
+        self._built = _Built(settings, None)
+        for callback in self._callbacks if settings != last else ():
+            try:
+                callback(settings)
+            except Exception:  # noqa: BLE001 - the other callbacks must still run
+                log.exception("callback %r of the settings of %r failed", callback, self._prefix)
+
+
+def _without_values(error: Exception) -> str:
+    """Describe an error for the log. pydantic's own text shows the values, which may be secrets."""
+    if not isinstance(error, ValidationError):
+        return str(error)
+    return "; ".join(f"{'/'.join(map(str, each['loc']))}: {each['msg']}" for each in error.errors())

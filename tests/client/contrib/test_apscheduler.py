@@ -1,0 +1,164 @@
+"""Schedulers of APScheduler share their jobs, and one of them runs each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from datetime import datetime, timedelta, timezone
+from queue import Queue
+from typing import Any
+
+import pytest
+from apscheduler.events import EVENT_JOB_EXECUTED
+from apscheduler.jobstores.base import ConflictingIdError, JobLookupError
+from apscheduler.schedulers.background import BackgroundScheduler
+from apscheduler.schedulers.base import BaseScheduler
+
+from raftkv_client import Client
+from raftkv_client.contrib.apscheduler import JobStore
+from raftkv_testing.deployment import DEADLINE_S, wait_for
+
+pytestmark = pytest.mark.http
+
+JOB = "time:time"
+HOUR = timedelta(hours=1)
+Start = Callable[..., Any]
+
+
+class ByHand(BaseScheduler):
+    """Looks for due jobs only when the test says so."""
+
+    def wakeup(self) -> None:
+        pass
+
+    def shutdown(self, wait: bool = True) -> None:
+        super().shutdown(wait)
+
+    def turn(self) -> None:
+        if (view := self._lookup_jobstore("default")._view) is not None:
+            view.wait_for(max([0, *(each.revision for each in self.db.range("jobs/"))]))
+        self._process_jobs()
+
+
+@pytest.fixture
+def runs() -> Queue[tuple[Any, str]]:
+    return Queue()
+
+
+@pytest.fixture
+def start(db: Client, runs: Queue[tuple[Any, str]]) -> Iterator[Start]:
+    started = []
+
+    def make(kind: Any = ByHand) -> Any:
+        scheduler = kind(
+            jobstores={"default": JobStore("jobs/", db, ttl=600)},
+            executors={"default": {"type": "debug"}},
+            job_defaults={"misfire_grace_time": None},
+            timezone=timezone.utc,
+        )
+        scheduler.db = db
+        scheduler.add_listener(lambda event: runs.put((scheduler, event.job_id)), EVENT_JOB_EXECUTED)
+        scheduler.start()
+        started.append(scheduler)
+        return scheduler
+
+    yield make
+    for scheduler in started:
+        if scheduler.running:
+            scheduler.shutdown()
+
+
+def now() -> datetime:
+    return datetime.now(timezone.utc)
+
+
+def test_jobs_are_shared(start: Start) -> None:
+    """Each process sees the others' changes. Paused jobs are listed last."""
+    first, second = start(), start()
+    for name, hours in (("paused", 1), ("a/late", 3), ("soon", 2)):
+        first.add_job(JOB, "interval", hours=hours, id=name)
+    second.pause_job("paused")
+    assert [job.id for job in first.get_jobs()] == ["soon", "a/late", "paused"]
+    with pytest.raises(ConflictingIdError):
+        second.add_job(JOB, id="soon")
+    job = first.get_job("soon")
+    second.remove_job("soon")
+    for change in (job.remove, lambda: first._lookup_jobstore("default").update_job(job)):
+        with pytest.raises(JobLookupError):
+            change()
+    second.remove_all_jobs()
+    assert first.get_jobs() == []
+
+
+def test_a_job_of_another_process_wakes_the_leader(
+    start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It would otherwise sleep for an hour here."""
+    monkeypatch.setattr("raftkv_client.contrib.apscheduler.POLL_INTERVAL_S", 3_600)
+    leader = start(BackgroundScheduler)
+    leader.add_job(JOB, id="first")
+    assert runs.get(timeout=DEADLINE_S) == (leader, "first")
+    start(BackgroundScheduler).add_job(JOB, id="second")
+    assert runs.get(timeout=DEADLINE_S) == (leader, "second")
+    assert [*db.range("jobs/")] == []
+
+
+def test_a_former_leader_runs_nothing(start: Start, db: Client, runs: Queue[Any]) -> None:
+    """It has not noticed that its claim is gone, as after a pause."""
+    first, second = start(), start()
+    first.turn()
+    db.delete_range("elections/")
+    first.add_job(JOB, "interval", hours=1, id="job", next_run_time=now())
+    for scheduler in (first, second, first, second):
+        scheduler.turn()
+    assert [*runs.queue] == [(second, "job")]
+
+
+@pytest.mark.parametrize("leave", ["pause", "shutdown"])
+def test_a_leader_that_stops_working_hands_over(start: Start, runs: Queue[Any], leave: str) -> None:
+    """Its time to live is ten minutes."""
+    first, second = start(), start()
+    first.turn()
+    getattr(first, leave)()
+    second.add_job(JOB, id="job")
+    second.turn()
+    assert [*runs.queue] == [(second, "job")]
+
+
+def test_a_starting_process_keeps_the_next_run(start: Start) -> None:
+    """`replace_existing` takes the new definition, and moves the run only if the trigger differs."""
+    due = start().add_job(JOB, "interval", hours=1, id="job", next_run_time=now() - HOUR).next_run_time
+    later = start()
+    later.add_job(JOB, "interval", hours=1, id="job", name="new", replace_existing=True)
+    assert (later.get_job("job").name, later.get_job("job").next_run_time) == ("new", due)
+    later.add_job(JOB, "interval", hours=2, id="job", replace_existing=True)
+    assert later.get_job("job").next_run_time > now() + HOUR
+
+
+def test_a_change_that_crosses_a_run_does_not_repeat_it(
+    start: Start, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader runs the job after another process has read it, and before that one writes it back."""
+    leader, other = start(), start()
+    leader.add_job(JOB, "interval", hours=1, id="job", next_run_time=now())
+    store = other._lookup_jobstore("default")
+    update = store.update_job
+    monkeypatch.setattr(store, "update_job", lambda job: (leader.turn(), update(job)))
+    other.modify_job("job", name="new")
+    leader.turn()
+    assert ([*runs.queue], leader.get_job("job").name) == ([(leader, "job")], "new")
+
+
+def test_a_job_that_cannot_be_loaded_stays(
+    start: Start, db: Client, runs: Queue[Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    """The others run, and the leader does not ask for it again at once."""
+    scheduler = start()
+    db.put_many({"jobs/broken": "1.0\nno pickle", "jobs/foreign": "text"})
+    scheduler.add_job(JOB, id="job")
+    scheduler.turn()
+    wait_for(lambda: scheduler._process_jobs() > 0, "a pause")
+    assert ([*runs.queue], [each.key for each in db.range("jobs/")]) == (
+        [(scheduler, "job")],
+        ["jobs/broken", "jobs/foreign"],
+    )
+    assert "cannot load the job 'jobs/broken'" in caplog.text

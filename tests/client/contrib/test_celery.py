@@ -1,0 +1,104 @@
+"""Celery beat records each run behind its fence before it sends the task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from datetime import datetime, timedelta, timezone
+from typing import Any
+
+import pytest
+from celery import Celery
+from celery.schedules import crontab
+
+from raftkv_client import Client, Unavailable
+from raftkv_client.contrib.celery import Scheduler
+
+pytestmark = pytest.mark.http
+
+NOON = datetime(2030, 1, 1, 12, tzinfo=timezone.utc)
+RECORD = "celery-beat/shop/report"
+
+
+class Hosts:
+    """Beats on one clock, which the test sets."""
+
+    def __init__(self, db: Client) -> None:
+        self.db = db
+        self.now = NOON
+        self.sent: list[Scheduler] = []
+        self.all: list[Scheduler] = []
+
+    def start(self, schedule: Any = 3_600) -> Scheduler:
+        app = Celery("shop", broker="memory://", set_as_current=False)
+        app.conf.update(raftkv_client=self.db, raftkv_ttl=600, timezone="Asia/Tokyo", result_expires=None)
+        app.conf.beat_schedule = {"report": {"task": "report", "schedule": schedule}}
+        app.now = lambda: self.now.astimezone(app.timezone)
+        beat = Scheduler(app)
+        beat.send_task = lambda *_arguments, **_options: self.sent.append(beat)
+        self.all.append(beat)
+        return beat
+
+    def tick(self, minutes: float, *beats: Scheduler) -> None:
+        self.now = NOON + timedelta(minutes=minutes)
+        for beat in beats * 2:
+            beat.tick()
+
+
+@pytest.fixture
+def hosts(db: Client) -> Iterator[Hosts]:
+    made = Hosts(db)
+    yield made
+    for beat in made.all:
+        beat.close()
+
+
+@pytest.mark.parametrize("schedule", [lambda: 3_600, lambda: crontab(0, 22)], ids=["interval", "crontab"])
+def test_a_takeover_neither_postpones_nor_repeats_a_run(hosts: Hosts, schedule: Callable[[], Any]) -> None:
+    """The run is due at 13:00, while nobody leads. The successors started later, and have no memory of their own."""
+    first = hosts.start(schedule())
+    hosts.tick(0, first, hosts.start(schedule()))
+    first.close()
+    hosts.tick(61)
+    second, third = hosts.start(schedule()), hosts.start(schedule())
+    hosts.tick(61, second, third)
+    second.close()
+    hosts.tick(62, third)
+    assert hosts.sent == [second]
+    assert hosts.db.get(RECORD).json() == {"last_run_at": "2030-01-01T22:01:00+09:00", "total_run_count": 1}
+
+
+def test_a_former_leader_sends_nothing(hosts: Hosts) -> None:
+    """It has not noticed that its claim is gone, as after a pause."""
+    first, second = hosts.start(), hosts.start()
+    hosts.tick(0, first, second)
+    (claim,) = (each.key for each in hosts.db.range("elections/"))
+    hosts.db.delete(claim)
+    hosts.tick(61, second, first)
+    assert hosts.sent == [second]
+
+
+def test_a_run_that_cannot_be_recorded_waits(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Beat goes on, and sends it once the store is back."""
+
+    def fail(*_arguments: object) -> None:
+        raise Unavailable("no leader")
+
+    beat = hosts.start()
+    hosts.tick(0, beat)
+    with monkeypatch.context() as patch:
+        patch.setattr(hosts.db, "txn", fail)
+        hosts.tick(61, beat)
+    assert hosts.sent == []
+    hosts.tick(62, beat)
+    assert hosts.sent == [beat]
+
+
+def test_a_damaged_record_begins_anew(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
+    """The log names its key."""
+    hosts.db.put(RECORD, "[]")
+    beat = hosts.start()
+    hosts.tick(30, beat)
+    hosts.tick(89, beat)
+    assert (hosts.sent, RECORD in caplog.text) == ([], True)
+    hosts.tick(91, beat)
+    assert hosts.sent == [beat]

@@ -1,0 +1,104 @@
+"""Settings of pydantic-settings come from a prefix, once or live."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, PositiveInt, ValidationError
+from pydantic_settings import BaseSettings, SettingsError
+
+from raftkv_client import Client
+from raftkv_client.contrib.pydantic_settings import LiveSettings, SettingsSource
+from raftkv_client.transactions import put
+
+pytestmark = pytest.mark.http
+
+
+class Database(BaseModel):
+    host: str = "localhost"
+    port: int = 5432
+
+
+def settings_of(db: Client, *prefixes: str, **options: Any) -> Any:
+    class Settings(BaseSettings):
+        pool_size: PositiveInt = 5
+        banner: str | None = "none"
+        hosts: list[str] = []
+        database: Database = Database()
+
+        @classmethod
+        def settings_customise_sources(cls, settings_cls, **sources):
+            return *sources.values(), *(SettingsSource(settings_cls, each, db, **options) for each in prefixes)
+
+    return Settings
+
+
+def test_keys_are_fields_nested_by_slashes(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In any case, as a `.env` file has them. Earlier sources win, and keys that are no fields do no harm."""
+    db.put_many({"shop/POOL_SIZE": "8", "shop/banner": "1.10", "shop/hosts": '["a"]', "shop/database/port": "1"})
+    db.put_many({"shop/logo": b"\xff", "shopping/banner": "other"})
+    monkeypatch.setenv("POOL_SIZE", "9")
+    assert settings_of(db, "shop/")().model_dump() == {
+        "pool_size": 9,
+        "banner": "1.10",
+        "hosts": ["a"],
+        "database": {"host": "localhost", "port": 1},
+    }
+
+
+@pytest.mark.parametrize(("stored", "banner"), [('"Summer sale"', "Summer sale"), ('"null"', "null"), ("null", None)])
+def test_typed_values_are_json(db: Client, stored: str, banner: str | None) -> None:
+    """Text without quotes is named with its key."""
+    db.put_many({"shop/banner": stored, "shop/database/port": "1", "shop/database/host": '"db"'})
+    settings = settings_of(db, "shop/", typed=True)
+    assert (settings().banner, settings().database) == (banner, Database(host="db", port=1))
+    db.put("shop/banner", "Summer sale")
+    with pytest.raises(SettingsError, match="shop/banner is not JSON"):
+        settings()
+
+
+def test_an_invalid_change_keeps_the_last_valid_settings(db: Client, caplog: pytest.LogCaptureFixture) -> None:
+    """No part of it is taken. It is logged without its value, and the next valid one ends the error."""
+    with LiveSettings(settings_of(db, "shop/")) as live:
+        seen: list[int] = []
+        live.on_change(lambda _settings: 1 / 0)
+        live.on_change(lambda settings: seen.append(settings.pool_size))
+        live.view.wait_for(db.put("shop/pool_size", "8"))
+        live.view.wait_for(db.txn([], [put("shop/pool_size", "hunter2"), put("shop/banner", "new")]).revision)
+        assert (live.current.pool_size, live.current.banner, type(live.error)) == (8, "none", ValidationError)
+        assert "pool_size: Input should be a valid integer" in caplog.text
+        assert "hunter2" not in caplog.text
+        live.view.wait_for(db.put("shop/pool_size", "9"))
+        live.view.wait_for(db.put("shop/unused", ""))
+        assert (live.current.pool_size, live.current.banner, live.error, seen) == (9, "new", None, [8, 9])
+
+
+def test_settings_are_of_one_revision(db: Client) -> None:
+    """Also if a key changes while they are built; that change is not lost either."""
+    settings, revisions = settings_of(db, "shop/"), []
+
+    def build() -> Any:
+        first = settings()
+        revisions.append(db.put("shop/pool_size", "7") if not revisions else 0)
+        assert settings() == first
+        return first
+
+    with LiveSettings(build) as live:
+        live.view.wait_for(revisions[0])
+        assert (live.current.pool_size, live.error) == (7, None)
+
+
+@pytest.mark.parametrize(
+    ("prefixes", "error", "why"),
+    [
+        ((), TypeError, "reads no SettingsSource"),
+        (("a/", "b/"), TypeError, "one prefix"),
+        (("bad/",), ValueError, "pool"),
+    ],
+)
+def test_the_first_build_raises(db: Client, prefixes: tuple[str, ...], error: type[Exception], why: str) -> None:
+    """A program does not start on settings that are wrong, or that would never change."""
+    db.put("bad/pool_size", "0")
+    with pytest.raises(error, match=why):
+        LiveSettings(settings_of(db, *prefixes))
