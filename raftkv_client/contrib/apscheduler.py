@@ -170,11 +170,10 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         stored = self._load(entry.key, entry.value)
         if stored is None:
             return
-        looked_up, next_run_time = self._looked_up or (None, None)
         if job is self._conflicting:
             if _rule(job.trigger) == _rule(stored.trigger):
                 job.next_run_time = stored.next_run_time
-        elif job is looked_up and job.next_run_time == next_run_time:
+        elif self._looked_up and self._looked_up[0] is job and self._looked_up[1] == job.next_run_time:
             job.next_run_time = stored.next_run_time
             self._looked_up = job, job.next_run_time
 

@@ -105,10 +105,7 @@ class LiveSettings(Generic[S]):
         self._has_begun = threading.Event()
         self._built: _Built | None = None
         try:
-            settings = self._build_from_view()
-            if self._view is None:
-                raise TypeError(f"{build!r} reads no SettingsSource; add one in its `settings_customise_sources`")
-            self._built = _Built(settings, None)
+            self._built = _Built(self._build_from_view(), None)
         except BaseException:
             self.close()
             raise
@@ -154,9 +151,12 @@ class LiveSettings(Generic[S]):
         self._snapshot = None
         reset = _READER.set(self._read)
         try:
-            return self._build()
+            settings = self._build()
         finally:
             _READER.reset(reset)
+        if self._view is None:
+            raise TypeError(f"{self._build!r} reads no SettingsSource; add one in its `settings_customise_sources`")
+        return settings
 
     def _read(self, client: Client | None, prefix: str) -> Mapping[str, bytes]:
         if self._view is None:

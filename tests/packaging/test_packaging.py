@@ -46,7 +46,9 @@ def test_the_client_needs_nothing() -> None:
     """Its own distribution is of the product's version and sources, and brings no other with it."""
     assert CLIENT.version == CORE.version
     assert CLIENT.project["dependencies"] == []
-    assert set(CLIENT.project["optional-dependencies"]["cli"]) <= set(CORE.project["dependencies"])
+    extras = dict(CLIENT.project["optional-dependencies"])
+    assert set(extras.pop("cli")) <= set(CORE.project["dependencies"])
+    assert extras.items() <= CORE.project["optional-dependencies"].items()
     assert CLIENT.packages == {name: folder for name, folder in CORE.packages.items() if name in CLIENT.packages}
     assert {path.parent for path in CLIENT.directory.rglob("*.py")} == set(CLIENT.packages.values())
 
