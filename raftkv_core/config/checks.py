@@ -337,6 +337,8 @@ def _unauthenticated_listeners(config: Config, registry: Registry) -> Iterator[s
                 f"{table} lets EVERYBODY in as an admin at {' and '.join(addresses)}, although {closed[0]} asks for "
                 f"a credential; {remedy}, or turn it off"
             )
+    if "sign_in" in config.extensions and open_at and not closed:
+        yield 'sign_in.use has no effect: EVERYBODY gets in as an admin; set access = "names" for each transport'
 
 
 def _open_addresses(settings: Mapping[str, Any], bound: Sequence[Listener]) -> list[str]:

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftkv_core import ConfigError, ServicePlugin, SignInPlugin, WriteCheckPlugin
+from raftkv_core import ConfigError, Listener, ServicePlugin, SignInPlugin, TransportPlugin, WriteCheckPlugin
 from raftkv_core.config import Config, load_config
 from raftkv_core.config.checks import check_machine
 from raftkv_core.hookspecs import ExtensionPlugin
@@ -78,6 +78,17 @@ def test_what_it_loads_is_checked_before_the_start(plugin: ExtensionPlugin, faul
     """`config check` and `serve` name what is wrong."""
     with pytest.raises(ConfigError, match=fault):
         check_machine(*selecting(plugin), prepare=False)
+
+
+@pytest.mark.parametrize("protected", [False, True])
+def test_a_sign_in_beside_open_listeners_is_warned_of(protected: bool) -> None:
+    """An open listener ignores credentials, so selecting a sign-in alone protects nothing."""
+    bound = [Listener("main", "127.0.0.1:8080", protected)]
+    registry = registry_of(
+        SignInPlugin("mine", "a:B"), TransportPlugin("http", load="a:B", listeners=lambda _: bound)
+    )
+    warnings = load_config(None, environ={"RAFTKV_SIGN_IN__USE": "mine"}, registry=registry).warnings
+    assert [each.partition(":")[0] for each in warnings] == ([] if protected else ["sign_in.use has no effect"])
 
 
 def test_its_own_check_names_its_table() -> None:
