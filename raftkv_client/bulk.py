@@ -17,12 +17,14 @@ from raftkv_client.operations import Operations
 from raftkv_client.transactions import Operation
 from raftkv_client.values import Data, Leased, octets
 
-__all__ = ["batch", "delete_range", "in_parts", "put_many"]
+__all__ = ["PART", "TOO_LARGE", "batch", "delete_range", "in_parts", "put_many"]
 
 PART: Final = 256
 """Operations in a transaction: few enough to delay others no longer than one large value does."""
 PART_BYTES: Final = 256 << 10
-"""Size of the values at which a transaction is sent."""
+"""Size of the keys and values at which a transaction is sent."""
+TOO_LARGE: Final = ("too_large", "txn_too_large", "command_too_large", "body_too_large")
+"""The codes of refusals that a smaller transaction may avoid."""
 
 
 def batch(operations: Operations, changes: Iterable[Operation], *, timeout: float | None = None) -> Steps[list[Any]]:
@@ -75,7 +77,7 @@ def in_parts(
                 f"expected a change made by put(), add() or another function of transactions, not {change!r:.50}"
             )
         waiting.append(change)
-        size += len(change.get("value", change.get("value_base64", "")))
+        size += sum(len(field) for field in change.values() if isinstance(field, str))
         if len(waiting) == PART or size >= PART_BYTES:
             revision = yield from _execute(operations, waiting, results, timeout)
             waiting, size = [], 0
@@ -93,9 +95,9 @@ def _execute(
         try:
             done = yield from operations.txn(then=waiting[:maximum], timeout=timeout)
         except InvalidRequest as error:
-            if error.code != "too_large" or maximum == 1:
+            if error.code not in TOO_LARGE or min(maximum, len(waiting)) == 1:
                 raise
-            maximum //= 2
+            maximum = min(maximum, len(waiting)) // 2
             continue
         revision = done.revision
         results.extend(done.results)

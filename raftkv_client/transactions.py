@@ -9,8 +9,9 @@ db.txn(
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from raftkv_client.errors import OutcomeUnknown
 from raftkv_client.values import Data, Leased, Seconds, Transacted, entry_of, lease_id, put_octets, seconds, value_of
@@ -20,6 +21,8 @@ __all__ = ["Compare", "Operation", "add", "compare", "delete", "get", "put"]
 
 Compare = Mapping[str, Any]
 Operation = Mapping[str, Any]
+_TEXT_BYTES_MAX: Final = 256 << 10
+"""Longer values are sent as base64: JSON's escapes can make text six times as long, and too large for a request."""
 
 
 def compare(
@@ -69,7 +72,9 @@ def get(key: Data, *, end: Data | None = None, limit: int = 0) -> Operation:
 def _row(key: Data, **fields: Any) -> dict[str, Any]:
     row: dict[str, Any] = {}
     for name, field in {"key": key, **fields}.items():
-        if name == "key" or (name in ("end", "value") and isinstance(field, str | bytes)):
+        if name == "value" and isinstance(field, bytes) and len(field) > _TEXT_BYTES_MAX:
+            row["value_base64"] = b64encode(field).decode()
+        elif name == "key" or (name in ("end", "value") and isinstance(field, str | bytes)):
             put_octets(row, name, field)
         elif field is not None:
             row[name] = field

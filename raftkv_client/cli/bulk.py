@@ -19,7 +19,7 @@ from raftkv_client.cli import formats, syncing
 from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
 from raftkv_client.cli.difference import Difference, Yes, confirm, count_differences, print_differences
 from raftkv_client.cli.formats.contents import BadFile, Format, Row, Unfit, check_prefix, key_name
-from raftkv_client.cli.formats.detection import format_of_lines, refuse_other_files, warn_of_base64
+from raftkv_client.cli.formats.detection import format_of_lines, may_be_settings, refuse_other_files, warn_of_base64
 from raftkv_client.cli.past import At, Revision, resolve_revision
 from raftkv_client.cli.printing import print_result, printable, progress, write
 from raftkv_client.cli.streaming import stream_export, stream_import
@@ -78,6 +78,8 @@ def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: For
     if sys.stdout.isatty():
         data = "".join(each if each in "\n\t" else printable(each) for each in data.decode()).encode()
     write(data)
+    for warning in formats.warn_of_readers(rows, chosen):
+        _note(warning)
     if leased := len(entries) - len(rows):
         _note(f"keys with a time to live or a lease were left out: {leased:,}. --format ndjson includes them")
     return len(entries)
@@ -99,6 +101,7 @@ def import_keys(
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would change, and write nothing.")] = False,
     prune: Annotated[bool, typer.Option("--prune", help="Remove the prefix's keys that the file lacks.")] = False,
+    allow_empty: Annotated[bool, typer.Option("--allow-empty", help="Accept a file without keys.")] = False,
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
@@ -127,7 +130,12 @@ def import_keys(
         parts = _parts(source)
         head = _first_line(parts)
         start = head.decode("utf-8-sig", "replace")
-        if prefix is None and not dry_run and given in (None, Format.ndjson) and _node_reads(start):
+        if (
+            prefix is None
+            and not dry_run
+            and given in (None, Format.ndjson)
+            and _node_reads(start, "" if given else file)
+        ):
             if not given and (warning := warn_of_base64(start)):
                 _note(warning)
             stream_import(db, chain([head], parts), size, as_json=as_json)
@@ -136,7 +144,7 @@ def import_keys(
         try:
             refuse_other_files(head)  # they may be larger than the memory
             contents = formats.read(b"".join([head, *parts]), file, given)
-            rows = syncing.place(contents, under, prune=prune)
+            rows = syncing.place(contents, under, prune=prune, allow_empty=allow_empty)
         except BadFile as error:
             raise InvalidRequest(f"{'standard input' if file == '-' else file}: {error}") from error
         for note in contents.notes:
@@ -198,9 +206,10 @@ def _parts(file: BufferedReader) -> Iterator[bytes]:
         lines += part.count(b"\n")
 
 
-def _node_reads(start: str) -> bool:
+def _node_reads(start: str, name: str) -> bool:
     """Whether a file begins as NDJSON with line breaks that the node knows: a carriage return alone is none."""
-    return format_of_lines(start) is Format.ndjson and not re.search(r"\}\r+\{", start)
+    is_ndjson = format_of_lines(start) is Format.ndjson and not may_be_settings(start, name)
+    return is_ndjson and not re.search(r"\}\r+\{", start)
 
 
 def _first_line(parts: Iterator[bytes]) -> bytes:

@@ -1,6 +1,6 @@
 """Brings the keys of a file into the store: finds what differs, and writes only that.
 
-plan = compare(db, place(contents, b"app/", prune=False), prune_prefix=None)
+plan = compare(db, place(contents, b"app/", prune=False, allow_empty=False), prune_prefix=None)
 revision, transactions = apply(db, plan, is_guarded=False, report=print)
 """
 
@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftkv_client import transactions
-from raftkv_client.bulk import PART
+from raftkv_client.bulk import PART, TOO_LARGE
 from raftkv_client.cli.asking import CliClient
 from raftkv_client.cli.difference import Difference
 from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, check_prefix, key_name
@@ -26,8 +26,6 @@ LONG_KEY_BYTES_MAX: Final = 4 << 10
 LARGE_VALUE_BYTES_MAX: Final = 3 << 19
 TXN_OPERATIONS_MAX: Final = 1_024
 COMMAND_BYTES_MAX: Final = 2 << 20
-
-_TOO_LARGE: Final = ("too_large", "txn_too_large", "command_too_large", "body_too_large")
 
 
 class _Write(NamedTuple):
@@ -65,13 +63,16 @@ class Plan(NamedTuple):
         return _fitting(self.writes, 0, TXN_OPERATIONS_MAX) == len(self.writes)
 
 
-def place(contents: Contents, prefix: bytes, *, prune: bool) -> dict[bytes, Row]:
+def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) -> dict[bytes, Row]:
     """Return the rows by their keys in the store, and add notes to `contents`. Raises BadFile."""
     if prune and contents.maybe_cut:
         raise BadFile(f"--prune needs a whole file, and this may have broken off: {contents.maybe_cut}")
-    if not contents.rows and (prune or contents.format is not Format.ndjson):
-        raise BadFile("it is empty: it has no keys" + ("; to remove all, use `raftkv delete --prefix`" * prune))
-    if prefix and not contents.format.is_relative:
+    if not (contents.rows or allow_empty) and (prune or contents.format is not Format.ndjson):
+        raise BadFile(
+            "it is empty: it has no keys. If an export wrote it, that export may have failed; otherwise pass "
+            f"--allow-empty{', which lets --prune remove all keys' * prune}"
+        )
+    if prefix and contents.rows and not contents.format.is_relative:
         outside = [row for row in contents.rows if not row.key.startswith(prefix)]
         if not outside:
             contents.notes.append(f"all keys begin with {key_name(prefix)} already, so it was not added again")
@@ -147,7 +148,7 @@ def apply(db: CliClient, plan: Plan, *, is_guarded: bool, report: Callable[[str]
         try:
             result = db.txn(guards if is_guarded else (), [each.operation() for each in part])
         except RequestError as error:
-            if isinstance(error, InvalidRequest) and error.code in _TOO_LARGE and len(part) > 1:
+            if isinstance(error, InvalidRequest) and error.code in TOO_LARGE and len(part) > 1:
                 maximum = len(part) // 2
                 continue
             if not done:

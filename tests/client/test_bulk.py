@@ -28,6 +28,14 @@ def test_many_keys_are_put(db: Client) -> None:
     assert db.put_many([]) == 0
 
 
+@pytest.mark.parametrize("large", [LARGE, bytes(len(LARGE)), "é".encode() * (len(LARGE) // 2)], ids=["x", "0", "é"])
+def test_any_valid_keys_and_values_are_put_together(db: Client, large: bytes) -> None:
+    """Neither long keys nor JSON's escapes make a part too large."""
+    entries = {f"{number:04000d}": b"" for number in range(200)} | {"large": large}
+    db.put_many(entries)
+    assert {entry.key: entry.value for entry in db.range()} == entries
+
+
 def test_many_operations_have_their_results(db: Client) -> None:
     """Results come in order for all kinds of operations, however many transactions they need."""
     counted = db.batch(add("n") for _ in range(600))

@@ -43,8 +43,8 @@ def read(text: str, delimiter: str) -> Contents:
     delimiters = delimiter + _DELIMITERS
     if hint := re.match(r'"?sep=(.)"?(?=[\r\n])', text):  # Excel's way to name it
         delimiters, text = hint[1], text[hint.end() :]
-    layout = _find_header(text, delimiters) or _Layout(_find_delimiter(text, delimiters))
     contents = Contents(Format.csv, [])
+    layout = _find_header(text, delimiters) or _Layout(_find_delimiter(text, delimiters, contents.notes))
     for line, cells in _records(text, layout.delimiter, is_padded=layout.is_padded):
         if line < layout.header_line:
             contents.notes.append(f"line {line} is above the header, and was ignored")
@@ -58,21 +58,38 @@ def read(text: str, delimiter: str) -> Contents:
     for row in contents.rows:
         if row.key.lower() == b"key" and row.value.lower() == b"value":
             contents.notes.append(f"line {row.line} looks like a second header, but was read as a key")
+    if not layout.is_padded and (padded := [row for row in contents.rows if re.match(rb' +"', row.value)]):
+        contents.notes.append(
+            f"line {padded[0].line} has a space before its quotes, so both are part of the value; to drop them, "
+            f"begin the file with the header `key{layout.delimiter} value`"
+        )
     return contents
 
 
 def _records(text: str, delimiter: str, *, is_padded: bool = False) -> Iterator[tuple[int, list[str]]]:
     """Yield the rows that are not empty, with their first line."""
-    reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=is_padded, strict=True)
     line = 1
+
+    def lines() -> Iterator[str]:
+        for number, each in enumerate(io.StringIO(_unpad(text, delimiter) if is_padded else text, newline=""), 1):
+            yield each.lstrip("\ufeff") if number == line else each  # the mark of a joined file, unless in a cell
+
+    reader = csv.reader(lines(), delimiter=delimiter, strict=True)
     try:
         for cells in reader:
             if any(map(str.strip, cells)):
-                yield line, [cell.strip() for cell in cells] if is_padded else cells
+                yield line, cells
             line = reader.line_num + 1
     except csv.Error as error:
         cause = f"a quoted cell does not end properly ({error}); close it, and double each quote inside"
         raise BadFile(cause, line) from error
+
+
+def _unpad(text: str, delimiter: str) -> str:
+    """Remove the spaces around each cell, but none inside its quotes."""
+    ends = f"{re.escape(delimiter)}\r\n"
+    cell = rf'\ufeff?[^\S{ends}]*("[^"]*(?:""[^"]*)*")[^\S{ends}]*(?![^{ends}])|[^{ends}]+'
+    return re.sub(cell, lambda found: found[1] or found[0].strip(), text)
 
 
 def _find_header(text: str, delimiters: str) -> _Layout | None:
@@ -88,11 +105,27 @@ def _find_header(text: str, delimiters: str) -> _Layout | None:
     return None
 
 
-def _find_delimiter(text: str, delimiters: str) -> str:
-    """Return the first delimiter that divides the first row."""
-    first = text.lstrip().partition("\n")[0]
-    found = re.search(f"[{re.escape(delimiters)}]", re.sub(r'^"[^"]*"', "", first))
-    return found[0] if found else delimiters[0]
+def _find_delimiter(text: str, delimiters: str, notes: list[str]) -> str:
+    """Choose among the delimiters in the first row, preferring those that divide every row in two."""
+    first = re.split(r"[\r\n]", re.sub(r'^"[^"]*(?:""[^"]*)*"', "", text.lstrip()), maxsplit=1)[0]
+    found = list(dict.fromkeys(re.findall(f"[{re.escape(delimiters)}]", first)))
+    if delimiters[0] == "\t" and "\t" in found:
+        return "\t"
+    found.sort(key=lambda each: (each != "\t", f"{each} " in first))  # text has few tabs, and spaces after commas
+    fitting = [each for each in found if _has_two_columns(text, each)]
+    if len(fitting) > 1:
+        notes.append(
+            f"the rows were divided at {fitting[0]!r}, but {fitting[1]!r} would fit too; to choose, begin the file "
+            f"with a header such as {f'key{fitting[1]}value'!r}"
+        )
+    return (fitting or found or delimiters)[0]
+
+
+def _has_two_columns(text: str, delimiter: str) -> bool:
+    try:
+        return all(cells[1:] and not "".join(cells[2:]).strip() for _line, cells in _records(text, delimiter))
+    except BadFile:
+        return False
 
 
 def _row(cells: list[str], line: int, layout: _Layout) -> Row:
@@ -122,5 +155,5 @@ def write(rows: Sequence[Row], delimiter: str) -> str:
             raise Unfit(row.key, "it or its value has a zero byte")
         cells = [f"'{cell}" if _FORMULA.match(cell) else cell for cell in row.texts()]
         # A spreadsheet may divide at any of these, and the rest of the cell could be a formula.
-        (quoting if re.search(r"[,;\t\r]", "".join(cells)) else plain).writerow(cells)
+        (quoting if re.search(r"[,;\t\r\ufeff]", "".join(cells)) else plain).writerow(cells)
     return output.getvalue()

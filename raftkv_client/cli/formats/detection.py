@@ -11,8 +11,9 @@ from pathlib import PurePath
 from typing import Any, Final
 
 from raftkv_client.cli.formats.contents import BadFile, Format
+from raftkv_client.cli.formats.ndjson_file import FIELDS
 
-__all__ = ["decode", "detect", "format_of_lines", "refuse_other_files", "warn_of_base64"]
+__all__ = ["decode", "detect", "format_of_lines", "may_be_settings", "refuse_other_files", "warn_of_base64"]
 
 _OTHER_FILES: Final = (
     (rb"RAFTKVST", "it is a backup of RaftKV; load it into an empty data directory with `raftkv restore`"),
@@ -69,7 +70,7 @@ def refuse_other_files(head: bytes) -> None:
 
 
 def decode(data: bytes) -> str:
-    """Return a file's text, without a byte order mark. Raises BadFile if it is empty or not text."""
+    """Return a file's text, without a byte order mark. Raises BadFile if it is not text."""
     refuse_other_files(data)
     encoding = next((name for mark, name in _MARKS if data.startswith(mark)), "utf-8")
     try:
@@ -81,14 +82,13 @@ def decode(data: bytes) -> str:
     if "\0" in text:
         line = text.count("\n", 0, text.index("\0")) + 1
         raise BadFile("it has a zero byte, so it is binary, damaged or UTF-16; save the file as UTF-8", line)
-    if not text.strip():
-        raise BadFile("it is empty; if an export wrote it, that export failed. Export again")
     return text
 
 
 def detect(text: str, name: str) -> Format:
     """Choose a format. Exports are known by their content, whatever their name. Raises BadFile."""
-    if found := format_of_lines(text):
+    found = format_of_lines(text)
+    if found and not (may_be_settings(text, name) and len(list(_first_objects(text))) == 1):
         return found
     path = PurePath(name.lower())
     found = _SUFFIXES.get(path.suffix) or (Format.env if ".env" in f".{path.name}" else _format_of_start(text))
@@ -101,6 +101,16 @@ def format_of_lines(text: str) -> Format | None:
     if first.get("end") is True or list(first) == ["error"] or "key_base64" in first:
         return Format.ndjson
     return _format_of_row(first) if "key" in first else None
+
+
+def may_be_settings(text: str, name: str) -> bool:
+    """Whether a file is named as settings, and its first line is none of an export, despite a field like `key`."""
+    if _SUFFIXES.get(PurePath(name.lower()).suffix) not in (Format.json, Format.yaml):
+        return False
+    match first := next(_first_objects(text), {}):
+        case {"error": {"code": _, "outcome": _}} | {"end": True, "rows": _} | {"key": _, "mod_revision": _}:
+            return False
+    return not (first.keys() & {"value", "value_base64"} and first.keys() <= FIELDS | {"flags"})
 
 
 def _first_objects(text: str) -> Iterator[dict[str, Any]]:
@@ -147,6 +157,8 @@ def warn_of_base64(text: str) -> str | None:
 
 def _format_of_start(text: str) -> Format:
     first = next((line.strip() for line in text.splitlines() if line.strip()[:1] not in ("", "#")), "")
+    if not first:
+        return Format.env  # only comments, which every format reads alike
     for pattern, found in _FIRST_LINES:
         if re.match(pattern, first):
             return Format.toml if found is Format.env and re.search(r"(?m)^\[[\w.-]+\]\s*$", text) else found

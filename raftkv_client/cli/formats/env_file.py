@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
-from dotenv.parser import parse_stream  # `dotenv_values` would skip a bad line with a warning
+from dotenv.parser import Reader, parse_binding  # `dotenv_values` would skip a bad line with a warning
 
-from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, Unfit, unix_lines
+from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, Unfit, key_name, unix_lines
 
-__all__ = ["read", "write"]
+__all__ = ["read", "warn_of_readers", "write"]
 
+_GAP: Final = re.compile(r"[\s\ufeff]*")
+"""Between settings. Each of several joined files may begin with a byte order mark."""
 _ESCAPES: Final = str.maketrans({"\\": "\\\\", '"': '\\"', "\r": "\\r"})
 
 
 def read(text: str) -> Contents:
-    rows = []
-    for key, value, (source, start), is_bad in parse_stream(io.StringIO(unix_lines(text))):
-        line = start + source[: -len(source.lstrip()) or None].count("\n")  # it begins with the empty lines above
+    rows, reader = [], Reader(io.StringIO(unix_lines(text)))
+    while reader.has_next():
+        reader.read_regex(_GAP)
+        key, value, (_source, line), is_bad = parse_binding(reader)
         if is_bad or (key is not None and value is None):
             raise BadFile("expected NAME=value, with any quotes closed and nothing but a comment after them", line)
         if key is not None and value is not None:
@@ -29,6 +32,17 @@ def read(text: str) -> Contents:
 
 def write(rows: Sequence[Row]) -> str:
     return "".join(map(_line, rows))
+
+
+def warn_of_readers(rows: Sequence[Row]) -> Iterator[str]:
+    """Name the values that no spelling brings unchanged to both a shell and python-dotenv."""
+    for pattern, what in (
+        (rb"\$\{[^}]*\}", "python-dotenv replaces ${...} even in quotes, unless you pass interpolate=False"),
+        (rb"\r", "a shell does not read \\r as a carriage return"),
+    ):
+        if keys := [row.key for row in rows if re.search(pattern, row.value)]:
+            others = f" and {len(keys) - 1:,} more" if keys[1:] else ""
+            yield f"{what}; that changes the value of {key_name(keys[0])}{others}"
 
 
 def _line(row: Row) -> str:

@@ -13,7 +13,8 @@ from raftkv_client.cli.formats.contents import BadFile
 
 __all__ = ["base64_field", "json_values", "row_object"]
 
-_SPACE: Final = re.compile(r"\s*")
+_SPACE: Final = re.compile(r"[\s\ufeff]*")
+"""Between values. Each of several joined files may begin with a byte order mark."""
 
 
 def json_values(text: str, number: Callable[[str], Any] | None = None) -> Iterator[tuple[int, Any]]:

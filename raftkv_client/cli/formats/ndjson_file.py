@@ -7,9 +7,9 @@ from typing import Any, Final
 from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row
 from raftkv_client.cli.formats.json_values import base64_field, json_values, row_object
 
-__all__ = ["read"]
+__all__ = ["FIELDS", "read"]
 
-_FIELDS: Final = frozenset(
+FIELDS: Final = frozenset(
     ("key", "key_base64", "value", "value_base64", "content_type", "ttl_s", "lease", "writer")
 ) | {"create_revision", "mod_revision", "version"}
 _BY_HAND: Final = 'Export again; or, if you selected the lines yourself, make {"end":true} the last line'
@@ -36,7 +36,7 @@ def read(text: str) -> Contents:
 
 
 def _row(fields: dict[str, Any], line: int) -> Row:
-    if unknown := fields.keys() - _FIELDS:
+    if unknown := fields.keys() - FIELDS:
         raise BadFile(f"a row has no field {min(unknown)!r}; it needs key and value, one object per line", line)
     options = {"content_type": fields.get("content_type") or ""}
     if "ttl_s" in fields:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Sequence
 from typing import Any, Final
@@ -18,9 +19,15 @@ _BARE_TAGS: Final = ("int", "float", "bool", "null", "timestamp")
 _OTHER_TAGS: Final = ("str", "value", "merge", "map", "seq")
 _GROWTH_MAX: Final = 100
 """How many times its size a file may grow by aliases: a few lines of them can stand for gigabytes."""
+_TYPED_ELSEWHERE: Final = re.compile(
+    r"[-+]?(0[box][0-9a-f_]+|[0-9_]*(\.[0-9_]*)?(e[-+]?[0-9]+)?|\.inf|\.nan)|[yn]|[0-9]{4}-[0-9]+-[0-9].*",
+    re.IGNORECASE,
+)
+"""Numbers, truth values and dates to readers of YAML 1.2 or to Go's. PyYAML would leave some without quotes."""
 
 
 def read(text: str) -> Contents:
+    text = re.sub(r"(?<=[\r\n])\ufeff", "", text)  # of joined files
     try:
         documents = [node for node in yaml.compose_all(text, yaml.SafeLoader) if node.value != ""]
     except yaml.MarkedYAMLError as error:
@@ -36,7 +43,11 @@ def read(text: str) -> Contents:
     if len(documents) > 1:
         raise BadFile("a second document begins; import each from a file of its own", _line(documents[1]))
     converter = _Converter(_GROWTH_MAX * max(len(text), 5_000))
-    return Contents(Format.yaml, flatten(converter.convert(documents[0])) if documents else [])
+    contents = Contents(Format.yaml, flatten(converter.convert(documents[0])) if documents else [])
+    if found := re.search(r"(?m)^ *[\w.-]+:\xa0", text):
+        line = text.count("\n", 0, found.start()) + 1
+        contents.notes.append(f"line {line} has a no-break space after its colon, so YAML does not see a name there")
+    return contents
 
 
 def _line(node: yaml.Node) -> int:
@@ -85,7 +96,8 @@ class _Converter:
 class _Dumper(yaml.SafeDumper):
     def represent_str(self, data: str) -> yaml.ScalarNode:
         """Escape what is not printable: outside of double quotes, a reader folds some kinds of line breaks."""
-        return self.represent_scalar(f"{_TAG}str", data, None if data.isprintable() else '"')
+        style = '"' if not data.isprintable() else "'" if _TYPED_ELSEWHERE.fullmatch(data) else None
+        return self.represent_scalar(f"{_TAG}str", data, style)
 
 
 _Dumper.add_representer(str, _Dumper.represent_str)

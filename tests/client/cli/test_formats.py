@@ -83,6 +83,32 @@ def test_values_stay_as_typed(name: str, text: str, expected: str) -> None:
     assert "|".join(read(name, text).values()) == expected
 
 
+@pytest.mark.parametrize(
+    ("name", "text", "expected"),
+    [
+        ("a.tsv", "Rome, Italy\t1\nOslo, Norway\t2\n", {"Rome, Italy": "1", "Oslo, Norway": "2"}),
+        ("a.tsv", '"a\nb, c"\t1\n', {"a\nb, c": "1"}),
+        ("a.csv", "Rome,Italy\t1\n", {"Rome,Italy": "1"}),
+        ("a.csv", "Rome, Italy;1\n", {"Rome, Italy": "1"}),
+        ("a.csv", "a|b,1\nc,2\n", {"a|b": "1", "c": "2"}),
+        ("a.csv", 'key, value\na, "  "\n" b" , "> "" " \nc , x \n', {"a": "  ", " b": '> " ', "c": "x"}),
+        ("a.csv", '\ufeffa,1\n\ufeff"b","2\n\ufeff"\n', {"a": "1", "b": "2\n\ufeff"}),
+        (".env", "\ufeffA=1\r\n\ufeff# x\n\ufeffexport B='\n\ufeff'\n\ufeff", {"A": "1", "B": "\n\ufeff"}),
+        ("a.yaml", "\ufeffa: 1\n\ufeffb: 2\n", {"a": "1", "b": "2"}),
+        ("-", '\ufeff{"key":"a","value":"1"}\n\ufeff{"key":"b","value":"2"}', {"a": "1", "b": "2"}),
+        ("a.json", '{"error":"/oops.html"}\n', {"error": "/oops.html"}),
+        ("a.json", '{"end":true,"start":false}', {"end": "true", "start": "false"}),
+        ("a.json", '{"key":"abc","flags":3}', {"key": "abc", "flags": "3"}),
+        ("a.json", '{"key":"a","value":"1","region":"eu"}', {"key": "a", "value": "1", "region": "eu"}),
+        ("a.json", '{"key":"a","value":"1"}', {"a": "1"}),
+        ("a.json", '{"end":true,"revision":4,"rows":0}', {}),
+    ],
+)
+def test_a_file_is_read_as_its_author_meant(name: str, text: str, expected: dict[str, str]) -> None:
+    """Commas in a TSV, quoted spaces, joined files and settings on one line give what a clean file gives."""
+    assert read(name, text) == expected
+
+
 def test_guesses_about_a_file_are_reported() -> None:
     """Titles, other columns, stray spaces and a missing header are never passed over in silence."""
     notes = formats.read(b"Title\nkey,value,owner\na ,1,me\nkey,value,owner\n", "a.csv", None).notes
@@ -90,12 +116,17 @@ def test_guesses_about_a_file_are_reported() -> None:
         assert word in note
     assert "'\\xa0b'" in formats.read("a:\n\xa0b: 1\n".encode(), "a.yaml", None).notes[0]
     assert "read as the key 'Wort'" in formats.read(b"Wort;Wert\na;1\n", "a.csv", None).notes[0]
+    assert "line 2 has a no-break" in formats.read("a:\n b:\xa01\n".encode(), "a.yaml", None).notes[0]
+    assert "',' would fit too" in formats.read(b"a;1,5\n", "a.csv", None).notes[0]
+    assert "a space before its quotes" in formats.read(b'a, "1"\n', "a.csv", None).notes[1]
+    assert "byte order mark" in formats.read("A=1\ufeffB=2".encode(), ".env", None).notes[0]
 
 
 @pytest.mark.parametrize(
     ("name", "data", "message"),
     [
-        ("dump", " \n", "it is empty"),
+        ("a.toml", "a = 1\n\ufeffb = 2", "Line 2 has a byte order mark"),
+        ("a.json", '{"error":{"code":"x","outcome":"unknown"}}', "export broke off"),
         ("a.json", gzip.compress(b"{}", mtime=0), "gzip -dc"),
         ("a", bz2.compress(b"{}"), "bzip2 -dc"),
         ("a", lzma.compress(b"{}"), "xz -dc"),
@@ -203,6 +234,12 @@ def test_other_programs_read_an_export_as_it_is_meant(tmp_path: Path) -> None:
     assert subprocess.check_output(["sh", "-c", script], cwd=tmp_path, text=True).splitlines() == values
     for load, chosen in ((yaml.safe_load, Format.yaml), (json.loads, Format.json)):
         assert list(load(formats.write(rows, chosen)).values()) == [*values[:5], -5, *values[6:10], [1, 2]]
+
+
+@pytest.mark.parametrize("text", ["48213e07", "0918273645", "0o17", "1E3", "-.5", "1_0e3", "y", "2024-1-2"])
+def test_yaml_quotes_what_other_readers_take_for_no_text(text: str) -> None:
+    """PyYAML knows only YAML 1.1, and would leave these without quotes."""
+    assert formats.write([Row(text.encode(), text.encode())], Format.yaml).decode() == f"'{text}': '{text}'\n"
 
 
 def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:

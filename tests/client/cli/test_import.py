@@ -134,6 +134,31 @@ def test_a_refused_file_changes_nothing(run: Run, db: Client, words: Any, file: 
     assert message in result.stderr.decode()
 
 
+@pytest.mark.parametrize("file", [b"", b"\n", b"# nothing yet\n", b"{}"])
+def test_an_empty_file_can_be_allowed(run: Run, db: Client, file: bytes) -> None:
+    """The refusal names the option. With it nothing is written, and only --prune removes keys."""
+    db.put("app/old", "1")
+    assert b"--allow-empty" in run("import", stdin=file).stderr
+    assert json.loads(run("import", "--allow-empty", "--json", stdin=file).stdout)["written"] == 0
+    assert stored(db) == {"app/old": b"1"}
+    assert (run(*PRUNE, "--allow-empty", "--yes", stdin=file).returncode, stored(db)) == (0, {})
+
+
+def test_only_rows_are_streamed(run: Run, db: Client, tmp_path: Path) -> None:
+    """Settings on one line are none, whatever their names, and the node reads joined files."""
+    (tmp_path / "a.json").write_text('{"key":"abc","region":"eu"}\n')
+    run("import", str(tmp_path / "a.json"))
+    run("import", stdin='\ufeff{"key":"a","value":"1"}\n\ufeff{"key":"b","value":"2"}\n'.encode())
+    assert stored(db) == {"a": b"1", "b": b"2", "key": b"abc", "region": b"eu"}
+
+
+def test_an_export_warns_if_its_readers_would_change_a_value(run: Run, db: Client) -> None:
+    """No quotes keep python-dotenv from replacing a variable."""
+    db.put_many({"a/PASSWORD": "pa${ss}word", "b/PRICE": "$5"})
+    assert b"interpolate=False; that changes the value of 'PASSWORD'" in run("export", "a/", "--format", "env").stderr
+    assert run("export", "b/", "--format", "env").stderr == b""
+
+
 @pytest.mark.parametrize(
     ("answer", "meanwhile", "left"), [("y", "other", "app/a"), ("", "other", "app/old"), ("y", "app/old", "app/old")]
 )

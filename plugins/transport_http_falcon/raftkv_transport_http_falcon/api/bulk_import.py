@@ -210,7 +210,7 @@ async def _puts(
             number += 1
             if number % _PUTS == 0:
                 await asyncio.sleep(0)  # lines without a put would otherwise block the event loop
-            put = _put(line.removeprefix(BOM_UTF8) if number == 1 else line)
+            put = _put(line.removeprefix(BOM_UTF8))  # in any line, as files may have been joined
             if put is not None:
                 yield number, len(line), put
             if isinstance(put, Problem):
