@@ -8,11 +8,12 @@ import os
 import socket
 import time
 from collections import defaultdict
+from contextlib import suppress
 from typing import TypeVar, cast
 
-from raftkv_client.addresses import Race
+from raftkv_client.addresses import Addresses, Race
 from raftkv_client.attempts import Pause, Steps
-from raftkv_client.nodes import Node
+from raftkv_client.nodes import Node, Rivals
 from raftkv_client.places import FifoSemaphore
 from raftkv_client.sockets import IDLE_S, set_socket_options
 from raftkv_client.wire import BrokenAnswer, NotSent, Response, SpeaksTls
@@ -113,7 +114,7 @@ class AsyncPool:
             steps.close()  # now, not when the traceback is freed
             raise
 
-    async def _exchange(self, node: Node, data: bytes, timeout: float) -> Response:
+    async def _exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals) -> Response:
         """Send a request and return the answer. Raises OSError."""
         home = (os.getpid(), asyncio.get_running_loop())
         if home not in self._homes:
@@ -123,7 +124,7 @@ class AsyncPool:
         if not await semaphore.acquire(timeout):
             raise NotSent(f"all {self._maximum} connections to it were in use")
         try:
-            connection = _take(idle) or await _connect(node, until - time.monotonic())
+            connection = _take(idle) or await _connect(node, until - time.monotonic(), rivals)
             try:
                 answer = await self._ask(connection, data, until - time.monotonic())
             except ConnectionError as error:
@@ -169,10 +170,10 @@ def _take(idle: list[AsyncConnection]) -> AsyncConnection | None:
     return None
 
 
-async def _connect(node: Node, timeout: float) -> AsyncConnection:
+async def _connect(node: Node, timeout: float, rivals: Rivals) -> AsyncConnection:
     """Connect to a node. Raises NotSent. Avoids `wait_for`, which can swallow a cancellation before Python 3.12."""
     made = AsyncConnection()
-    task = asyncio.ensure_future(_open(node, made, timeout))
+    task = asyncio.ensure_future(_open(node, made, timeout, rivals))
     try:
         if not (await asyncio.wait({task}, timeout=timeout))[0]:
             raise NotSent("timed out")
@@ -186,19 +187,25 @@ async def _connect(node: Node, timeout: float) -> AsyncConnection:
     return made
 
 
-async def _open(node: Node, connection: AsyncConnection, timeout: float) -> None:
+async def _open(node: Node, connection: AsyncConnection, timeout: float, rivals: Rivals) -> None:
     """Connect to the first of the node's addresses that accepts. Raises OSError."""
-    loop = asyncio.get_running_loop()
-    try:  # an IP address needs no look-up in a thread
-        addresses = socket.getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-    except socket.gaierror:
-        addresses = await asyncio.to_thread(socket.getaddrinfo, node.host, node.port, type=socket.SOCK_STREAM)
-    with Race(addresses, timeout) as race:
+    with Race(node, await _look_up(node), timeout, rivals) as race:
         while (sock := race.winner()) is None:
+            for rival in race.due_rivals():
+                with suppress(OSError, UnicodeError):  # reported when it is that node's turn
+                    race.join(rival, await _look_up(rival))
             wait = race.advance()
             await _writable(list(race.pending), wait)
-    name = node.host if node.tls else None
-    await loop.create_connection(lambda: connection, sock=sock, ssl=node.tls, server_hostname=name)
+    context, name = (node.tls.context(), node.host) if node.tls else (None, None)
+    loop = asyncio.get_running_loop()
+    await loop.create_connection(lambda: connection, sock=sock, ssl=context, server_hostname=name)
+
+
+async def _look_up(node: Node) -> Addresses:
+    try:  # an IP address needs no look-up in a thread
+        return socket.getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        return await asyncio.to_thread(socket.getaddrinfo, node.host, node.port, type=socket.SOCK_STREAM)
 
 
 async def _writable(numbers: list[int], wait: float) -> None:

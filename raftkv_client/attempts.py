@@ -4,6 +4,7 @@ A call is a generator of steps (`Exchange`, `Pause`). A driver executes them, an
 an OSError: `sockets.py` does that for threads, `async_pool.py` for asyncio. So both clients follow the same rules:
 
 - After a failure, the next node is asked. Once all have failed, there is a pause, longer each time and partly random.
+- If a node is slow to accept a connection, the others are tried too, and the first to accept gets the request.
 - A request that was certainly not applied is sent again if the server says that it may succeed.
 - So is one that may have been applied: it is idempotent, by nature or by its sequence number (`turns.py`).
 - The call's timeout ends all of that, and the last failure is raised.
@@ -21,15 +22,15 @@ from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable, error_of
-from raftkv_client.nodes import Node, Nodes
+from raftkv_client.nodes import Node, Nodes, Overtaken, Rivals
 from raftkv_client.turns import SequenceNumber
 from raftkv_client.wire import NotSent, Request, Response, document
 
 __all__ = ["ATTEMPT_MAX_S", "Call", "Exchange", "Pause", "Steps", "attempts", "clock", "no_answer_error", "settle"]
 
 T = TypeVar("T")
-Exchange = tuple[Node, bytes, float]
-"""A node, the request to send to it, and the seconds to wait for the answer, a `Response`."""
+Exchange = tuple[Node, bytes, float, Rivals]
+"""A node, the request to send to it, the seconds to wait for the answer, a `Response`, and the node's rivals."""
 Steps = Generator["Exchange | Pause", Any, T]
 
 ATTEMPT_S: Final = 5.0
@@ -39,8 +40,8 @@ ATTEMPT_MAX_S: Final = 1_000_000.0
 PAUSE_S: Final = 0.05
 PAUSE_MAX_S: Final = 1.0
 REFUSED_S: Final = 2.0
-"""A call without its own `timeout` fails after this long if no node has ever accepted a connection. Most often the
-address is wrong, or no node runs.
+"""A call without its own `timeout` fails after this long if it has tried all nodes, and none has ever answered.
+Most often the address is wrong, or no node runs.
 """
 FIRST_WRITE_RETRY_S: Final = 300.0
 """How long the first write under a client id may be retried. The store forgets ids after ten minutes, unless
@@ -116,6 +117,7 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
     """Whether an earlier attempt may have been applied, or may still be."""
     error: RequestError | None = None
     sequence = nodes.sequence_numbers.acquire() if call.is_sequenced else None
+    rivals = nodes.rivals
     try:
         while True:
             node = nodes.current
@@ -126,8 +128,13 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
             attempt_timeout = left if is_last else min(left, call.waits + min(ATTEMPT_S, left / 2))
             request = call.request.encode(node.head + sequence.head if sequence else node.head)
             try:
-                answer: Response = yield node, request, attempt_timeout
+                answer: Response = yield node, request, attempt_timeout, rivals
+            except Overtaken as raised:
+                nodes.leave(node, raised.winner)
+                rivals = Rivals(rivals.nodes, rivals.after_s * 2)  # a distant node may be the only one that can serve
+                continue
             except OSError as raised:
+                rivals = rivals.without(node)  # a hung node still accepts connections
                 error = no_answer_error(node, raised, call)
             else:
                 node.has_answered = True
@@ -161,7 +168,7 @@ def attempts(  # noqa: PLR0912, PLR0915 - each further function would cost some 
             if sequence and sequence.number == 1 and is_unknown:
                 last = min(until, began + FIRST_WRITE_RETRY_S)
             elif error.code == "unreachable" and call.timeout is None and not nodes.have_answered:
-                last = min(until, began + REFUSED_S)
+                last = min(until, began + REFUSED_S) if call.tried >= len(nodes.all) else until
             if not error.retryable or clock() + pause >= last:
                 error = _last(error, is_unknown=is_unknown)
                 if sequence:

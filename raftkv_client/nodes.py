@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from raftkv_client.turns import SequenceNumbers
-from raftkv_client.wire import Response
+from raftkv_client.wire import NotSent, Response
 
 if TYPE_CHECKING:
-    import ssl
+    from raftkv_client.tls import TlsFiles
 
-__all__ = ["CERTIFICATE_FILE", "DEFAULT_URL", "Node", "Nodes"]
+__all__ = ["CERTIFICATE_FILE", "DEFAULT_URL", "NO_RIVALS", "Node", "Nodes", "Overtaken", "Rivals"]
 
 DEFAULT_URL: Final = "http://127.0.0.1:8080"
 CERTIFICATE_FILE: Final = "RAFTKV_CERT_FILE"
@@ -25,7 +25,7 @@ class Node:
 
     __slots__ = ("has_answered", "head", "host", "port", "tls", "url")
 
-    def __init__(self, url: str, host: str, port: int, tls: ssl.SSLContext | None) -> None:
+    def __init__(self, url: str, host: str, port: int, tls: TlsFiles | None) -> None:
         self.url = url
         self.host = host
         self.port = port
@@ -37,6 +37,27 @@ class Node:
     def may_want_tls(self, answer: Response) -> bool:
         """Whether a broken connection may mean that the node expects TLS; `diagnosis.speaks_tls` finds out."""
         return not (answer.status or self.tls or self.has_answered)
+
+
+class Rivals(NamedTuple):
+    """The nodes to try too if one does not accept a connection for `after_s`, like a machine without power."""
+
+    nodes: Sequence[Node]
+    after_s: float = 0.25
+
+    def without(self, node: Node) -> Rivals:
+        return Rivals([each for each in self.nodes if each is not node], self.after_s)
+
+
+NO_RIVALS: Final = Rivals(())
+
+
+class Overtaken(NotSent):
+    """One of the `Rivals` accepted a connection first. Nothing was sent to either node."""
+
+    def __init__(self, winner: Node) -> None:
+        super().__init__(f"{winner.url} accepted a connection sooner")
+        self.winner = winner
 
 
 class Nodes:
@@ -53,11 +74,12 @@ class Nodes:
         self._token = None if token is None else _in_head(token)
         self._token_file = None if token else token_file or os.environ.get("RAFTKV_TOKEN_FILE")
         self._ca_file = ca_file or os.environ.get("RAFTKV_CA_FILE") or None
-        self._tls: ssl.SSLContext | None = None
+        self._tls: TlsFiles | None = None
         self.all = [self._node(url.strip().rstrip("/")) for url in given if url.strip()]
         if not self.all:
             raise ValueError(f"no node URL given; expected one like {DEFAULT_URL}")
         self.current = self.all[0]
+        self.rivals = Rivals(self.all)
         self.sequence_numbers = SequenceNumbers()
         self._read_token()
 
@@ -69,10 +91,10 @@ class Nodes:
         """Whether any node has ever answered. Until then the URL may be wrong, so calls limit their retries."""
         return any(node.has_answered for node in self.all)
 
-    def leave(self, node: Node) -> None:
-        """Switch to the next node, unless another thread has already done so."""
+    def leave(self, node: Node, to: Node | None = None) -> None:
+        """Switch to another node, by default the next, unless another thread has already done so."""
         if self.current is node:
-            self.current = self.all[(self.all.index(node) + 1) % len(self.all)]
+            self.current = to or self.all[(self.all.index(node) + 1) % len(self.all)]
 
     def has_new_token(self) -> bool:
         """Read the token file again, in case the token was rotated. Returns whether it changed."""
@@ -115,24 +137,13 @@ class Nodes:
         if parts.scheme not in ("http", "https") or not parts.hostname or is_odd:
             raise ValueError(f"expected a URL like {DEFAULT_URL}, or host:port, not {given!r}")
         is_safe = parts.scheme == "https"
-        return Node(url, parts.hostname, port or (443 if is_safe else 80), self._context() if is_safe else None)
+        return Node(url, parts.hostname, port or (443 if is_safe else 80), self._tls_files() if is_safe else None)
 
-    def _context(self) -> ssl.SSLContext:
+    def _tls_files(self) -> TlsFiles:
         if self._tls is None:
-            import ssl  # noqa: PLC0415 - takes a third as long as all other imports here
+            from raftkv_client.tls import TlsFiles  # noqa: PLC0415 - `ssl` takes a third as long as all other imports
 
-            try:
-                self._tls = ssl.create_default_context(cafile=self._ca_file)
-            except OSError as error:
-                raise OSError(f"{self._ca_file}: {error}; expected PEM certificates") from error
-            if certificate := os.environ.get(CERTIFICATE_FILE):
-                try:
-                    self._tls.load_cert_chain(certificate, password="")
-                except OSError as error:
-                    raise OSError(
-                        f"{CERTIFICATE_FILE} {certificate}: {error}; expected a certificate and its key, "
-                        "unencrypted, as PEM"
-                    ) from error
+            self._tls = TlsFiles(self._ca_file, os.environ.get(CERTIFICATE_FILE))
         return self._tls
 
 

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from raftkv_client.addresses import first_to_accept
+from raftkv_client.addresses import Addresses, Race
 from raftkv_client.attempts import Pause, Steps
-from raftkv_client.nodes import Node, Nodes
+from raftkv_client.nodes import NO_RIVALS, Node, Nodes, Overtaken, Rivals
 from raftkv_client.wire import NotSent, Response, SpeaksTls
 
 __all__ = ["IDLE_S", "BlockingConnection", "BlockingPool", "Connection", "Stopped", "set_socket_options"]
@@ -34,16 +34,28 @@ def set_socket_options(sock: socket.socket) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), number)
 
 
-def connect(node: Node, timeout: float) -> BlockingConnection:
+def connect(node: Node, timeout: float, rivals: Rivals) -> BlockingConnection:
     """Connect to a node. Raises NotSent."""
-    host = node.host.encode() if node.host.isascii() else node.host  # for text, Python would import a codec
     try:
-        sock = first_to_accept(socket.getaddrinfo(host, node.port, type=socket.SOCK_STREAM), timeout)
+        with Race(node, _look_up(node), timeout, rivals) as race:
+            while (sock := race.winner(race.advance())) is None:
+                for rival in race.due_rivals():
+                    with suppress(OSError, UnicodeError):  # reported when it is that node's turn
+                        race.join(rival, _look_up(rival))
         sock.settimeout(timeout)
         set_socket_options(sock)
-        return BlockingConnection(node.tls.wrap_socket(sock, server_hostname=node.host) if node.tls else sock)
+        if node.tls:
+            sock = node.tls.context().wrap_socket(sock, server_hostname=node.host)
+        return BlockingConnection(sock)
+    except Overtaken:
+        raise
     except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
         raise NotSent(str(error) or type(error).__name__) from error
+
+
+def _look_up(node: Node) -> Addresses:
+    host = node.host.encode() if node.host.isascii() else node.host  # for text, Python would import a codec
+    return socket.getaddrinfo(host, node.port, type=socket.SOCK_STREAM)
 
 
 class BlockingConnection:
@@ -135,21 +147,21 @@ class BlockingPool:
 
     def reach(self, nodes: Nodes, timeout: float) -> None:
         """Connect to the first node that accepts, for the next request. Raises NotSent if none does."""
-        for left in range(len(nodes.all) - 1, -1, -1):
+        untried = nodes.rivals
+        while True:
             node = nodes.current
+            untried = untried.without(node)
             try:
-                self._keep(node, connect(node, timeout / len(nodes.all)))
-            except NotSent:
-                if not left:
+                return self._keep(node, connect(node, timeout / len(nodes.all), untried))
+            except NotSent as error:
+                if not untried.nodes:
                     raise
-                nodes.leave(node)
-            else:
-                return
+                nodes.leave(node, error.winner if isinstance(error, Overtaken) else untried.nodes[0])
 
-    def exchange(self, node: Node, data: bytes, timeout: float) -> Response:
+    def exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals = NO_RIVALS) -> Response:
         """Send a request and return the answer. Raises OSError."""
         until = time.monotonic() + timeout
-        connection = self._take(node) or connect(node, timeout)
+        connection = self._take(node) or connect(node, timeout, rivals)
         self._used.add(connection)
         answer = Response()
         try:
@@ -185,10 +197,14 @@ class BlockingPool:
                 raise TimeoutError("timed out")
             connection.limit(left)
 
+    def _drop_inherited(self) -> None:
+        """Leave the connections to the parent process."""
+        self._idle, self._used = defaultdict(deque), set()
+        self._process = os.getpid()  # last, so that no other thread takes one meanwhile
+
     def _take(self, node: Node) -> BlockingConnection | None:
         if self._process != os.getpid():
-            self._process = os.getpid()
-            self._idle = defaultdict(deque)
+            self._drop_inherited()
         while True:
             try:
                 connection = self._idle[node].pop()
@@ -222,6 +238,8 @@ class BlockingPool:
     def stop(self) -> None:
         """End the calls of all threads, now and in the future, with Stopped, and close the connections."""
         self._is_stopped = True
+        if self._process != os.getpid():
+            self._drop_inherited()
         for connection in list(self._used):
             connection.end()
         self.close()

@@ -14,7 +14,7 @@ from typing import Final
 
 from raftkv_client.diagnosis import diagnose
 from raftkv_client.errors import OutcomeUnknown, Unavailable, error_of
-from raftkv_client.nodes import Node
+from raftkv_client.nodes import NO_RIVALS, Node, Rivals
 from raftkv_client.sockets import PART_BYTES, BlockingConnection, BlockingPool
 from raftkv_client.wire import Request, Response
 
@@ -45,10 +45,10 @@ class Transfer(BlockingPool):
         """Make a POST if there are parts to send, else a GET."""
         return Request("GET", target, headers) if self._parts is None else Streamed("POST", target, headers)
 
-    def exchange(self, node: Node, data: bytes, timeout: float) -> Response:
+    def exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals = NO_RIVALS) -> Response:
         """Send the request and return the answer. Raises OSError before the first part, and RequestError after it."""
         try:
-            answer = super().exchange(node, data, timeout)
+            answer = super().exchange(node, data, timeout, rivals)
         except OSError as error:
             if not self.has_begun or diagnose(node, error):
                 raise

@@ -1,4 +1,4 @@
-"""A host name with several addresses works as long as one of them does."""
+"""A silent address or node delays a call only for a moment, as long as another one accepts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ from typing import Any
 
 import pytest
 
+from plugins.transport_http_falcon.tests.conftest import run_at
 from raftkv_client import Client, Unavailable, addresses, attempts
+from raftkv_client.nodes import Nodes, Overtaken
+from raftkv_client.wire import Request
+from tests.client.test_attempts import NO_LEADER
 from tests.client.test_diagnosis import ask, ask_from_asyncio, ask_from_uvloop
 
 pytestmark = pytest.mark.http
@@ -48,6 +52,41 @@ def test_the_next_address_is_tried_in_time(
     """The call has days to wait, and spends them on neither a silent address nor one that refuses."""
     resolve(silent, REFUSING, silent, served.port)
     ask(f"http://localhost:{served.port}")
+    assert served.store.asked
+
+
+def ask_from_the_shell(url: str) -> None:
+    assert run_at(url, "put", "a", "1", "--timeout", "1e6").returncode == 0
+
+
+@pytest.mark.parametrize("ask", [ask, ask_from_asyncio, ask_from_uvloop, ask_from_the_shell])
+def test_dead_hosts_do_not_use_up_their_time(
+    served: Any, db: Client, silent: int, monkeypatch: pytest.MonkeyPatch, ask: Callable[[str], None]
+) -> None:
+    """Each has days to answer, yet the living node gets the write, once."""
+    monkeypatch.setattr(attempts, "ATTEMPT_S", 1e6)
+    ask(",".join(f"127.0.0.1:{port}" for port in (silent, silent, REFUSING, served.port)))
+    assert [entry.version for entry in db.range()] == [1]
+
+
+def test_a_distant_node_is_not_overtaken_for_ever() -> None:
+    """It gets more time against a node that refuses the request, and all its time against one that hangs."""
+    nodes = Nodes("far:1,near:1", None, None, None)
+    far, near = nodes.all
+    steps: Any = attempts.attempts(nodes, attempts.Call(Request("GET", "/"), bool, timeout=60), 0.0)
+    first = next(steps)[3]
+    assert steps.throw(Overtaken(near))[0] is near
+    assert isinstance(steps.send(NO_LEADER), attempts.Pause)
+    assert next(steps)[::3] == (far, (nodes.all, 2 * first.after_s))
+    steps.throw(Overtaken(near))
+    steps.throw(TimeoutError())
+    assert next(steps)[3].nodes == [far]
+
+
+def test_a_new_client_tries_every_node_before_it_gives_up(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first may take long to fail, for example in a TLS handshake."""
+    monkeypatch.setattr(attempts, "REFUSED_S", 0.0)
+    ask(f"127.0.0.1:{REFUSING},127.0.0.1:{served.port}")
     assert served.store.asked
 
 

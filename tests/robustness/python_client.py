@@ -42,7 +42,7 @@ def _url(node: Deployment) -> str:
     return f"http://127.0.0.1:{node.port}"
 
 
-def _connect(nodes: Mapping[str, Deployment], node: Node, timeout: float) -> sockets.Connection:
+def _connect(nodes: Mapping[str, Deployment], node: Node, timeout: float, _rivals: object) -> sockets.Connection:
     """Connect to a node, in its network namespace if it has one. Raises NotSent."""
     reached = [each for each in nodes.values() if each.port == node.port]
     if not reached:
