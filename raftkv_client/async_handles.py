@@ -12,7 +12,7 @@ from typing import Any, Generic, Literal, TypeVar, overload
 from raftkv_client.async_pool import AsyncPool
 from raftkv_client.batches import Batches
 from raftkv_client.errors import Held
-from raftkv_client.holding import FencedHandle, Handle, Hold, LostFlag
+from raftkv_client.holding import INHERITED_POLL_S, FencedHandle, Handle, Hold, LostFlag
 from raftkv_client.keeping import Renewer, Renewers
 
 __all__ = ["AsyncFlag", "AsyncLease", "AsyncLock", "AsyncStream"]
@@ -59,7 +59,10 @@ class AsyncFlag(LostFlag[asyncio.Event]):
 
     async def wait(self) -> None:
         """Wait until the lease or lock is lost."""
-        await self._event.wait()
+        if not self._hold.is_inherited:
+            await self._event.wait()
+        while not self:  # noqa: ASYNC110 - no event reaches another process
+            await asyncio.sleep(INHERITED_POLL_S)
 
 
 class AsyncLease(Handle):
@@ -92,6 +95,8 @@ class AsyncLease(Handle):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Release it. Raises Lost if it was lost meanwhile, unless the block itself raised an exception."""
+        if self._hold.is_inherited:
+            return
         was_lost = bool(self.lost)
         was_there = await self._release()
         if kind is None and (was_lost or not was_there):

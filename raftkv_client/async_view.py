@@ -36,6 +36,7 @@ class AsyncView(BaseView[V]):
     async def begin(self) -> AsyncView[V]:
         """Do what `async with` does on entry: read the keys and start following, also after `close`. Raises
         RequestError."""
+        self._notice_fork()
         if self._is_beginning or (self._is_closed and self._is_following):
             raise RuntimeError("another task is starting or closing the view")
         if self._is_closed or not self._has_begun:
@@ -62,6 +63,7 @@ class AsyncView(BaseView[V]):
     async def close(self) -> None:
         """Stop following. The view can still be read, and its age grows."""
         self._is_closed = True
+        self._notice_fork()
         self._wake()
         if asyncio.current_task() is self._callback:
             return  # cancelling would cut the callback short; the view's task ends after it
@@ -73,7 +75,6 @@ class AsyncView(BaseView[V]):
         """See `View.snapshot`. Raises RuntimeError before the view has begun, as every read does."""
         if not self._has_begun:
             raise RuntimeError("the view has not read its keys yet; use it in `async with`, or await `begin()`")
-        self._resume()
         return super().snapshot()
 
     async def wait_for(self, revision: int | None = None, timeout: float = 30.0) -> None:
@@ -102,6 +103,7 @@ class AsyncView(BaseView[V]):
         return not (self._task is None or self._task.done() or self._task.get_loop().is_closed())
 
     def _resume(self) -> None:
+        self._notice_fork()
         if not self._is_following and self._has_begun and not self._is_closed:
             with suppress(RuntimeError):  # this thread has no event loop
                 self._task = asyncio.get_running_loop().create_task(self._follow())

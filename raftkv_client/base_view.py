@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from abc import abstractmethod
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from contextvars import ContextVar
@@ -12,6 +13,7 @@ from weakref import WeakValueDictionary
 from raftkv_client.attempts import clock
 from raftkv_client.errors import RequestError, Unavailable
 from raftkv_client.following import Follower, State, log
+from raftkv_client.forks import call_after_fork, is_uwsgi_master
 from raftkv_client.snapshots import Snapshot
 
 __all__ = ["BaseView", "F"]
@@ -26,12 +28,10 @@ _ANNOUNCING: Final[ContextVar[State | None]] = ContextVar("announcing", default=
 
 def _after_fork() -> None:
     for view in list(_VIEWS.values()):
-        if (state := view._follower.state) is _ANNOUNCING.get():
-            view._announced = state  # a callback has forked; run again, it would fork without end
-        view._after_fork()
+        view._notice_fork()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+call_after_fork(_after_fork)
 
 
 class BaseView(Mapping[str, V]):
@@ -47,6 +47,10 @@ class BaseView(Mapping[str, V]):
         self._announced: State = follower.state
         """The last state whose callbacks have all returned."""
         self._is_closed = False
+        self._process = 0 if is_uwsgi_master() else os.getpid()
+        """The process in which the view follows the store; 0 while it waits for a worker."""
+        self._fork_locks: dict[int, threading.Lock] = {}
+        """A lock for each child process: an inherited one might be taken for good."""
         _VIEWS[id(self)] = self
 
     def __repr__(self) -> str:
@@ -55,6 +59,7 @@ class BaseView(Mapping[str, V]):
 
     def snapshot(self) -> Snapshot[V]:
         """Return the keys as they are now, as a mapping that never changes. Nothing is copied."""
+        self._resume()
         return cast("Snapshot[V]", self._follower.state.snapshot)
 
     def __getitem__(self, name: str) -> V:
@@ -100,6 +105,7 @@ class BaseView(Mapping[str, V]):
     @property
     def last_error(self) -> RequestError | None:
         """Why the view lost the store; None again once it has caught up."""
+        self._resume()
         return self._follower.error
 
     def on_change(self, callback: F) -> F:
@@ -111,12 +117,25 @@ class BaseView(Mapping[str, V]):
         if not callable(callback):
             raise TypeError(f"expected a function that takes the changed names, not {callback!r}")
         self._callbacks += (callback,)
+        self._notice_fork()
         return callback
+
+    def _notice_fork(self) -> None:
+        """Take the view over if this is a new child process."""
+        if self._process == (process := os.getpid()) or is_uwsgi_master():
+            return
+        with self._fork_locks.setdefault(process, threading.Lock()):
+            if self._process != process:
+                if (state := self._follower.state) is _ANNOUNCING.get():
+                    self._announced = state  # a callback has forked; run again, it would fork without end
+                self._after_fork()
+                self._process = process
 
     @abstractmethod
     def _after_fork(self) -> None:
         """Replace what belongs to the parent process, without touching its connections."""
 
+    @abstractmethod
     def _resume(self) -> None:
         """Follow the store again if that has stopped, and only a reader can restart it."""
 

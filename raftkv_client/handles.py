@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import os
 import threading
+import time
 from collections import deque
 from collections.abc import Iterator
 from types import TracebackType
@@ -12,7 +14,7 @@ from typing import Generic, Literal, TypeVar, overload
 from raftkv_client.attempts import clock
 from raftkv_client.batches import Batches
 from raftkv_client.errors import Held
-from raftkv_client.holding import FencedHandle, Handle, Hold, LostFlag
+from raftkv_client.holding import INHERITED_POLL_S, FencedHandle, Handle, Hold, LostFlag
 from raftkv_client.keeping import Renewer, Renewers
 from raftkv_client.sockets import BlockingPool, Stopped
 
@@ -98,7 +100,12 @@ class Flag(LostFlag[threading.Event]):
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait up to `timeout` seconds until the lease or lock is lost. Return whether it is."""
-        return self._event.wait(timeout) or bool(self)
+        if not self._hold.is_inherited:
+            return self._event.wait(timeout) or bool(self)
+        until = clock() + (math.inf if timeout is None else timeout)
+        while not self and (left := until - clock()) > 0:
+            time.sleep(min(left, INHERITED_POLL_S))
+        return bool(self)
 
 
 class Lease(Handle):
@@ -109,7 +116,6 @@ class Lease(Handle):
         self._renewers = renewers
         self._hold = hold
         self._renewer: Renewer | None = None
-        self._process = 0
         self.lost = Flag(hold, threading.Event())
 
     def __enter__(self: L) -> L:
@@ -119,11 +125,10 @@ class Lease(Handle):
 
     def _take(self, *, blocking: bool) -> None:
         self._begin(blocking=blocking)
-        self._process = os.getpid()
         try:
             self._pool.run(self._hold.acquire(blocking=blocking))
             self.lost = Flag(self._hold, threading.Event())
-            self._renewer = self._renewers.keep(self._process, self._hold, self.lost)
+            self._renewer = self._renewers.keep(os.getpid(), self._hold, self.lost)
         except BaseException:
             self._release()
             raise
@@ -132,7 +137,7 @@ class Lease(Handle):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Release it. Raises Lost if it was lost meanwhile, unless the block itself raised an exception."""
-        if self._process != os.getpid():  # the parent process holds it
+        if self._hold.is_inherited or self._renewer is None:  # this process has never held it
             return
         was_lost = bool(self.lost)
         was_there = self._release()

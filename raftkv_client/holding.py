@@ -3,6 +3,9 @@
 This module and `keeping.py` make sure that a holder notices in time when others may take over. The holder renews
 three times within each time to live, and before it starts work if it had to wait long. It counts that time from when
 the claim or the last successful renewal was *sent*, on a clock that keeps running while the machine is suspended.
+
+Only the process that took a lease renews and releases it, or a leftover child could keep a dead program's lock for
+ever. Children see its expiry in shared memory.
 """
 
 from __future__ import annotations
@@ -18,18 +21,21 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 from raftkv_client.attempts import Call, Pause, Steps, attempts, clock
 from raftkv_client.errors import Held, Lost, RequestError, Unavailable
+from raftkv_client.forks import shared_float
 from raftkv_client.operations import Operations, query, quoted
 from raftkv_client.transactions import Compare, compare
 from raftkv_client.values import Seconds, seconds
 from raftkv_client.wire import Request, Response, document
 
-__all__ = ["Claim", "FencedHandle", "Handle", "Hold", "LostFlag", "clock", "renew"]
+__all__ = ["INHERITED_POLL_S", "Claim", "FencedHandle", "Handle", "Hold", "LostFlag", "clock", "renew"]
 
 WAIT_MAX_S: Final = 3_600.0
 UNRENEWED_MIN: Final = 2 / 3
 """A claim is renewed before work starts if less than this part of its time to live is left."""
 GIVE_UP_S: Final = 1.0
 """Seconds to spend on releasing a claim when the caller gives up."""
+INHERITED_POLL_S: Final = 0.1
+"""Seconds between the checks of a child process that waits for the loss of its parent's lease."""
 
 
 class Hold:
@@ -38,15 +44,33 @@ class Hold:
     def __init__(self, operations: Operations, ttl: Seconds) -> None:
         self._operations = operations
         self.ttl = seconds(ttl)
-        self.until = -math.inf
-        """When it expires and others may take it, by `clock`."""
+        self._until: list[float] | memoryview[float] = [-math.inf]
+        self._process = os.getpid()
         self.lease = ""
         self.what = "the lease"
         self.in_use = threading.Lock()
         self.is_taken = False
 
+    @property
+    def until(self) -> float:
+        """When it expires and others may take it, by `clock`."""
+        return self._until[0]
+
+    @until.setter
+    def until(self, time: float) -> None:
+        self._until[0] = time
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether it belongs to a parent process."""
+        return self._process != os.getpid()
+
+    def adopt(self) -> None:
+        """Make it this process's, before it is acquired."""
+        self._process, self._until = os.getpid(), shared_float(-math.inf)
+
     def has_ended(self) -> bool:
-        return clock() >= self.until
+        return clock() >= self._until[0]
 
     def acquire(self, *, blocking: bool = True) -> Steps[None]:  # noqa: ARG002 - nobody waits for a lease
         """Return once the lease is held. Raises RequestError."""
@@ -156,7 +180,7 @@ class Claim(Hold):
         self.what = repr(name)
         self._path = f"/v1/{kind}/{quoted(name)}"
         self._prefix = f"{kind}/{name.replace('%', '%25').replace('/', '%2F')}/"
-        self._holder = holder or f"{gethostname()}:{os.getpid()}"
+        self._holder = holder
         self._terms = {"holders": holders, "shared": "true" if shared else None}
         self._wait = math.inf if wait is None else seconds(wait)
         self._pending_key = ""
@@ -207,9 +231,10 @@ class Claim(Hold):
 
     def _call(self, wait: float, timeout: float | None) -> Call[None]:
         """Retries share an idempotency key: after a lost answer, a second claim would compete with the first."""
+        holder = self._holder or f"{gethostname()}:{self._process}"
 
         def request(wait: float) -> Request:
-            options = query(ttl_s=self.ttl, wait_s=wait or None, holder=self._holder, **self._terms)
+            options = query(ttl_s=self.ttl, wait_s=wait or None, holder=holder, **self._terms)
             return Request("POST", self._path + options, {"idempotency-key": self._pending_key})
 
         return Call(request(wait), self._read_grant, timeout=timeout, waits=wait, with_wait=request if wait else None)
@@ -250,6 +275,7 @@ class Handle:
         """Refuse a second, concurrent use, which would release the first one's lease. Raises RuntimeError, or without
         `blocking`, Held."""
         if self._hold.in_use.acquire(blocking=False):
+            self._hold.adopt()
             return
         if blocking:
             raise RuntimeError("already in use; create a new one from the client for each `with` block")

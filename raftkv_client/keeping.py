@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from raftkv_client.attempts import Pause, Steps
 from raftkv_client.errors import RequestError
+from raftkv_client.forks import is_uwsgi_master
 from raftkv_client.holding import Hold, LostFlag, clock, renew
 from raftkv_client.operations import Operations
 
@@ -103,7 +104,7 @@ class Renewers:
         """Renew a hold until `Renewer.leave`. Sets `lost` if it is lost."""
         renewer = self._latest.get(hold.ttl)
         if renewer is None or not renewer.accept(home, hold, lost):
-            renewer = Renewer(self._operations, home, hold, lost, self._life_min_s)
+            renewer = Renewer(self._operations, home, hold, lost, 0.0 if is_uwsgi_master() else self._life_min_s)
             renewer.stop = self._start(renewer)
             self._latest[hold.ttl] = renewer
         return renewer

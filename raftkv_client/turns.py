@@ -46,7 +46,8 @@ class SequenceNumbers:
 
     def acquire(self) -> SequenceNumber:
         if self._process != os.getpid():
-            self._process, self._free = os.getpid(), []
+            self._free = []
+            self._process = os.getpid()  # last, so that no other thread takes an id of the parent meanwhile
         try:
             return self._free.pop()
         except IndexError:

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from inspect import iscoroutinefunction
-from typing import TypeVar
+from typing import Final, TypeVar
 
+from raftkv_client.attempts import clock
 from raftkv_client.base_view import BaseView, F
 from raftkv_client.following import Follower
+from raftkv_client.forks import is_uwsgi_master
 from raftkv_client.sockets import BlockingPool, Stopped
 
 __all__ = ["View"]
 
 V = TypeVar("V")
+CATCH_UP_S: Final = 1.0
+"""How long reads in a new child process wait for a view that is behind: it may have stood still since the fork."""
 
 
 class View(BaseView[V]):
@@ -27,6 +32,7 @@ class View(BaseView[V]):
         except BaseException:
             pool.close()
             raise
+        self._catch_up_until = 0.0
         super().__init__(follower)
         self._start(pool)
 
@@ -41,6 +47,7 @@ class View(BaseView[V]):
     def close(self) -> None:
         """Stop following. The view can still be read, and its age grows."""
         self._is_closed = True
+        self._notice_fork()
         self._pool.stop()
         with self._progress:
             self._progress.notify_all()
@@ -56,7 +63,10 @@ class View(BaseView[V]):
         revision: what a write returned. Without it, wait for every write that was acknowledged before this call. That
             takes up to the view's `interval`, and so does a revision that changed no key of the view.
         """
+        self._notice_fork()
         is_reached = self._goal(revision, is_in_callback=threading.current_thread() is self._thread)
+        if is_uwsgi_master():
+            self._follow_here(is_reached, timeout)
         with self._progress:
             if not self._progress.wait_for(is_reached, min(timeout, threading.TIMEOUT_MAX)):
                 raise self._timeout_error(timeout)
@@ -65,12 +75,24 @@ class View(BaseView[V]):
         self._pool = pool
         self._progress = threading.Condition()
         self._thread = threading.Thread(target=self._follow, name=f"view of {self._follower.prefix!r}", daemon=True)
-        if not self._is_closed:
+        if not (self._is_closed or is_uwsgi_master()):
             self._thread.start()
 
     def _after_fork(self) -> None:
         """Start at once, not at the next read: a worker may be idle for hours before its first request."""
+        self._catch_up_until = clock() + CATCH_UP_S
         self._start(BlockingPool())
+
+    def _resume(self) -> None:
+        self._notice_fork()
+        if self._catch_up_until and threading.current_thread() is not self._thread:
+            follower = self._follower
+            with self._progress:
+                self._progress.wait_for(
+                    lambda: self._is_closed or follower.error or follower.age <= follower.interval + CATCH_UP_S,
+                    self._catch_up_until - clock(),
+                )
+            self._catch_up_until = 0.0
 
     def _follow(self) -> None:
         pool = self._pool
@@ -81,6 +103,18 @@ class View(BaseView[V]):
                     pool.run(self._follower.advance(), self._pause)
         finally:
             pool.close()
+
+    def _follow_here(self, is_reached: Callable[[], bool], timeout: float) -> None:
+        """Follow the store on the calling thread, in a process that must not have another."""
+        until, unused, self._thread = clock() + timeout, self._thread, threading.current_thread()
+        try:
+            while not is_reached():
+                if clock() >= until:
+                    raise self._timeout_error(timeout)
+                self._pool.run(self._follower.advance())
+                self._announce()
+        finally:
+            self._thread = unused
 
     def _announce(self) -> None:
         state = self._follower.state

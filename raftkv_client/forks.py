@@ -1,0 +1,57 @@
+"""Helps views and leases to continue in a forked child, which has none of its parent's threads.
+
+Servers written in C may fork without running Python's hooks. So a hook only makes a child act sooner: whatever
+belongs to one process also compares process ids.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import sys
+from collections.abc import Callable
+from typing import Final
+
+__all__ = ["call_after_fork", "is_uwsgi_master", "shared_float"]
+
+_UNUSED: Final[dict[int, list[memoryview[float]]]] = {}
+"""Shared floats that were not handed out yet, by the process that may do so."""
+
+
+def call_after_fork(function: Callable[[], None]) -> None:
+    """Call a function in each child of `os.fork` or uWSGI, perhaps twice."""
+    os.register_at_fork(after_in_child=function)
+    if uwsgi := sys.modules.get("uwsgi"):
+        earlier = getattr(uwsgi, "post_fork_hook", None)
+
+        def hook() -> None:
+            function()
+            if earlier:
+                earlier()
+
+        vars(uwsgi)["post_fork_hook"] = hook
+
+
+def is_uwsgi_master() -> bool:
+    """Whether this process is going to fork uWSGI's workers. It does so without the GIL: if one of our threads has
+    that just then, the workers hang for good."""
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is None or not hasattr(uwsgi, "worker_id"):
+        return False
+    return uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid())  # 0: the first worker forks the others
+
+
+def shared_float(value: float) -> memoryview[float]:
+    """Return memory for one float, at index 0. Children that are forked later see what is written to it.
+
+    It is never reused, as a child may still read it. A page is freed with the last of its floats.
+    """
+    try:
+        cell = _UNUSED[os.getpid()].pop()
+    except LookupError:
+        page = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("d")
+        cell, *others = (page[at : at + 1] for at in range(len(page)))
+        _UNUSED.clear()
+        _UNUSED[os.getpid()] = others
+    cell[0] = value
+    return cell

@@ -1,0 +1,139 @@
+"""What a program opens before a fork works in the child, also if a server written in C skips Python's hooks."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+
+pytestmark = pytest.mark.http
+
+START = """
+import asyncio, os, sys, threading, time, types
+uwsgi = sys.modules["uwsgi"] = types.ModuleType("uwsgi")
+earlier = []
+os.register_at_fork = lambda **_hooks: None
+uwsgi.post_fork_hook = lambda: earlier.append(1)
+from raftkv_client import AsyncClient, Client, following, view
+
+view.CATCH_UP_S = 600
+db, loop = Client(sys.argv[1]), asyncio.new_event_loop()
+
+def until(condition):
+    while not condition():
+        time.sleep(0.01)
+
+def in_child(function):
+    if not (child := os.fork()):
+        try:
+            function()
+        except BaseException:
+            sys.excepthook(*sys.exc_info())
+            os._exit(1)
+        os._exit(0)
+    return child
+
+def join(child):
+    assert os.waitpid(child, 0)[1] == 0
+"""
+VIEWS = """
+flags = db.view("f/", interval=15)
+awaited = loop.run_until_complete(AsyncClient(sys.argv[1]).view("f/").begin())
+changed = threading.Event()
+flags.on_change(lambda _names: changed.set())
+until(lambda: flags._pool._used)
+
+def close():
+    flags.close()
+
+def read_after_hours():
+    db.put("f/a", "1")
+    clock = following.clock
+    following.clock = lambda: clock() + 3_600
+    assert flags.get("a") == "1"
+    asyncio.run(awaited.wait_for(flags.revision))
+    assert awaited == {"a": "1"}
+
+def only_listen():
+    changed.clear()
+    uwsgi.post_fork_hook()
+    db.put("f/a", "2")
+    assert earlier and changed.wait(60)
+
+(connection,) = flags._pool._used
+join(in_child(close))
+assert connection.sock.send(b"") == 0  # it was not shut down
+for revision, function in enumerate((read_after_hours, only_listen), 1):
+    join(in_child(function))
+    flags.wait_for(revision)
+db.put("f/a", "3")  # ends the node's waits
+"""
+MASTER = """
+uwsgi.worker_id, uwsgi.masterpid = lambda: 0, os.getpid
+flags = db.view("f/")
+flags.wait_for(db.put("f/a", "1"))
+assert flags == {"a": "1"} and threading.active_count() == 1  # a worker would hang if another thread had the GIL
+
+def work():
+    uwsgi.worker_id = lambda: 1
+    uwsgi.post_fork_hook()
+    assert threading.active_count() == 2
+    flags.wait_for(db.put("f/a", "2"))
+
+join(in_child(work))
+work()  # without --master, the first worker is the process that loaded the program
+db.put("f/a", "3")  # ends the node's waits
+"""
+LOCKS = """
+held, free = db.lock("held", ttl=600).acquire(), db.lock("free")
+awaited = loop.run_until_complete(AsyncClient(sys.argv[1]).lock("awaited", ttl=600).acquire())
+
+def leave_and_take():
+    held.release()
+    asyncio.run(awaited.release())
+    with free:
+        assert db.line("free").holders[0].endswith(f":{os.getpid()}")
+
+def follow():
+    until(lambda: held.lost.left > 600)
+    assert not held.lost.wait(0) and not awaited.lost
+    db.put("seen", "1")
+    assert held.lost.wait()
+    asyncio.run(awaited.lost.wait())
+
+join(in_child(leave_and_take))
+assert held.locked() and db.line("awaited").holders
+child = in_child(follow)
+held._hold.until += 600  # as a renewal does
+until(lambda: db.get("seen"))
+held.release()
+loop.run_until_complete(awaited.release())
+join(child)
+"""
+WATCHES = """
+changes, seen = db.watch("a"), []
+thread = threading.Thread(target=lambda: seen.append(next(changes).text))
+thread.start()
+until(lambda: changes._pool._used)
+(connection,) = changes._pool._used
+join(in_child(changes.close))
+assert connection.sock.send(b"") == 0  # it was not shut down
+
+def follow():
+    db.put("a", "1")
+    assert next(changes).text == "1"
+
+join(in_child(follow))
+thread.join()
+assert seen == ["1"]
+"""
+
+
+@pytest.mark.parametrize("program", [VIEWS, MASTER, LOCKS, WATCHES], ids=["views", "master", "locks", "watches"])
+def test_a_child_continues_and_leaves_its_parent_alone(served: Any, program: str) -> None:
+    """The child sees changes and losses, and neither closes the parent's connections nor releases its locks."""
+    command = [sys.executable, "-c", START + program, f"127.0.0.1:{served.port}"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
