@@ -153,7 +153,7 @@ def test_celery_beat_sends_each_run_once(store: LocalCluster, tmp_path: Path) ->
                 program(store, tmp_path, CELERY, "-m", "celery", "-A", "shop", "beat", "-S", "raftkv")
             )
         assert gaps(disturb(store, tmp_path)) <= 1
-        records = [version.json() for version in db.history("celery-beat/shop/report")]
+        records = [json.loads(version.value) for version in db.history("celery-beat/shop/report")]
     times = [datetime.fromisoformat(record["last_run_at"]).timestamp() for record in records]
     assert len(times) > 10
     assert all(later - earlier > 0.249 for later, earlier in pairwise(times))
