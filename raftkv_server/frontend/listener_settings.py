@@ -96,6 +96,9 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
 
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         load_into(context, self.tls_files, LISTENER_KEYS)
+        if self.tls_client_ca_file:  # a resumed session would skip the check of the client's certificate
+            context.num_tickets = 0
+            context.options |= ssl.OP_NO_TICKET
         return context
 
     def _check_tokens(self, field: str) -> None:

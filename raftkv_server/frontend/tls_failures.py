@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import ssl
+import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
@@ -37,6 +38,7 @@ class ReportingContext:
             if self._report is not None:
                 try:
                     ssl.SSLObject.do_handshake(session)
+                    _check_resumed(session)
                 except (ssl.SSLWantReadError, ssl.SSLSyscallError):
                     raise
                 except ssl.SSLError as error:
@@ -55,6 +57,16 @@ class ReportingContext:
         if self._session is not None:
             del vars(self._session)["do_handshake"]
         self._session = self._report = None
+
+
+def _check_resumed(session: ssl.SSLObject) -> None:
+    """Refuse a resumed session whose certificate has expired. TLS 1.2 resumes also without tickets, from a cache
+    that Python cannot turn off."""
+    certificate = session.getpeercert() if session.session_reused else None
+    if certificate and ssl.cert_time_to_seconds(str(certificate["notAfter"])) < time.time():
+        error = ssl.SSLCertVerificationError()
+        error.verify_message = "certificate has expired"
+        raise error
 
 
 class FailureLog:

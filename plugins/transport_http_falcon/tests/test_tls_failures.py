@@ -7,6 +7,7 @@ import ssl
 import struct
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -86,6 +87,30 @@ def test_a_new_authority_counts_from_the_next_connection(serve: Callable[..., An
         assert ask_with(accepted).startswith(b"HTTP/1.1 200")
         with pytest.raises(ssl.SSLError, match="UNKNOWN_CA"):
             ask_with(refused)
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+def test_a_session_does_not_outlast_its_certificate(
+    serve: Callable[..., Any], monkeypatch: Any, caplog: Any, version: Any
+) -> None:
+    """There are no tickets. TLS 1.2 resumes without one, until the certificate expires."""
+    served = serve(**TLS, tls_client_ca_file=CLIENT_CERTIFICATE)
+    context = ssl.create_default_context(cafile=CERTIFICATE)
+    context.maximum_version = version
+    context.load_cert_chain(CLIENT_CERTIFICATE)
+
+    def resume(session: ssl.SSLSession | None) -> tuple[bool, ssl.SSLSession | None]:
+        """Return whether a resumed connection got an answer, and the session."""
+        with context.wrap_socket(served.connect(), server_hostname="localhost", session=session) as secure:
+            secure.sendall(REQUEST)
+            return bool(read_all(secure) and secure.session_reused), secure.session
+
+    _is_resumed, session = resume(None)
+    assert not session.has_ticket
+    assert resume(session)[0] == (version == ssl.TLSVersion.TLSv1_2)
+    monkeypatch.setattr(tls_failures, "time", SimpleNamespace(time=lambda: 1e12))
+    assert not resume(session)[0]
+    assert ("certificate has expired" in caplog.text) == (version == ssl.TLSVersion.TLSv1_2)
 
 
 def test_a_valid_certificate_is_served_in_silence(serve: Callable[..., Any], eventually: Any, caplog: Any) -> None:
