@@ -67,8 +67,9 @@ still use a node that was not restarted yet, for example to back it up."""
 FRAME_BYTES_TARGET: Final = 4 << 20
 """Messages that need more than this are split into several frames."""
 
-FRAME_BYTES_MAX: Final = 64 << 20
-"""A longer frame ends the connection. The longest possible frame holds one outcome or one page of rows."""
+FRAME_BYTES_MAX: Final = 128 << 20
+"""A longer frame ends the connection. The longest possible frame holds a page of changes, which cannot end within a
+revision: the end of a lease removes up to 48 MiB of records, and as much again in keys."""
 
 
 class Hello(Struct, array_like=True, tag=0, frozen=True):

@@ -13,7 +13,7 @@ import msgpack
 import msgspec
 import pytest
 
-from raftkv_core import commands
+from raftkv_core import commands, limits
 from raftkv_core.commands import Status
 from raftkv_core.errors import (
     InvalidRequest,
@@ -24,12 +24,13 @@ from raftkv_core.errors import (
     Unavailable,
 )
 from raftkv_core.interfaces.consensus import Member
+from raftkv_core.values import Change, Record
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.frontend import worker
 from raftkv_server.fsm.snapshots.snapshot import read_header
 from raftkv_server.ipc.calls import Calls
 from raftkv_server.ipc.client import COMMANDS_TARGET, NodeClient
-from raftkv_server.ipc.messages import PROTOCOL, News
+from raftkv_server.ipc.messages import FRAME_BYTES_MAX, PROTOCOL, News
 from raftkv_server.node import server as server_module
 from raftkv_server.node import store as store_module
 from raftkv_server.node.runtime import NodeRuntime
@@ -560,6 +561,15 @@ def test_a_page_too_large_for_the_socket_is_refused(run: Run, connected: Any, mo
             assert len((await store.range(b"", None, limit=1)).rows) == 1
 
     run(work())
+
+
+def test_the_end_of_the_largest_lease_fits_into_a_frame() -> None:
+    """A page of changes cannot end within a revision, so no watch would get past a longer one."""
+    number = (1 << 63) - 1
+    record = Record(number, number, number, number, bytes(limits.WIDE_BYTES_MAX // limits.WIDE_KEYS_MAX), None)
+    change = Change(number, limits.WIDE_KEYS_MAX, bytes(limits.KEY_BYTES_MAX), None, record)
+    earlier_bytes = 4 * limits.ENTRY_BYTES_MAX
+    assert len(msgspec.msgpack.encode(change)) * limits.WIDE_KEYS_MAX + earlier_bytes < FRAME_BYTES_MAX
 
 
 @pytest.mark.parametrize("method", ["drop_everything", "get"])
