@@ -13,7 +13,7 @@ places. Clients of etcd use the same layout, so they and RaftKV's clients exclud
     waiting.py  waiting until older claims are gone
 """
 
-from raftkv_server.locks.claims import CLAIMS_MAX, Claims, Held
+from raftkv_server.locks.claims import CLAIMS_MAX, Claims, Held, claims_in
 from raftkv_server.locks.layout import Claim, HolderInfo, escape_name, holding, listed_claims, name_of, put_and_list
 
 __all__ = [
@@ -22,6 +22,7 @@ __all__ = [
     "Claims",
     "Held",
     "HolderInfo",
+    "claims_in",
     "escape_name",
     "holding",
     "listed_claims",

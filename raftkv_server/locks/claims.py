@@ -17,9 +17,11 @@ from raftkv_core.commands import Operator, Outcome, Status, Target
 from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.errors import NotApplied, OutcomeUnknown, Overloaded, RaftkvError, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
-from raftkv_core.interfaces.transport import Record, Store
+from raftkv_core.interfaces.transport import Range, Record, Store
 from raftkv_core.values import raise_for_status
 from raftkv_server.locks.layout import (
+    LEASE_DIGITS_MAX,
+    VALUE_BYTES_MAX,
     Claim,
     HolderInfo,
     claim_of,
@@ -31,7 +33,7 @@ from raftkv_server.locks.layout import (
 )
 from raftkv_server.locks.waiting import ClaimWatcher, Waiter
 
-__all__ = ["CLAIMS_MAX", "Claims", "Held"]
+__all__ = ["CLAIMS_MAX", "Claims", "Held", "claims_in"]
 
 KEEPALIVES_PER_TTL: Final = 3
 """How often a waiting claim is kept alive within its time to live."""
@@ -216,12 +218,11 @@ class Claims:
         self, prefix: bytes, *, level: Level = "linearizable", min_revision: int | None = None
     ) -> tuple[list[Claim], int]:
         """Read the claims on a name. Callers share reads, so a separate guard checks each caller's right."""
+        bytes_max = CLAIMS_MAX * (len(prefix) + LEASE_DIGITS_MAX + VALUE_BYTES_MAX)
         found = await self._whole_store.range(
-            prefix, end_of(prefix), level=level, min_revision=min_revision, limit=CLAIMS_MAX
+            prefix, end_of(prefix), level=level, min_revision=min_revision, limit=CLAIMS_MAX, bytes_max=bytes_max
         )
-        if found.more:
-            raise Overloaded(f"this name has more than {CLAIMS_MAX} claims; retry later")
-        return _claims_of(prefix, found.rows), found.info.revision
+        return claims_in(prefix, found), found.info.revision
 
     async def _read_shared(self, prefix: bytes, revision: int) -> tuple[list[Claim], int]:
         """Read the claims from this node, at `revision` or later. All observers of the same change share one read.
@@ -281,6 +282,17 @@ class Claims:
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+
+def claims_in(prefix: bytes, page: Range) -> list[Claim]:
+    """Return the claims in a page of the keys below a name's prefix, oldest first. Raises Overloaded if the page
+    could not hold all, and Refused if a key is not a claim."""
+    if page.more:
+        raise Overloaded(
+            f"this name has more than {CLAIMS_MAX} claims, or too large ones; retry later, or delete keys below "
+            f"{prefix.decode(errors='backslashreplace')!r}"
+        )
+    return _claims_of(prefix, page.rows)
 
 
 def _claims_of(prefix: bytes, rows: list[tuple[bytes, Record]]) -> list[Claim]:

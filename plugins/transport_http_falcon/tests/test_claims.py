@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from raftkv_core import commands
+from raftkv_server.locks import CLAIMS_MAX
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 
@@ -102,3 +104,38 @@ def test_bad_input_is_named(served: Any, method: str, path: str, code: str) -> N
     """Invalid requests propose nothing."""
     served.request(method, path, b"").assert_problem(400, code)
     assert served.store.commands == []
+
+
+def all_pages(served: Any) -> list[Any]:
+    pages = [served.get("/v1/locks")]
+    while "next" in pages[-1].json():
+        pages.append(served.get(pages[-1].json()["next"]))
+    return pages
+
+
+def apply(served: Any, command: bytes) -> None:
+    assert not served.call(lambda: served.store.apply(command)).status
+
+
+def test_a_name_with_too_many_keys_does_not_hide_the_others(served: Any) -> None:
+    """Whoever may take a lock may write keys below its name. The list reports that name, and goes on."""
+    keys = [b"locks/m/%d" % number for number in range(CLAIMS_MAX + 1)]
+    for at in range(0, len(keys), 1_000):
+        apply(served, commands.txn([], [commands.op_put(key, b"") for key in keys[at : at + 1_000]]))
+    for name in "az":
+        served.request("POST", f"/v1/locks/{name}?ttl_s=600")
+    first, crowded, last = [row for page in all_pages(served) for row in page.json()["names"]]
+    assert (len(first["holders"]), len(last["holders"])) == (1, 1)
+    assert "delete keys below 'locks/m/'" in crowded["problem"]
+
+
+def test_large_claims_do_not_make_a_large_list(served: Any) -> None:
+    """A page ends when it has read enough, and shows only the beginning of each value."""
+    for lease, name in enumerate(b"abcdef" + b"z" * 11, 1):
+        put = commands.op_put(b"locks/%c/%x" % (name, lease), b"\1" * (1 << 20), lease=lease, ttl_ms=600_000)
+        apply(served, commands.txn([], [put]))
+    pages = all_pages(served)
+    assert [[row["name"] for row in page.json()["names"]] for page in pages] == [[*"abcd"], [*"efz"]]
+    assert pages[0].json()["names"][0]["holders"][0]["holder"] == "\1" * 1_024
+    assert "too large" in pages[1].json()["names"][-1]["problem"]
+    assert "too large" in served.get("/v1/locks/z").assert_problem(429, "overloaded")["detail"]

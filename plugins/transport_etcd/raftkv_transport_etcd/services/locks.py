@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from itertools import groupby
 from typing import Final
 
@@ -15,6 +16,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Operation, Operator, Target, decode_record
 from raftkv_core.errors import Compacted, InvalidRequest, Overloaded, Refused, RequestError
 from raftkv_core.interfaces.transport import Store
+from raftkv_core.limits import WIDE_BYTES_MAX
 from raftkv_core.values import Outcome, Record, raise_for_status
 from raftkv_server.auth import LimitedStore
 from raftkv_server.locks import CLAIMS_MAX, listed_claims, put_and_list
@@ -26,6 +28,7 @@ from raftkv_transport_etcd.services.rpc_types import Call
 
 __all__ = ["Locks"]
 
+FIRST_PAGE_BYTES: Final = 1 << 20
 FIRST_PAGE_CLAIMS: Final = 128
 """The largest page that the store reads without a thread."""
 SESSION_S: Final = 60
@@ -141,11 +144,14 @@ def _earlier_token(outcome: Outcome) -> int:
 
 async def _read_claims(store: Store, name: bytes) -> tuple[dict[bytes, Record], int]:
     """Return the claims on a name, and the revision of that state."""
-    found = await store.range(name + b"/", name + b"0", limit=FIRST_PAGE_CLAIMS)
+    read = partial(store.range, name + b"/", name + b"0")
+    found = await read(limit=FIRST_PAGE_CLAIMS, bytes_max=FIRST_PAGE_BYTES)
     if found.more:
-        found = await store.range(name + b"/", name + b"0", limit=CLAIMS_MAX)
+        found = await read(limit=CLAIMS_MAX, bytes_max=WIDE_BYTES_MAX)
     if found.more:
-        raise Overloaded(f"this name has more than {CLAIMS_MAX} claims; retry later")
+        raise Overloaded(
+            f"this name has more than {CLAIMS_MAX} claims, or {WIDE_BYTES_MAX >> 20} MiB of them; retry later"
+        )
     return dict(found.rows), found.info.revision
 
 

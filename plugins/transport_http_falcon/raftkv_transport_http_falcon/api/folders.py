@@ -108,6 +108,7 @@ class Folders:
                 if folder is not None:
                     folders.append(folder)
                     last, wanted = folder, 1
+                    bytes_max -= len(folder)
                     break
                 if only_peeks and not keys_only:
                     break  # read it again, with its value

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+from functools import partial
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 from falcon.asgi import Response
 
-from raftkv_core.errors import InvalidRequest, Refused
+from raftkv_core.errors import Overloaded, Refused
+from raftkv_core.interfaces.transport import Range
 from raftkv_server.frontend.requests import above_prefix
-from raftkv_server.locks import escape_name, name_of
+from raftkv_server.locks import CLAIMS_MAX, claims_in, escape_name, name_of
 from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import respond
 from raftkv_transport_http_falcon.api.description import document, reads, with_description
 from raftkv_transport_http_falcon.api.folders import Folders
+from raftkv_transport_http_falcon.api.large import respond_with
 from raftkv_transport_http_falcon.api.locks import ElectionResource, LockResource, SemaphoreResource
-from raftkv_transport_http_falcon.api.pages import read_newest
+from raftkv_transport_http_falcon.api.pages import PIECE_BYTES, read_newest
 from raftkv_transport_http_falcon.api.requests import Request
 from raftkv_transport_http_falcon.api.service import Resource
 
@@ -23,7 +27,9 @@ __all__ = ["ElectionsResource", "LocksResource", "SemaphoresResource"]
 
 _LIMIT: Final = 100
 _CLAIMS_MAX: Final = 1_000
-"""A page ends with the name at which it has this many claims."""
+"""A page ends with the name at which it has this many claims, or `page_bytes_max` of them."""
+_FEW_CLAIMS: Final = 128
+"""The largest page that the store reads without a thread."""
 
 
 class LocksResource(Resource):
@@ -46,42 +52,45 @@ class LocksResource(Resource):
         if rest is None:
             respond(req, resp, {"names": []})
             return
+        bytes_max = self._service.settings.page_bytes_max
         page, found = await read_newest(
             folders.read,
             req.store.range,
             *rest,
             limit=query.number("limit") or _LIMIT,
-            bytes_max=self._service.settings.page_bytes_max,
+            bytes_max=bytes_max,
             keys_only=True,
             reverse=False,
         )
-        names, claims, more = [], 0, page.more
+        names: list[tuple[str, bytes, Range]] = []
+        rows_left, bytes_left, more = _CLAIMS_MAX, bytes_max, page.more
         last = max([key for key, _record in page.rows[-1:]] + found[-1:], default=root)
+        read = partial(req.store.range, level="stale", min_revision=page.info.revision, bytes_max=PIECE_BYTES)
         for folder in found:
-            if row := await self._describe(req, folder):
-                names.append(row)
-                claims += len(row["holders"]) + len(row["waiting"])
-            if claims >= _CLAIMS_MAX and folder != last:
+            if (name := name_of(self.ONE.KIND, folder)) is None:
+                continue
+            claims = await read(folder, above_prefix(folder), limit=_FEW_CLAIMS)
+            if claims.more:
+                claims = await read(folder, above_prefix(folder), limit=CLAIMS_MAX)
+            names.append((name, folder, claims))
+            rows_left -= len(claims.rows)
+            bytes_left -= sum(len(key) + len(record.value) for key, record in claims.rows)
+            if min(rows_left, bytes_left) <= 0 and folder != last:
                 last, more = folder, True
                 break
-        answer: dict[str, Any] = {"names": names}
-        if more:
-            following = urlencode({**dict(query), "after": last[len(root) :]}, quote_via=quote)
-            answer["next"] = f"/v1/{self.ONE.KIND.decode()}?{following}"
-        respond(req, resp, answer)
+            await asyncio.sleep(0)  # a quick read lets no other request run
+        following = urlencode({**dict(query), "after": last[len(root) :]}, quote_via=quote)
+        link = {"next": f"/v1/{self.ONE.KIND.decode()}?{following}"} if more else {}
+        held = [each for each in names if each[2].rows]
+        await respond_with(req, resp, held, lambda: {"names": [self._describe(*each) for each in held], **link})
 
     on_head = on_get
 
-    async def _describe(self, req: Request, folder: bytes) -> dict[str, Any] | None:
-        """Describe the claims in a folder; None if it has none any more, or is not the folder of a name."""
-        name = name_of(self.ONE.KIND, folder)
-        if name is None:
-            return None
+    def _describe(self, name: str, folder: bytes, claims: Range) -> dict[str, Any]:
         try:
-            claims = await req.store.claims(self.ONE.KIND).standing(name)
-        except (Refused, InvalidRequest) as error:  # one blocked name must not hide the others
+            return self.ONE.describe(name, claims_in(folder, claims))
+        except (Refused, Overloaded) as error:  # one blocked name must not hide the others
             return {**self.ONE.describe(name, []), "problem": str(error)}
-        return self.ONE.describe(name, claims) if claims else None
 
 
 class ElectionsResource(LocksResource):

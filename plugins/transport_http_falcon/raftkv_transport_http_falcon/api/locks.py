@@ -21,6 +21,7 @@ from raftkv_server.locks import Claim, Held, HolderInfo, holding
 from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import respond
 from raftkv_transport_http_falcon.api.description import NO_CONTENT, document, reads, with_description, writes
+from raftkv_transport_http_falcon.api.large import respond_with
 from raftkv_transport_http_falcon.api.leases import lease_id, read_lease, read_ttl_ms
 from raftkv_transport_http_falcon.api.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
@@ -32,6 +33,8 @@ __all__ = ["ElectionResource", "LockResource", "SemaphoreResource"]
 _TTL_MS: Final = 10_000
 _CLAIM: Final = ("ttl_s", "wait_s.long", "holder")
 _HOLDER_BYTES_MAX: Final = 256
+_SHOWN_MAX: Final = 1_024
+"""Letters that are shown of a holder. Other clients may write claims with values of any size."""
 
 
 class LockResource(Resource):
@@ -56,7 +59,7 @@ class LockResource(Resource):
         else:
             req.scope[LONG_POLL] = True
             claims = await req.store.claims(self.KIND).changed(text, after, wait_s)
-        respond(req, resp, self.describe(text, claims))
+        await respond_with(req, resp, claims, partial(self.describe, text, claims))
 
     on_head = on_get
 
@@ -104,8 +107,8 @@ class LockResource(Resource):
         row: dict[str, Any] = {"lease": lease_id(claim.lease)}
         if not cls.IS_SEMAPHORE:  # fencing would exclude all holders but the newest
             row["token"] = claim.token
-        row.update({fact: getattr(claim.who, fact) for fact in ("holder", "address", "since")})
-        return row
+        who = claim.who
+        return row | {"holder": who.holder[:_SHOWN_MAX], "address": who.address[:_SHOWN_MAX], "since": who.since}
 
 
 class ElectionResource(LockResource):

@@ -9,7 +9,7 @@ from raftkv_core.errors import Compacted
 from raftkv_core.interfaces.transport import Range, Record
 from raftkv_transport_http_falcon.api.ranges import continued
 
-__all__ = ["read_newest", "read_page"]
+__all__ = ["PIECE_BYTES", "read_newest", "read_page"]
 
 PIECE_BYTES: Final = 4 << 20
 """Bytes to request at a time. Rows may come over the node socket, whose messages are limited."""
