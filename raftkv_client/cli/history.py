@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import json
 import os
+from collections import deque
 from typing import Annotated, Any, Final
 
 import typer
 
-from raftkv_client.cli.asking import Connect, Json, JsonLines, client_command
+from raftkv_client.batches import PAGE, change_of
+from raftkv_client.cli.asking import CliClient, Connect, Json, JsonLines, client_command
 from raftkv_client.cli.difference import Difference, Yes, confirm, count_differences, print_differences
 from raftkv_client.cli.keys import Key
 from raftkv_client.cli.past import format_time, resolve_revision
 from raftkv_client.cli.printing import one_line, print_result, print_table, printable, progress
-from raftkv_client.errors import ClientError
+from raftkv_client.errors import ClientError, Compacted
 from raftkv_client.history import Version, check_room
-from raftkv_client.values import octets, put_octets
+from raftkv_client.operations import query, quoted
+from raftkv_client.values import Change, octets, put_octets
+from raftkv_client.wire import document
 
 __all__ = ["history", "revert"]
 
@@ -33,15 +37,21 @@ def history(
     ] = None,
     as_json: JsonLines = False,
 ) -> None:
-    """List the kept versions of a key, newest first.
+    """List the kept versions of a key, newest first; for a folder/, the changes of its keys.
 
     Long values are shortened: --json and `raftkv get --revision` show them whole.
     Exit code 1 if there is no version.
     """
     with connect() as db:
         versions = db.history(os.fsencode(key), limit=limit)
+        if key.endswith("/") and not versions:
+            _print_folder(key, _folder_changes(db, os.fsencode(key), limit), as_json=as_json)
+            return
     if not versions:
-        raise ClientError(f"{key!r} has no version in the kept history; older data is only in backups")
+        raise ClientError(
+            f"the key {key!r} has no version in the kept history; older ones are only in backups. For a folder, "
+            "end the name with /"
+        )
     if as_json:
         for version in versions:
             typer.echo(json.dumps(_version_row(version)))
@@ -51,6 +61,45 @@ def history(
         for revision, value, time, writer in versions
     ]
     print_table(rows, ("revision", "time", "writer", "value"))
+
+
+def _folder_changes(db: CliClient, prefix: bytes, limit: int | None) -> list[Change]:
+    """Return the kept changes of the keys with a prefix, newest first."""
+
+    def ask_compacted() -> int:
+        return int(db.ask("GET", f"/v1/history/{quoted(prefix)}?limit=1", read=document)["compacted_revision"])
+
+    def ask_changes(after: int | None) -> Any:
+        return db.ask("GET", f"/v1/changes{query(prefix=prefix, after=after, limit=PAGE)}", read=document)
+
+    changes: deque[Change] = deque(maxlen=limit)
+    after, newest = ask_compacted(), ask_changes(None)["revision"]
+    while after < newest:
+        try:
+            page = ask_changes(after)
+        except Compacted:  # a busy store compacts at each write, so get ahead of it
+            changes.clear()
+            after += 2 * max(1, ask_compacted() - after)
+        else:
+            changes.extend(map(change_of, page["changes"]))
+            after = page["revision"]
+    return [*reversed(changes)]
+
+
+def _print_folder(folder: str, changes: list[Change], *, as_json: bool) -> None:
+    if not changes:
+        raise ClientError(f"no key below {folder!r} changed in the kept history; older changes are only in backups")
+    versions = [
+        (each.key, Version(each.revision, each.value if each.type == "put" else None, None, "")) for each in changes
+    ]
+    if as_json:
+        for key, version in versions:
+            row = _version_row(version)
+            put_octets(row, "key", octets(key))
+            typer.echo(json.dumps(row))
+    else:
+        rows = [(str(version.revision), printable(key), _excerpt(version.value)) for key, version in versions]
+        print_table(rows, ("revision", "key", "value"))
 
 
 def _version_row(version: Version) -> dict[str, Any]:

@@ -87,7 +87,28 @@ def test_a_further_page_does_not_read_the_earlier_ones(served: Any, monkeypatch:
         return [row["revision"] for row in served.get(f"/v1/history/a?before={before}").json()["versions"]]
 
     assert (revisions(4), len(decoded)) == ([2, 1], 3)
-    assert [revisions(before) for before in (1, 2, 3, 5)] == [[], [1], [2, 1], [4, 2, 1]]
+    assert (revisions(3), len(decoded)) == ([2, 1], 6), "another key changed at 3"
+    assert [revisions(before) for before in (0, 1, 2, 5)] == [[], [], [1], [4, 2, 1]]
+    apply(served, c.compact(3))
+    assert [revisions(before) for before in (2, 3, 4, 5)] == [[], [], [], [4]]
+    apply(served, c.compact(10))
+    assert [revisions(before) for before in (9, 10, 11, 12)] == [[], [], [10], [11, 10]]
+
+
+def test_the_history_of_a_folder_has_the_changes_of_its_keys(served: Any, db: Client, run: Any) -> None:
+    """A deleted folder that `revert` can bring back is not "only in backups"."""
+    db.put_many({"shop/a": "1", "shop/\x1b": "2", "shopping": "3"})
+    db.delete_range("shop/")
+    lines = [line.split() for line in run("history", "shop/").stdout.decode().splitlines()]
+    assert lines[:2] == [["revision", "key", "value"], ["2", "shop/a", "(deleted)"]]
+    assert sorted(line[0] + line[2] for line in lines[1:]) == ["11", "12", "2(deleted)", "2(deleted)"]
+    assert "\x1b" not in str.join("", [line[1] for line in lines])
+    newest = run("history", "shop/", "--json", "--limit", "1").stdout
+    assert json.loads(newest) == {"type": "delete", "revision": 2, "key": "shop/a"}
+    assert b"end the name with /" in run("history", "shop").stderr
+    apply(served, c.put(b"other", b""), c.compact(3))
+    gone = run("history", "shop/")
+    assert (gone.returncode, b"only in backups" in gone.stderr) == (1, True)
 
 
 def test_revert_restores_values_and_content_types_in_one_revision(served: Any, db: Client) -> None:
@@ -143,6 +164,71 @@ def test_revert_fails_after_any_change_of_the_prefix(
         db.revert(plan)
     assert served.store.revision == plan.revision + 1
     assert (served.get("/v1/status").json()["format"] == 5) == bool(upgrade)
+
+
+def beat(key: bytes, lease: int) -> bytes:
+    return c.txn([], [c.op_put(key, b"%d" % lease, lease=lease, ttl_ms=600_000)])
+
+
+def revert_beside_leases(served: Any, db: Client, upgrade: Any, meanwhile: list[bytes], *, is_late: bool) -> None:
+    """Revert a change and a delete among keys with leases, with other writes after the plan."""
+    apply(served, *upgrade, beat(b"app/0", 1), beat(b"app/m1", 2), beat(b"app/m2", 3))
+    to = db.put_many({"app/a": "1", "app/b": "1", "app/gone": "1", "app/y": "1"})
+    apply(served, c.put(b"app/a", b"2"), c.delete(b"app/gone"))
+    plan = db.plan_revert("app/", to)
+    propose = served.store.propose
+
+    async def overtaken(command: bytes, **options: Any) -> Any:
+        served.store.propose = propose
+        for each in meanwhile:
+            served.store.apply(each)
+        return await propose(command, **options)
+
+    if is_late:
+        served.store.propose = overtaken
+    else:
+        apply(served, *meanwhile)
+    db.revert(plan)
+
+
+@pytest.mark.parametrize("is_late", [False, True], ids=["before the request", "just before the transaction"])
+@pytest.mark.parametrize("upgrade", [[], [c.format_5()]], ids=["format 4", "format 5"])
+def test_keys_with_leases_do_not_stop_a_revert(served: Any, db: Client, is_late: bool, upgrade: Any) -> None:
+    """A heartbeat is put again, a session ends and another begins. The revert leaves all of them alone."""
+    meanwhile = [beat(b"app/0", 4), beat(b"app/m1", 5), c.lease_revoke(3), beat(b"app/m3", 6)]
+    revert_beside_leases(served, db, upgrade, meanwhile, is_late=is_late)
+    values = {key[4:]: value for key, (value, _type) in contents(db).items()}
+    assert values == {"0": b"4", "a": b"1", "b": b"1", "gone": b"1", "m1": b"5", "m3": b"6", "y": b"1"}
+
+
+@pytest.mark.parametrize("is_late", [False, True], ids=["before the request", "just before the transaction"])
+@pytest.mark.parametrize("upgrade", [[], [c.format_5()]], ids=["format 4", "format 5"])
+@pytest.mark.parametrize(
+    "meanwhile",
+    [beat(b"app/a", 9), beat(b"app/gone", 9), c.delete(b"app/b"), c.put(b"app/z", b"")],
+    ids=["takes a lease", "returns with a lease", "equal key deleted", "created"],
+)
+def test_other_changes_stop_a_revert_among_leases(
+    served: Any, db: Client, meanwhile: bytes, is_late: bool, upgrade: Any
+) -> None:
+    """A key that got a lease after the plan is not overwritten."""
+    with pytest.raises(PreconditionFailed):
+        revert_beside_leases(served, db, upgrade, [meanwhile], is_late=is_late)
+    assert db.get("app/a").value != b"1"
+
+
+@pytest.mark.parametrize("upgrade", [[], [c.format_5()]], ids=["format 4", "format 5"])
+def test_a_revert_between_many_leases_fits_into_its_command(served: Any, db: Client, upgrade: Any) -> None:
+    """The longest keys alternate with keys that have a lease, so not every range can have a compare."""
+    keys = [b"%0479d" % number for number in range(1_000)]
+    apply(
+        served, *upgrade, c.lease_grant(1, 600_000), c.txn([], [c.op_put(key + b"b", b"", lease=1) for key in keys])
+    )
+    apply(served, c.txn([], [c.op_put(key + b"a", bytes(1_000)) for key in keys]))
+    to = served.store.revision
+    apply(served, c.txn([], [c.op_delete(key + b"a") for key in keys]))
+    db.revert(db.plan_revert("", to))
+    assert contents(db) == contents(db, to)
 
 
 @pytest.mark.parametrize(

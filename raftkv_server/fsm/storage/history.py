@@ -27,6 +27,8 @@ __all__ = ["history_room", "read_history", "revision_at"]
 
 _PAGE_BYTES: Final = 4 << 20
 """Size of the records after which a page ends."""
+_SEARCHED_MAX: Final = 256
+"""Changes after `before` that are searched for the key's next one."""
 
 
 def read_history(txn: ReadTransaction, key: bytes, before: int | None, limit: int) -> History:
@@ -53,9 +55,12 @@ def _first_step(
     txn: ReadTransaction, key: bytes, before: int | None, compacted: int
 ) -> tuple[bytes | None, tuple[int, int]]:
     """Return a row of the key (None: deleted) and the change that left it: the newest one, unless the key changed at
-    `before`. So a further page does not step over all earlier pages."""
-    if before is not None and compacted < before <= read_state(txn).revision:
-        for _at, encoded in txn.scan("changes", change_key(before, 0), change_key(before + 1, 0)):
+    `before` or soon after. So a page of a busy key does not step over all later versions."""
+    if before is not None and (first := max(before, compacted + 1)) <= read_state(txn).revision:
+        later = change_key(first + 1, 0)
+        for searched, (at, encoded) in enumerate(txn.scan("changes", change_key(first, 0))):
+            if searched >= _SEARCHED_MAX and at >= later:
+                break
             if changed_key(encoded) == key:
                 change = decode_change(encoded)
                 return change.preimage, change.prev

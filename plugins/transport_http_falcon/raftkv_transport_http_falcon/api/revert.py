@@ -3,6 +3,8 @@
 Both work on one *part*, which is as much as one transaction can take; `next` leads to the following one. A part
 depends only on the two revisions `to` and `revision`. So POST applies exactly what GET showed, and a retry builds the
 same command.
+
+Keys with leases are left alone, so their changes do not stop a revert: a heartbeat would otherwise defeat every one.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ import asyncio
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
@@ -21,7 +24,7 @@ from raftkv_core.commands import Operator, Status, Target
 from raftkv_core.errors import Compacted
 from raftkv_core.interfaces.transport import Record
 from raftkv_core.limits import COMMAND_BYTES_MAX, KEY_BYTES_MAX, TXN_OPERATIONS_MAX
-from raftkv_core.values import WRITER, raise_for_status
+from raftkv_core.values import WRITER, Change, raise_for_status
 from raftkv_server.frontend.requests import above_prefix
 from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import key_row, respond, row_of, wants_msgpack
@@ -73,7 +76,9 @@ class _Part:
     leased: list[bytes] = field(default_factory=list)
     """Keys that differ, but have or had a lease."""
     untouched: list[tuple[bytes, int]] = field(default_factory=list)
-    """The first other keys, with their revisions."""
+    """The first other keys without a lease, with their revisions."""
+    gaps: list[tuple[bytes, bytes | None]] = field(default_factory=list)
+    """Ranges that no compare may cover: each run of keys with leases, up to the keys before and after it."""
     room: tuple[int, int] = (0, 0)
     """The revisions and bytes that the history can take before it loses `to`."""
 
@@ -137,7 +142,7 @@ class RevertResource(Resource):
             if problem.code == "compacted" and await _is_retry(req, idempotency_key, timeout_s):
                 raise _forgotten() from None
             raise
-        unchanged_until, changed_key = await _find_change(req, part.revision, part.start, end)
+        unchanged_until, changed_key = await _find_change(req, part, end)
         if changed_key is not None and not await _is_retry(req, idempotency_key, timeout_s):
             raise _changed(part, f"the key {changed_key.decode(errors='backslashreplace')!r}")
         is_strict = (await req.store.status())["format"] >= _STRICT_FORMAT  # only an admin may raise the format
@@ -211,15 +216,16 @@ class _Rows:
 async def _compare(part: _Part, current: _Rows, older: _Rows) -> None:
     """Fill a part with differences, and end it before the first key that does not fit."""
     examined = examined_bytes = written_bytes = replaced_bytes = 0
+    gap_start, is_in_gap = part.start, False
     while keys := [key for key in (await current.next_key(), await older.next_key()) if key is not None]:
         key = min(keys)
         now, old = current.take(key), older.take(key)
-        differs = _content(now) != _content(old)
-        is_changed = differs and not any(record and record.lease for record in (now, old))
+        differs, is_leased = _content(now) != _content(old), any(record and record.lease for record in (now, old))
+        is_changed = differs and not is_leased
         examined += 1
         examined_bytes += _size(now) + _size(old)
-        if is_changed:
-            written_bytes += len(key) + _size(old) + _ENCODING_BYTES
+        if is_changed:  # the room that is left for compares is that of short keys
+            written_bytes += len(key) + max(0, len(key) - KEY_BYTES_MAX) + _size(old) + _ENCODING_BYTES
             replaced_bytes += _size(now)
         if (
             len(part.changes) + is_changed > _GUARDS_MAX
@@ -229,14 +235,18 @@ async def _compare(part: _Part, current: _Rows, older: _Rows) -> None:
             or examined_bytes > _EXAMINED_BYTES_MAX
         ):
             part.end, part.more = key, True
-            return
-        if is_changed:
-            part.changes.append((key, now, old))
-            continue
-        if differs:
-            part.leased.append(key)
-        if now is not None and len(part.untouched) < _GUARDS_MAX:
-            part.untouched.append((key, now.mod_revision))
+            break
+        if is_leased:
+            part.leased += [key] * differs
+        else:
+            part.gaps += [(gap_start, key)] * is_in_gap
+            gap_start = key + b"\0"
+            if is_changed:
+                part.changes.append((key, now, old))
+            elif now is not None and len(part.untouched) < _GUARDS_MAX:
+                part.untouched.append((key, now.mod_revision))
+        is_in_gap = is_leased
+    part.gaps += [(gap_start, part.end)] * is_in_gap
 
 
 def _content(record: Record | None) -> tuple[bytes, Mapping[str, str]] | None:
@@ -255,16 +265,28 @@ def _size(record: Record | None) -> int:
     return len(record.value) + sum(len(f"{name}{text}".encode()) + 6 for name, text in attributes)
 
 
-async def _find_change(req: Request, after: int, start: bytes, end: bytes | None) -> tuple[int, bytes | None]:
-    """Return the newest revision and None if the range is unchanged since `after`; otherwise `after` and a key that
-    changed."""
-    revision = after
-    newest = (await req.store.range(start, end, limit=0)).info.revision
+async def _find_change(req: Request, part: _Part, end: bytes | None) -> tuple[int, bytes | None]:
+    """Return the newest revision and None if nothing that matters has changed in this part or a later one; otherwise
+    the part's revision and a key that changed."""
+    revision = part.revision
+    newest = (await req.store.range(part.start, end, limit=0)).info.revision
     while revision < newest:
-        changes, revision = await req.store.changes(revision, start=start, end=end, limit=1)
-        if changes:
-            return after, changes[0].key
+        changes, revision = await req.store.changes(revision, start=part.start, end=end, limit=_PAGE_ROWS)
+        for change in changes:
+            if not await _is_left_alone(req, change, part.to):
+                return part.revision, change.key
     return revision, None
+
+
+async def _is_left_alone(req: Request, change: Change, to: int) -> bool:
+    """Return whether a lease keeps the revert from a key both before a change and after it."""
+    records = [record for record in (change.previous, change.record) if record is not None]
+    if not all(record.lease for record in records):
+        return False
+    if change.previous and change.record:
+        return True
+    old, _info = await req.store.get(change.key, level="stale", revision=to)  # it would replace the missing key
+    return old is None or bool(old.lease)
 
 
 async def _is_retry(req: Request, idempotency_key: bytes | None, timeout_s: float | None) -> bool:
@@ -280,19 +302,48 @@ async def _is_retry(req: Request, idempotency_key: bytes | None, timeout_s: floa
 
 
 def _transaction(part: _Part, idempotency_key: bytes | None, *, is_strict: bool) -> bytes:
-    """Build the command. Its compares catch what happens after `_find_change`: that of the range finds new and
-    changed keys, and in a strict transaction deleted ones. Otherwise compares of single keys must find those."""
-    guarded = [(key, now.mod_revision) for key, now, _old in part.changes if now is not None] + part.untouched
-    guarded = [] if is_strict else guarded[:_GUARDS_MAX]
-    compares = [commands.compare(key, Target.MOD, Operator.EQUAL, mod) for key, mod in guarded]
-    compares.append(
-        commands.compare(part.start or b"\0", Target.MOD, Operator.LESS, part.revision + 1, end=part.end or b"")
-    )
+    """Build the command. Its compares catch what happens after `_find_change`: those of ranges find new and changed
+    keys, and in a strict transaction deleted ones. Otherwise compares of single keys must find those.
+
+    Between gaps there may be more ranges than fit. So each key that is written then has a compare of its own."""
+
+    def compare_key(key: bytes, mod: int) -> commands.Compare:
+        if is_strict:
+            return commands.compare(key, Target.MOD, Operator.LESS, part.revision + 1)
+        return commands.compare(key, Target.MOD, Operator.EQUAL, mod)
+
+    if part.gaps:
+        guarded = [(key, now.mod_revision if now else 0) for key, now, _old in part.changes]
+    else:
+        guarded = [(key, now.mod_revision) for key, now, _old in part.changes if now is not None and not is_strict]
+    ranges = _ranges_between_gaps(part, [] if is_strict else part.untouched)[: TXN_OPERATIONS_MAX - len(guarded)]
+    guarded += [] if is_strict else part.untouched[: TXN_OPERATIONS_MAX - len(guarded) - len(ranges)]
+    compares = [compare_key(key, mod) for key, mod in guarded]
+    compares += [
+        commands.compare(start or b"\0", Target.MOD, Operator.LESS, part.revision + 1, end=end or b"")
+        for start, end in ranges
+    ]
     operations = [
         commands.op_delete(key) if old is None else commands.op_put(key, old.value, attributes=_attributes(old))
         for key, _now, old in part.changes
     ]
     return commands.txn(compares, operations, idempotency_key=idempotency_key, is_strict=is_strict)
+
+
+def _ranges_between_gaps(part: _Part, untouched: list[tuple[bytes, int]]) -> list[tuple[bytes, bytes | None]]:
+    """Return the ranges of a part that are in no gap, as far as they fit into a command that compares `untouched`."""
+    if not part.gaps:
+        return [(part.start, part.end)]
+    left_bytes = COMMAND_BYTES_MAX - 2 * KEY_BYTES_MAX - sum(len(key) + _ENCODING_BYTES for key, _mod in untouched)
+    left_bytes -= sum(2 * (len(key) + _ENCODING_BYTES) + _size(old) for key, _now, old in part.changes)
+    bounds = [part.start, *chain.from_iterable(part.gaps), part.end]
+    ranges = []
+    for start, end in zip(bounds[::2], bounds[1::2], strict=True):
+        if start is not None and start != end:
+            if (left_bytes := left_bytes - len(start) - len(end or b"") - _ENCODING_BYTES) < 0:
+                break
+            ranges.append((start, end))
+    return ranges
 
 
 def _forgotten() -> Problem:
