@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -118,7 +119,7 @@ def test_constraints_pin_what_is_asked_for(version: str) -> None:
     """Every dependency, of users and of developers, is pinned to a release that satisfies it."""
     groups = tomllib.loads((ROOT / "pyproject.toml").read_text())["dependency-groups"]
     asked = [each for group in groups.values() for each in group if isinstance(each, str)]
-    asked += [*CORE.project["dependencies"], *CORE.project["optional-dependencies"]["testing"]]
+    asked += [*CORE.project["dependencies"], *chain(*CORE.project["optional-dependencies"].values())]
     pinned = pins(version)
     for requirement in map(Requirement, asked):
         name = canonicalize_name(requirement.name)

@@ -118,6 +118,7 @@ PLUGINS: Mapping[str, PluginUnderTest] = {
     "memory": PluginUnderTest("plugins/storage_memory", ("raftkv_storage_memory",)),
     "solo": PluginUnderTest("plugins/consensus_solo", ("raftkv_consensus_solo",)),
     "console": PluginUnderTest("plugins/console", ("raftkv_console",)),
+    "jwt": PluginUnderTest("plugins/auth_jwt", ("raftkv_auth_jwt", "jwt")),
 }
 
 EXAMPLES: Mapping[str, PluginUnderTest] = {

@@ -1,0 +1,81 @@
+"""The issuer's keys in one worker. A task refreshes them; requests only look them up."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import Future
+from math import inf
+from time import monotonic
+from typing import Final
+
+from raftkv_auth_jwt.keys import Key
+from raftkv_auth_jwt.settings import JwtSettings
+from raftkv_auth_jwt.sources import FETCH_TIMEOUT_S, no_keys, read_keys
+from raftkv_core import ConfigError
+from raftkv_core.errors import Unavailable
+
+__all__ = ["KeyCache"]
+
+UNKNOWN_KID_INTERVAL_S: Final = 60.0
+"""Anybody can send an unknown `kid`, so it causes at most one fetch in this time."""
+FILE_INTERVAL_S: Final = 2.0
+
+
+class KeyCache:
+    """Keeps the last keys while their source is away. Use it on the event loop's thread."""
+
+    def __init__(self, settings: JwtSettings) -> None:
+        """Raises ConfigError for an unusable `keys_file`."""
+        self._settings = settings
+        self._keys = read_keys(settings) if settings.keys_file else None
+        self._wake: asyncio.Future[None] | None = None
+        """Set while `refresh` waits for its next fetch."""
+        self._is_hurried = False
+        """An unknown `kid` has caused the fetch that is under way."""
+        self._hurried_at = -inf
+
+    def find(self, kid: str | None) -> list[Key]:
+        """Return the keys that may have signed a token. Raises Unavailable while a fetch may still bring them."""
+        if self._keys is None:
+            raise Unavailable("this node has not got the issuer's keys yet; retry", code="issuer_keys_missing")
+        found = [key for key in self._keys if kid is None or key.kid in (None, kid)]
+        if found or self._settings.keys_file:
+            return found
+        if self._wake and not self._wake.done() and monotonic() >= self._hurried_at + UNKNOWN_KID_INTERVAL_S:
+            self._is_hurried, self._hurried_at = True, monotonic()
+            self._wake.set_result(None)
+        if self._is_hurried:
+            raise Unavailable("this node is fetching the issuer's keys; retry", code="issuer_keys_missing")
+        return []
+
+    async def refresh(self) -> None:
+        """Keep the keys current until cancelled. Raises ConfigError if their source fails."""
+        settings = self._settings
+        while True:
+            try:
+                self._keys = await self._read()
+            finally:
+                self._is_hurried = False
+            if not self._keys:
+                raise no_keys(settings)
+            self._wake = asyncio.get_running_loop().create_future()
+            await asyncio.wait([self._wake], timeout=FILE_INTERVAL_S if settings.keys_file else settings.refresh_s)
+            self._wake = None
+
+    async def _read(self) -> list[Key]:
+        """Read in a daemon thread: one of the loop's executor would delay the worker's exit."""
+        result: Future[list[Key]] = Future()
+        result.set_running_or_notify_cancel()
+
+        def read() -> None:
+            try:
+                result.set_result(read_keys(self._settings))
+            except Exception as error:  # noqa: BLE001 - the task raises it
+                result.set_exception(error)
+
+        threading.Thread(target=read, name="jwt keys", daemon=True).start()
+        try:
+            return await asyncio.wait_for(asyncio.wrap_future(result), 2 * FETCH_TIMEOUT_S)
+        except asyncio.TimeoutError:
+            raise ConfigError(f"the issuer's keys did not arrive within {2 * FETCH_TIMEOUT_S:g} s") from None

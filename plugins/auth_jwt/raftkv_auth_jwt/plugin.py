@@ -1,0 +1,31 @@
+"""Registers the sign-in `jwt`. This module must import without PyJWT, which is an extra."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv_auth_jwt.settings import JwtSettings
+from raftkv_core import Register, SignInPlugin, hookimpl
+
+__all__ = ["JWT", "raftkv_register_sign_in"]
+
+
+def _check(settings: JwtSettings) -> None:
+    from raftkv_auth_jwt.sources import check_files  # noqa: PLC0415 - needs PyJWT
+
+    check_files(settings)
+
+
+JWT: Final = SignInPlugin(
+    "jwt",
+    "raftkv_auth_jwt.sign_in:JwtSignIn",
+    JwtSettings,
+    summary="tokens of an OIDC issuer, a Kubernetes service account or a CI job",
+    requires={"jwt": "raftkv[jwt]"},
+    check=_check,
+)
+
+
+@hookimpl
+def raftkv_register_sign_in(register: Register) -> None:
+    register(JWT)

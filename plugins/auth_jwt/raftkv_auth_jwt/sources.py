@@ -1,0 +1,82 @@
+"""Gets the issuer's keys from their file or address. All of it blocks, so a worker calls it in a thread."""
+
+from __future__ import annotations
+
+import http.client
+import ssl
+import urllib.request
+from pathlib import Path
+from typing import Final
+from urllib.error import HTTPError
+
+from raftkv_auth_jwt.keys import RSA_BITS_MIN, Key, parse_keys
+from raftkv_auth_jwt.settings import JwtSettings
+from raftkv_core import ConfigError
+from raftkv_core.config import read_tokens
+
+__all__ = ["FETCH_TIMEOUT_S", "check_files", "no_keys", "read_keys"]
+
+FETCH_TIMEOUT_S: Final = 10.0
+JWKS_BYTES_MAX: Final = 1 << 20
+
+
+def read_keys(settings: JwtSettings) -> list[Key]:
+    """Return the usable keys, which may be none. Raises ConfigError."""
+    try:
+        data = Path(settings.keys_file).read_bytes() if settings.keys_file else _fetch(settings)
+        return parse_keys(data, settings.algorithms)
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        if isinstance(error, HTTPError):
+            error.close()
+        why = getattr(error, "strerror", None) or error
+        raise ConfigError(f"{_source(settings)} cannot be read: {why}") from None
+
+
+def no_keys(settings: JwtSettings) -> ConfigError:
+    return ConfigError(
+        f"{_source(settings)} has no public key for {', '.join(settings.algorithms)}; set algorithms to those of the "
+        f"issuer. RSA keys need {RSA_BITS_MIN} bits"
+    )
+
+
+def check_files(settings: JwtSettings) -> None:
+    """Raise ConfigError for an unusable file. It asks no issuer: a node must start while that is away."""
+    if settings.keys_file and not read_keys(settings):
+        raise no_keys(settings)
+    if settings.jwks_ca_file:
+        _context(settings)
+    _headers(settings)
+
+
+def _source(settings: JwtSettings) -> str:
+    return f"keys_file {settings.keys_file}" if settings.keys_file else f"jwks_url {settings.jwks_url}"
+
+
+def _fetch(settings: JwtSettings) -> bytes:
+    """Follows no redirect, which could leave https or pass the bearer token on."""
+    opener = urllib.request.OpenerDirector()
+    opener.add_handler(urllib.request.ProxyHandler({} if settings.is_local else None))
+    opener.add_handler(urllib.request.HTTPHandler())
+    opener.add_handler(urllib.request.HTTPSHandler(context=_context(settings)))
+    opener.add_handler(urllib.request.HTTPErrorProcessor())
+    opener.add_handler(urllib.request.HTTPDefaultErrorHandler())
+    request = urllib.request.Request(settings.jwks_url, headers=_headers(settings))  # noqa: S310 - checked scheme
+    with opener.open(request, timeout=FETCH_TIMEOUT_S) as answer:
+        data: bytes = answer.read(JWKS_BYTES_MAX + 1)
+    if len(data) > JWKS_BYTES_MAX:
+        raise ValueError(f"its answer has more than {JWKS_BYTES_MAX} bytes")
+    return data
+
+
+def _context(settings: JwtSettings) -> ssl.SSLContext:
+    try:
+        return ssl.create_default_context(cafile=settings.jwks_ca_file or None)
+    except OSError as error:
+        raise ConfigError(f"jwks_ca_file {settings.jwks_ca_file} is not a file of certificates: {error}") from None
+
+
+def _headers(settings: JwtSettings) -> dict[str, str]:
+    """Reads the token each time, as Kubernetes replaces it."""
+    if not settings.jwks_token_file:
+        return {}
+    return {"Authorization": f"Bearer {read_tokens(Path(settings.jwks_token_file))[0].decode('latin-1')}"}

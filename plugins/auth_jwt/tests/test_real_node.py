@@ -1,0 +1,112 @@
+"""A job signs in at both ports of a real node, and holds no secret of RaftKV."""
+
+import json
+import subprocess
+import sys
+import time
+from base64 import b64encode
+from contextlib import closing
+from http.client import HTTPConnection
+
+import pytest
+
+from plugins.auth_jwt.tests.issuer import NAME, SUBJECT, token
+from raftkv_client import Client
+from raftkv_testing.deployment import DEADLINE_S, Deployment, free_ports, wait_for
+
+pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.memory, pytest.mark.long]
+
+
+def bearer(credential):
+    return {"authorization": f"Bearer {credential.decode()}"}
+
+
+@pytest.fixture
+def node(tmp_path, issuer):
+    (tmp_path / "admin").write_text("boss\n")
+    [port] = free_ports(1)
+    extra = f"""workers = 1
+token_file = "admin"
+[transport.etcd]
+bind = "127.0.0.1:{port}"
+workers = 1
+access = "names"
+[sign_in]
+use = ["jwt"]
+[sign_in.jwt]
+issuer = "{NAME}"
+audience = "raftkv"
+jwks_url = "{issuer.url}"
+refresh_s = 1
+names = {{ "{SUBJECT}" = "deploy" }}
+"""
+    deployment = Deployment(tmp_path, storage="memory", extra=extra, environ={"RAFTKV_TRANSPORT__USE": "http,etcd"})
+    with deployment.started():
+        deployment.etcd_port = port
+        manage(deployment, "add", "deploy", "--write", "app/*", "--no-token")
+        wait_for(lambda: whoami(deployment) == 200, "the keys of the HTTP worker")
+        wait_for(lambda: etcd(deployment, "kv/range", key=b"app/a").status == 200, "the keys of the etcd worker")
+        yield deployment
+
+
+def manage(node, *arguments):
+    command = [sys.executable, "-m", "raftkv_server.cli", "token", *arguments, "--config", node.config]
+    subprocess.run(command, check=True, capture_output=True)
+
+
+def whoami(node):
+    return node.request("GET", "/v1/whoami", headers=bearer(token())).status
+
+
+def etcd(node, route, **fields):
+    body = json.dumps({name: b64encode(value).decode() for name, value in fields.items()}).encode()
+    try:
+        return node.request("POST", f"/v3/{route}", body, bearer(token()), port=node.etcd_port)
+    except ConnectionRefusedError:
+        return node.request("GET", "/not/yet")
+
+
+def test_both_ports_give_the_rules_of_the_name(node, issuer, tmp_path):
+    """The client follows its token file; the node reports a failing issuer, and a removal ends the access."""
+    (tmp_path / "jwt").write_bytes(token(exp=1))
+    with Client(f"http://127.0.0.1:{node.port}", token_file=str(tmp_path / "jwt")) as db:
+        (tmp_path / "jwt").write_bytes(token())
+        db.put("app/a", "1")
+    assert etcd(node, "kv/put", key=b"app/b", value=b"2").status == 200
+    assert node.request("GET", "/v1/kv/app/b", headers=bearer(token())).headers["raftkv-writer"] == "deploy"
+    assert node.request("PUT", "/v1/kv/other", b"", bearer(token())).status == 403
+    assert etcd(node, "kv/put", key=b"other").status == 403
+    login = json.dumps({"name": "deploy", "password": token().decode()}).encode()
+    assert node.request("POST", "/v3/auth/authenticate", login, port=node.etcd_port).status == 200
+
+    issuer.answer = 500, {}, b""
+    wait_for(lambda: b"sign_in_failed" in node.request("GET", "/v1/status", None, bearer(b"boss")).body, "a finding")
+    assert whoami(node) == 200
+    manage(node, "remove", "deploy")
+    assert (whoami(node), etcd(node, "kv/range", key=b"app/a").status) == (401, 401)
+    assert token().split(b".")[0].decode() not in node.output()
+
+
+@pytest.mark.parametrize("transport", ["http", "etcd"])
+def test_a_stream_ends_when_the_token_does(node, transport):
+    """It ends with an error, and not before."""
+    watch = json.dumps({"create_request": {"key": b64encode(b"app/a").decode()}})
+    port, request = node.port, ("GET", "/v1/watch?prefix=app/", None)
+    if transport == "etcd":
+        port, request = node.etcd_port, ("POST", "/v3/watch", watch)
+
+    def watched():
+        """A slow machine may need longer than the token lasts."""
+        end_s = int(time.time()) + 3
+        with closing(HTTPConnection("127.0.0.1", port, timeout=DEADLINE_S)) as connection:
+            connection.request(*request, bearer(token(exp=end_s)))
+            answer = connection.getresponse()
+            assert answer.status in (200, 401), answer.read()
+            for line in answer if answer.status == 200 else ():
+                if b"expired" in line or b"invalid auth token" in line:
+                    assert time.time() >= end_s
+                    return True
+            assert answer.status == 401, "it ended without an error"
+        return False
+
+    wait_for(watched, "the end of a stream")

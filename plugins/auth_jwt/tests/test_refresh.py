@@ -1,0 +1,135 @@
+"""Keys follow their issuer, without a request ever waiting for it."""
+
+import asyncio
+import json
+import ssl
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+from raftkv_auth_jwt import key_cache
+from raftkv_auth_jwt.plugin import JWT
+from raftkv_auth_jwt.settings import JwtSettings
+from raftkv_auth_jwt.sign_in import JwtSignIn
+from raftkv_auth_jwt.sources import read_keys
+
+from plugins.auth_jwt.tests.issuer import Issuer, jwk, table, token
+from raftkv_core import ConfigError, InvalidRequest
+from raftkv_core.errors import Unavailable
+from tests.support.certificates import Authority
+
+
+def settings(**changes):
+    return JwtSettings(**table(**changes))
+
+
+@asynccontextmanager
+async def running(**changes):
+    sign_in = JwtSignIn(settings(**changes))
+    task = asyncio.ensure_future(sign_in.run())
+    yield sign_in, task
+    task.cancel()
+
+
+async def name_of(sign_in, credential):
+    """Retry as a client would; None for a refusal."""
+    while True:
+        await asyncio.sleep(0.001)
+        with suppress(Unavailable):
+            try:
+                return sign_in.identify(credential).name
+            except InvalidRequest:
+                return None
+
+
+def run(scenario):
+    asyncio.run(asyncio.wait_for(scenario(), 60))
+
+
+def test_an_unknown_kid_fetches_at_most_once_a_minute(issuer, monkeypatch):
+    """A new key works on the client's retry; until the minute is over, further unknown ones are refused at once."""
+    now = [0.0]
+    monkeypatch.setattr(key_cache, "monotonic", lambda: now[0])
+
+    async def scenario():
+        async with running(jwks_url=issuer.url) as (sign_in, _task):
+            with pytest.raises(Unavailable, match="not got the issuer's keys"):
+                sign_in.identify(token())
+            assert await name_of(sign_in, token()) == "deploy"
+            issuer.keys.append(jwk("other"))
+            assert (await name_of(sign_in, token("other")), len(issuer.requests)) == ("deploy", 2)
+            issuer.keys.append(jwk("first") | {"kid": "third"})
+            now[0] += 59
+            for kid in ("third", *map(str, range(20))):
+                assert await name_of(sign_in, token(kid, signer="first")) is None
+            assert len(issuer.requests) == 2
+            now[0] += 1
+            assert (await name_of(sign_in, token("third", signer="first")), len(issuer.requests)) == ("deploy", 3)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("source", ["jwks_url", "keys_file"])
+def test_a_withdrawn_key_stops_working(issuer, tmp_path, monkeypatch, source):
+    """No token has to ask for that refresh."""
+    monkeypatch.setattr(key_cache, "FILE_INTERVAL_S", 0.01)
+    path = tmp_path / "keys"
+
+    def publish(kid):
+        issuer.keys = [jwk(kid)]
+        (tmp_path / "new").write_text(json.dumps({"keys": issuer.keys}))
+        (tmp_path / "new").replace(path)
+
+    async def scenario():
+        publish("first")
+        place = issuer.url if source == "jwks_url" else str(path)
+        async with running(refresh_s=0.01, **{source: place}) as (sign_in, _task):
+            assert await name_of(sign_in, token()) == "deploy"
+            publish("other")
+            while await name_of(sign_in, token()):
+                pass
+            assert await name_of(sign_in, token("other")) == "deploy"
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("answer", "reason", "name"),
+    [
+        ((500, {}, b""), "HTTP Error 500", "deploy"),
+        ((302, {"location": "/elsewhere"}, b""), "HTTP Error 302", "deploy"),
+        ((200, {}, b"<html>"), "neither a JWKS", "deploy"),
+        ((200, {}, b" " * ((1 << 20) + 1)), "more than 1048576 bytes", "deploy"),
+        ((200, {}, b'{"keys": []}'), "has no public key", None),
+    ],
+    ids=["error", "redirect", "page", "large", "empty"],
+)
+def test_the_last_keys_outlast_a_failure_of_the_issuer(issuer, answer, reason, name):
+    """`run` raises, so that the doctor reports it. An issuer that lists no key has withdrawn them all."""
+
+    async def scenario():
+        async with running(jwks_url=issuer.url, refresh_s=0.01) as (sign_in, task):
+            assert await name_of(sign_in, token()) == "deploy"
+            issuer.answer = answer
+            with pytest.raises(ConfigError, match=reason):
+                await task
+            assert await name_of(sign_in, token()) == name
+
+    run(scenario)
+
+
+def test_https_is_verified_and_carries_the_bearer_token(tmp_path):
+    """Kubernetes serves its keys under its own authority, to service accounts. `config check` asks no issuer."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    issued = Authority().issue(tmp_path)
+    context.load_cert_chain(issued["tls_certificate_file"], issued["tls_key_file"])
+    (tmp_path / "token").write_text("pod\n")
+    with Issuer(context) as issuer:
+        files = {"jwks_ca_file": issued["tls_authority_file"], "jwks_token_file": str(tmp_path / "token")}
+        JWT.check(settings(jwks_url=issuer.url, **files))
+        with pytest.raises(ConfigError, match="CERTIFICATE_VERIFY_FAILED"):
+            read_keys(settings(jwks_url=issuer.url))
+        assert [key.kid for key in read_keys(settings(jwks_url=issuer.url, **files))] == ["first"]
+        assert [headers["authorization"] for headers in issuer.requests] == ["Bearer pod"]
+    for option in files:
+        with pytest.raises(ConfigError, match="missing"):
+            JWT.check(settings(jwks_url=issuer.url, **{option: str(tmp_path / "missing")}))
