@@ -1,4 +1,4 @@
-"""What the contract suites of services and sign-ins share."""
+"""What the contract suites of services, sign-ins and write checks share."""
 
 from __future__ import annotations
 

@@ -41,6 +41,7 @@ from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.history import history_room, read_history, revision_at
 from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.node.users import UserPublisher
+from raftkv_server.node.writes.recall import recall
 from raftkv_server.reads.leader import Monitor
 
 __all__ = ["MachineStore"]
@@ -234,6 +235,10 @@ class MachineStore:
             error, self.error_once = self.error_once, None
             raise error
         return outcome
+
+    async def recall(self, command: bytes) -> Outcome | None:
+        await self._enter("recall")
+        return recall(self._machine, command)
 
     async def get(
         self,

@@ -123,6 +123,7 @@ def _faults(config: Config, registry: Registry, where: Where) -> Iterator[str]:
     yield _ports(config, registry, replicated)
     yield _exposure(config, registry, where)
     yield _bypasses_users(config, registry)
+    yield _bypasses_write_checks(config, registry)
 
 
 def _lets_any_peer_in(config: Config, registry: Registry) -> bool:
@@ -258,6 +259,21 @@ def _bypasses_users(config: Config, registry: Registry) -> str:
         f'transport.{named[0]}.access = "names", but {engine} takes writes without a token at '
         f"{' and '.join(open_ones)}; set {engine}.token_file, or turn those listeners off"
     )
+
+
+def _bypasses_write_checks(config: Config, registry: Registry) -> str:
+    """Checks run in workers, so refuse every way in that leads straight to the node."""
+    if "write_check" not in config.extensions:
+        return ""
+    fault = f"write_check.use names {config.extensions['write_check'][0].name!r}, but"
+    for name in (each.name for each in config.transports if registry.transport(each.name).load):
+        return (
+            f"{fault} transport {name!r} runs in the node's process, where no check does; take it out of "
+            "transport.use, or have it run in workers (`raftkv_server.frontend.in_workers`)"
+        )
+    binds = " and ".join(listener.bind for listener in _engine_listeners(config, registry))
+    engine = f"consensus.{config.consensus.name}"
+    return binds and f"{fault} {engine} takes unchecked writes at {binds}; turn those listeners off in [{engine}]"
 
 
 def _exposure(config: Config, registry: Registry, where: Where) -> str:

@@ -4,6 +4,7 @@ except inside a transport that does."""
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 
 from raftkv_core.interfaces.transport import Store
@@ -50,19 +51,28 @@ class SignIn(ABC):
 
 
 class WriteCheck(ABC):
-    """Sees puts before they are proposed, and may refuse them. Each worker has one, on its event loop."""
+    """Sees puts before they are proposed, and may refuse them. Each worker has one, on its event loop.
 
-    @abstractmethod
+    It sees both branches of a transaction, and no delete or claim of a lock. `add` on its keys is refused.
+    """
+
+    prefixes: tuple[bytes, ...] = (b"",)
+    """It sees the keys that begin with one of these. Only `__init__` and `use_rules` may change them."""
+    rules_prefix: bytes = b""
+    """If set, the keys under it hold the check's rules; it ends with a slash. Only admins can change them, and a put
+    needs every member to run the check. `check` sees that put too, which returns once all workers use the rule."""
+
     def __init__(self, store: Store, settings: Any) -> None:
-        """`settings` is an instance of the descriptor's schema."""
-
-    async def run(self) -> None:  # noqa: B027 - optional
-        """Do background work until cancelled."""
+        """`settings` is an instance of the descriptor's schema. `store` has an admin's rights."""
+        self.store, self.settings = store, settings
 
     @abstractmethod
-    def concerns(self, key: bytes) -> bool:
-        """Return whether puts of this key are checked. It is called for every put, so it must be quick."""
+    async def check(self, caller: str, key: bytes, value: bytes, /) -> str:
+        """Return why the put is refused, or "". `caller` is the user's name; "" for an admin without one. Calls
+        overlap, and must not block. An exception refuses too, as does the end of the request's time."""
 
-    @abstractmethod
-    async def check(self, caller: str, key: bytes, value: bytes) -> str:
-        """Return why the put is refused, or "". `caller` is the user's name, or "". An exception refuses too."""
+    def use_rules(self, rules: Mapping[bytes, bytes]) -> None:  # noqa: B027 - optional
+        """Take all rules, by their keys after `rules_prefix`: before the first `check`, and after each change."""
+
+    async def close(self) -> None:  # noqa: B027 - optional
+        """End the check's own tasks and processes. The worker is stopping."""

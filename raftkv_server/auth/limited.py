@@ -255,7 +255,10 @@ class LimitedStore:
                     check_command(caller, command)
                 except Forbidden as error:
                     raise self._refusal(error) from None
-            outcome = await self._store.propose(caller.head + command, timeout_s=timeout_s)
+            try:
+                outcome = await self._store.propose(caller.head + command, timeout_s=timeout_s)
+            except Forbidden as error:  # the rules of a write check
+                raise self._refusal(error) from None
             if outcome.status < _FORBIDDEN:
                 return outcome
             if outcome.status == Status.FORBIDDEN:

@@ -33,6 +33,7 @@ from raftkv_core.values import Finding, History, Outcome
 from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server._util.resolved import resolved_config
 from raftkv_server.auth import Administration
+from raftkv_server.frontend.write_checks import WriteChecks
 from raftkv_server.ipc.calls import (
     AdvertiseCall,
     AuditCall,
@@ -98,7 +99,10 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
     """
     if os.environ.get(PARENT_PID) == str(os.getppid()):
         follow_supervisor()
-    store = _open(resolved_config(resolved_path))
+    config = resolved_config(resolved_path)
+    registry = Registry.discover(config.disabled)
+    store = _open(config, registry)
+    _add_checks(store, config, registry)
     await store.start()
     return store
 
@@ -108,6 +112,10 @@ async def local_store(config: Config) -> AsyncIterator[Store]:
     """Use a running node through its socket. Only the node's own account can open it, so this needs no token.
     Requests raise Unavailable if the node is not running."""
     store = SocketStore(config, Layout(config.node.data_dir))
+    if "write_check" in config.extensions:
+        registry = Registry.discover(config.disabled)
+        registry.add_files(config.plugin_files)
+        _add_checks(store, config, registry)
     await store.start()
     try:
         yield store
@@ -122,9 +130,16 @@ async def administration(config: Config) -> AsyncIterator[Administration]:
         yield Administration(store)
 
 
-def _open(config: Config) -> SharedStore | SocketStore:
+def _add_checks(store: SharedStore | SocketStore, config: Config, registry: Registry) -> None:
+    """Make the store run the selected write checks. Without any, its `propose` stays as it is."""
+    if selected := config.extensions_of("write_check", registry):
+        checks = {plugin.name: registry.load(plugin)(store, settings) for plugin, settings in selected}
+        store.checks = WriteChecks(store, checks, store.recall, timeout_s=config.limits.request_timeout_s)
+        store.propose = store.checks.propose
+
+
+def _open(config: Config, registry: Registry) -> SharedStore | SocketStore:
     layout = Layout(config.node.data_dir)
-    registry = Registry.discover(config.disabled)
     plugin = registry.storage(config.storage.name)
     settings = registry.settings(plugin, config.storage.settings)
     if "shared_readers" not in plugin.capabilities(settings):
@@ -198,9 +213,13 @@ class WorkerStore:
         )
         self._timeout_s = config.limits.request_timeout_s
         self.propose = self._client.propose
+        self.checks: WriteChecks | None = None
 
     async def start(self) -> None:
         await self._client.start(CONNECT_WAIT_S)
+
+    async def recall(self, command: bytes) -> Outcome | None:
+        return await self._call("recall", QueryCall(command), _RECALLED)
 
     async def raise_floor(self, revision: int) -> int:
         floor = self._client.seen.floor()
@@ -268,6 +287,8 @@ class WorkerStore:
         await self._call("transfer_leadership", NodeCall(node_id), _NOTHING, timeout_s)
 
     async def close(self) -> None:
+        if self.checks is not None:
+            await self.checks.close()
         self._client.news.fail(node_stopping())
         self._client.feed.fail(node_stopping())
         self._client.feed.close()
@@ -500,4 +521,5 @@ _LEASES: Final[msgspec.msgpack.Decoder[tuple[list[Lease], ReadInfo]]] = msgspec.
 )
 _RANGE: Final[msgspec.msgpack.Decoder[Range]] = msgspec.msgpack.Decoder(Range)
 _OUTCOME: Final[msgspec.msgpack.Decoder[Outcome]] = msgspec.msgpack.Decoder(Outcome)
+_RECALLED: Final[msgspec.msgpack.Decoder[Outcome | None]] = msgspec.msgpack.Decoder(Outcome | None)
 _CHANGES: Final[msgspec.msgpack.Decoder[ChangesPage]] = msgspec.msgpack.Decoder(ChangesPage)

@@ -17,11 +17,12 @@ from typing import Any, Final
 from raftkv_core import limits
 from raftkv_core.commands.decode import BadCommand, decode_sequenced
 from raftkv_core.commands.entries import command_weight, operation_of
-from raftkv_core.commands.operations import WIDE, Op, count_parts, format_of, transactions
+from raftkv_core.commands.operations import Op, count_parts, format_of
 from raftkv_core.commands.principal import split_principal
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError
 from raftkv_server.fsm.apply import SEALED
+from raftkv_server.fsm.parts import PUTS, leaves_nothing, operations_of
 from raftkv_server.fsm.sizes import LONG_KEYS, needed_by
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.locks.layout import is_claim
@@ -30,6 +31,7 @@ from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.batches import Batch, Sink
 from raftkv_server.node.writes.costly import cost_of
 from raftkv_server.node.writes.proposer import Proposer
+from raftkv_server.node.writes.recall import recall
 from raftkv_server.node.writes.revokes import RevokeGate
 from raftkv_server.node.writes.size_gate import SizeGate, has_short_key
 
@@ -64,7 +66,6 @@ STEP_PARTS: Final = 8_192
 PART_BYTES: Final = 256
 """This many bytes of a command count as one more part: attributes take long to check."""
 
-_PUTS: Final = frozenset((Op.PUT, Op.PUT_LEASED, Op.PUT_KEEPING, Op.ADD))
 _ADD: Final = int(Op.ADD)
 _SEQUENCED: Final = int(Op.IN_TURN)
 _AS_USER: Final = int(Op.BY)
@@ -90,6 +91,7 @@ class Admission:
     ) -> None:
         """`value_bytes` is this node's limit for values. `check_format` is that of `formats.py`, for this
         node's machine and members."""
+        self.recall = partial(recall, machine)
         self._proposer = proposer
         self._machine = machine
         self._space = space
@@ -241,7 +243,7 @@ class Admission:
             and (reason := self._space.growth_refused())
             and (key is None or not self._machine.remembers(key, sequence))
             and not (all(starmap(is_claim, puts)) and self._space.accepts_claims())
-            and (self._machine.state.revision or not _leaves_nothing(decoded))
+            and (self._machine.state.revision or not leaves_nothing(decoded))
         ):
             raise NoSpace(f"{reason}, then retry")
         if lacking := needed_by(decoded, len(command)) & ~self._machine.state.sizes:
@@ -250,25 +252,10 @@ class Admission:
         return principal_id, decoded, lacking
 
 
-def _leaves_nothing(decoded: Any) -> bool:
-    """Return whether the command only puts an empty key and deletes it again. etcd's transport begins an empty store
-    so, before it serves locks or reads."""
-    match decoded:
-        case (Op.TXN, _, (), ((Op.PUT, key, b"", *_), (Op.DELETE, deleted, None, _)), ()):
-            return bool(key == deleted)
-    return False
-
-
 def _puts(decoded: Any) -> list[tuple[bytes, bytes, int]]:
     """Return key, value and lease of each key that the command would set."""
-    if decoded[0] in (Op.TXN, Op.TXN_LEASED):
-        operations = (*decoded[3], *decoded[4])
-    elif decoded[0] in WIDE:
-        operations = tuple(each for _compares, branches in transactions(*decoded[2:]) for each in branches)
-    else:
-        operations = ((decoded[0], *decoded[2:]),)
     return [
         (each[1], b"", 0) if each[0] == _ADD else (each[1], each[2] or b"", each[3] or 0)
-        for each in operations
-        if each[0] in _PUTS
+        for each in operations_of(decoded)
+        if each[0] in PUTS
     ]

@@ -226,3 +226,17 @@ def test_a_failing_status_does_not_reach_the_engine(logger: Any) -> None:
     """An engine stops its node for an exception, so the error is logged and the other member gets no status."""
     assert describe(lambda: {}["bug"], logger) == b""
     assert logger.said("could not be made")
+
+
+@pytest.mark.parametrize(
+    ("checks", "summary"),
+    [
+        ({"schema": "a"}, None),
+        ({}, "the write check 'schema' does not run on node2, so puts there pass it by"),
+        ({"schema": "b"}, "the write check 'schema' has different settings or versions: node1 versus node2"),
+    ],
+)
+def test_members_that_check_differently(checks: dict[str, str], summary: str | None) -> None:
+    """Each member checks only the puts of its own clients."""
+    statuses = {"node1": {"write_checks": {"schema": "a"}}, "node2": {"version": "0.1.4", "write_checks": checks}}
+    assert judged(statuses).get(("write_checks", "warning")) == summary

@@ -161,7 +161,7 @@ class _Import:
                     outcome = await self._store.propose(commands.txn([], puts), timeout_s=self._timeout_s)
                     self.revision = raise_for_status(outcome).revision
             except RequestError as error:
-                if error.code.endswith("too_large") and len(part) > 1:
+                if error.code.endswith(("too_large", "check_refused")) and len(part) > 1:  # find the line
                     maximum = len(part) // 2
                     continue
                 raise self._stopped(from_error(error), part[0][0]) from error

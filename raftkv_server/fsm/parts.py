@@ -1,0 +1,33 @@
+"""Looks into decoded commands before they are proposed, for the node's admission and for write checks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from raftkv_core.commands.operations import WIDE, Op, transactions
+
+__all__ = ["DELETES", "PUTS", "leaves_nothing", "operations_of"]
+
+PUTS: Final = frozenset((Op.PUT, Op.PUT_LEASED, Op.PUT_KEEPING, Op.ADD))
+"""The operations that set a key. Its name follows; then value and lease, except in ADD."""
+DELETES: Final = frozenset((Op.DELETE, Op.DELETE_RANGE))
+_FLAT: Final = frozenset((Op.TXN, Op.TXN_LEASED))
+
+
+def operations_of(decoded: Sequence[Any]) -> Sequence[Any]:
+    """Return each operation with its arguments: those of all branches of a transaction, or the command itself."""
+    if decoded[0] in _FLAT:
+        return (*decoded[3], *decoded[4])
+    if decoded[0] in WIDE:
+        return [each for _compares, branches in transactions(*decoded[2:]) for each in branches]
+    return ((decoded[0], *decoded[2:]),)
+
+
+def leaves_nothing(decoded: Any) -> bool:
+    """Return whether the command only puts an empty key and deletes it again. etcd's transport begins an empty store
+    so, before it serves locks or reads."""
+    match decoded:
+        case (Op.TXN, _, (), ((Op.PUT, key, b"", *_), (Op.DELETE, deleted, None, _)), ()):
+            return bool(key == deleted)
+    return False

@@ -1,0 +1,92 @@
+"""The contract of write checks as a test suite. It runs a check as a worker does, on a store in memory.
+
+from raftkv_testing.write_check import WriteCheckContract
+
+class TestMine(WriteCheckContract):
+    plugin = MINE                                  # the WriteCheckPlugin that is registered
+    accepted = [(b"flags/a", b"on")]
+    refused = [(b"flags/a", b"maybe")]
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import ClassVar, Final
+
+from raftkv_core import commands
+from raftkv_core.commands import Status
+from raftkv_core.errors import RequestError
+from raftkv_core.hookspecs import WriteCheckPlugin
+from raftkv_core.interfaces.transport import Store
+from raftkv_core.limits import VALUE_BYTES_MAX
+from raftkv_server.frontend.write_checks import WriteChecks
+from raftkv_testing.extension_kit import ExtensionKit
+from raftkv_testing.machine_store import MachineStore
+
+__all__ = ["WriteCheckContract"]
+
+_ODD_VALUES: Final = (b"", b"\xff\x00", b'"\\ud800"', b"1e999", b"[" * VALUE_BYTES_MAX)
+
+
+class WriteCheckContract(ExtensionKit):
+    """Set `plugin`, `accepted` and `refused`; if the check has them, also `settings` and `rules`."""
+
+    plugin: ClassVar[WriteCheckPlugin]
+    accepted: Sequence[tuple[bytes, bytes]]
+    """Keys and values that the check looks at and accepts, from an admin without a name."""
+    refused: Sequence[tuple[bytes, bytes]]
+    rules: Mapping[bytes, bytes] = {}
+    """What the store holds after the check's `rules_prefix`."""
+
+    def test_each_put_gets_its_own_verdict(self) -> None:
+        """The examples are accepted and refused, also if they come together and repeatedly."""
+        assert self.accepted, "`accepted` needs an example"
+        assert self.refused, "`refused` needs an example"
+        expected = [*((each, "") for each in self.accepted), *((each, "check_refused") for each in self.refused)] * 3
+        codes = self._codes([commands.put(*put) for put, _code in expected])
+        for (put, wanted), code in zip(expected, codes, strict=True):
+            assert code == wanted, f"{put!r} gets {code or 'accepted'}"
+
+    def test_any_bytes_get_a_verdict(self) -> None:
+        """`check` returns a reason for a value that it cannot read; an exception would tell the client nothing."""
+        keys = sorted({key for key, _value in (*self.accepted, *self.refused)})
+        puts = [(key, value) for key in keys for value in _ODD_VALUES]
+        for (key, value), code in zip(puts, self._codes([commands.put(*put) for put in puts]), strict=True):
+            assert code in ("", "check_refused"), f"it fails for {key!r} with the value {value[:20]!r}"
+
+    @asynccontextmanager
+    async def checked_store(self) -> AsyncIterator[Store]:
+        """Give a store whose `propose` runs the check, also for tests of your own. `close` must end all tasks."""
+        make, settings = self.load()
+        store = MachineStore()
+        check = make(store, settings)
+        for name, rule in self.rules.items():
+            store.put(check.rules_prefix + name, rule)
+        store.facts["write_checks"] = {self.plugin.name: ""}
+        checks = WriteChecks(store, {self.plugin.name: check}, store.recall, timeout_s=self.deadline_s)
+        vars(store)["propose"] = checks.propose
+        try:
+            yield store
+        finally:
+            await checks.close()
+        await self.cancel([])
+
+    def _codes(self, proposed: Sequence[bytes]) -> list[str]:
+        """Propose commands at the same time, and return the error code of each; "" if it was applied."""
+        codes: list[str] = []
+
+        async def code_of(store: Store, command: bytes) -> str:
+            try:
+                assert (await store.propose(command)).status == Status.OK
+            except RequestError as error:
+                return error.code
+            return ""
+
+        async def scenario() -> None:
+            async with self.checked_store() as store:
+                codes.extend(await asyncio.gather(*(code_of(store, command) for command in proposed)))
+
+        self.run(scenario())
+        return codes

@@ -1,0 +1,358 @@
+"""Write checks see every put before it is proposed, guard their rules, and never call an applied write refused."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from functools import wraps
+from typing import Any
+
+import pytest
+
+from raftkv_core import (
+    ConfigError,
+    ConsensusPlugin,
+    Listener,
+    TransportPlugin,
+    WriteCheck,
+    WriteCheckPlugin,
+    commands,
+)
+from raftkv_core.commands import Op, Status, op_add, op_delete, op_put, op_txn, put, txn
+from raftkv_core.commands.principal import as_principal, encode_principal
+from raftkv_core.config import load_config
+from raftkv_core.errors import OutcomeUnknown, PluginError, RequestError, Unavailable
+from raftkv_server.auth import Administration
+from raftkv_server.frontend import check_rules
+from raftkv_server.frontend.write_checks import WriteChecks
+from raftkv_server.fsm.users import decode_users
+from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.registry import registry_of
+from raftkv_testing.write_check import WriteCheckContract
+
+LEASE = 0xABC
+
+
+class Words(WriteCheck):
+    """The rule `rules/P` names a value that keys under P must not have."""
+
+    prefixes: tuple[bytes, ...] = ()
+    rules_prefix = b"rules/"
+
+    def __init__(self, store: Any, settings: Any) -> None:
+        super().__init__(store, settings)
+        self.seen: list[tuple[str, bytes, bytes]] = []
+
+    def use_rules(self, rules: Mapping[bytes, bytes]) -> None:
+        self.rules, self.prefixes = rules, tuple(rules)
+        assert b"unusable" not in rules
+
+    async def check(self, caller: str, key: bytes, value: bytes) -> str:
+        self.seen.append((caller, key, value))
+        if value == b"raise":
+            raise OutcomeUnknown("of the check's own request")
+        if value == b"hang":
+            await asyncio.Event().wait()
+        if value == b"false":
+            return False  # type: ignore[return-value]
+        return "bad word" if any(key.startswith(p) and value == word for p, word in self.rules.items()) else ""
+
+
+class Worker:
+    """One worker's checks, on a store that several may share."""
+
+    def __init__(self, store: MachineStore | None = None) -> None:
+        if store is None:
+            store = MachineStore()
+            store.facts["write_checks"] = {"words": ""}
+            store.put(b"rules/flags/", b"bad")
+            store.apply(commands.lease_grant(LEASE, 60_000))
+        self.store, self.check = store, Words(store, None)
+        self.propose = WriteChecks(store, {"words": self.check}, store.recall, timeout_s=60.0).propose
+
+    async def refusal(self, command: bytes, **options: Any) -> RequestError:
+        """Return the error of a command, which must have changed nothing."""
+        revision = self.store.revision
+        with pytest.raises(RequestError) as raised:
+            await self.propose(command, **options)
+        assert (raised.value.outcome, self.store.revision) == ("not_applied", revision)
+        return raised.value
+
+    async def applies(self, command: bytes) -> None:
+        assert (await self.propose(command)).status == Status.OK
+
+    async def user(self, name: str, **rights: Any) -> Callable[[bytes], bytes]:
+        """Add a user, and return what marks a command as that user's."""
+        await Administration(self.store).add(name, **rights)
+        version = decode_users((await self.store.names()).row)[1][name].rights_version
+        return lambda command: as_principal(encode_principal(name, version), command)
+
+
+def on_a_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    @wraps(test)
+    def run(*arguments: Any, **options: Any) -> None:
+        asyncio.run(test(*arguments, **options))
+
+    return run
+
+
+@pytest.fixture(autouse=True)
+def short_trust(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(check_rules, "TRUST_S", 0.05)
+
+
+BAD = op_put(b"flags/a", b"bad")
+WAYS = {
+    "put": put(b"flags/a", b"bad"),
+    "long key": put(b"flags/" + b"a" * 300, b"bad"),
+    "attributes": put(b"flags/a", b"bad", attributes={"a": "b"}),
+    "lease": put(b"flags/a", b"bad", lease=LEASE),
+    "ttl": put(b"flags/a", b"bad", ttl_ms=5_000),
+    "idempotent": put(b"flags/a", b"bad", idempotency_key=b"k"),
+    "sequenced": put(b"flags/a", b"bad", idempotency_key=b"k;turn=1"),
+    "then": txn([], [op_put(b"other", b"1"), BAD]),
+    "else": txn([], [], [BAD]),
+    "late in many": txn([], [*(op_put(b"flags/%d" % number, b"1") for number in range(100)), BAD]),
+    "nested": txn([], [op_txn([], [], [op_txn([], [BAD])])]),
+    "strict": txn([], [BAD], is_strict=True),
+    "keeping": txn([], [commands.op_put_keeping(b"flags/a", b"bad", lease=None)]),
+    "add": commands.add(b"flags/a", 1),
+    "add in a transaction": txn([], [op_add(b"flags/a", 1)]),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+@on_a_loop
+async def test_every_way_to_set_a_key_is_checked(way: str) -> None:
+    """It makes no difference who sends it, nor whether the worker has its rules already."""
+    worker = Worker()
+    as_ann = await worker.user("ann", write=["*"])
+    for command in (WAYS[way], WAYS[way], as_ann(WAYS[way])):
+        error = await worker.refusal(command)
+        assert (error.code, error.retryable) == ("check_refused", False)
+        assert str(error).startswith("the check 'words' refuses 'flags/a")
+    assert {caller for caller, *_ in worker.check.seen} == (set() if "add" in way else {"", "ann"})
+
+
+def test_a_new_operation_is_not_forgotten() -> None:
+    """If it sets or deletes keys, add it to `fsm/parts.py` and to the ways above."""
+    writing = {op.name for op in Op if op.name.startswith(("PUT", "DELETE", "ADD", "TXN"))}
+    assert writing == {
+        *("PUT", "PUT_LEASED", "PUT_KEEPING", "ADD", "DELETE", "DELETE_RANGE"),
+        *("TXN", "TXN_LEASED", "TXN_WIDE", "TXN_STRICT"),
+    }
+
+
+@on_a_loop
+async def test_deletes_claims_and_other_keys_are_not_checked() -> None:
+    """Nor is a put that keeps its value."""
+    worker = Worker()
+    worker.store.put(b"flags/a", b"bad")
+    for command in (
+        *(put(key, b"bad") for key in (b"flags", b"flags0", b"a", b"\xff")),
+        commands.add(b"counter", 1),
+        put(b"flags/lock/%x" % LEASE, b"bad", lease=LEASE),
+        txn([], [commands.op_put_keeping(b"flags/a", None, lease=LEASE)]),
+        commands.delete(b"flags/", b"flags0"),
+    ):
+        await worker.applies(command)
+    assert worker.check.seen == []
+
+
+@on_a_loop
+async def test_only_an_empty_store_may_be_begun_unchecked() -> None:
+    """etcd's transport makes the first revision with a key that it deletes again."""
+
+    class Nothing(WriteCheck):
+        async def check(self, caller: str, key: bytes, value: bytes) -> str:
+            return "no"
+
+    store, first = MachineStore(), txn([], [op_put(b"k", b""), op_delete(b"k")])
+    propose = WriteChecks(store, {"nothing": Nothing(store, None)}, store.recall, timeout_s=60.0).propose
+    assert (await propose(first)).revision == 1
+    with pytest.raises(RequestError, match="refuses 'k': no"):
+        await propose(first)
+
+
+@pytest.mark.parametrize("value", [b"raise", b"hang", b"false"])
+@on_a_loop
+async def test_a_check_that_fails_refuses(value: bytes, caplog: pytest.LogCaptureFixture) -> None:
+    """The log has the cause, and the next put is checked as usual."""
+    worker = Worker()
+    worker.check.prefixes, worker.check.rules_prefix = (b"flags/",), b""
+    worker.check.rules = {}
+    worker.propose = WriteChecks(worker.store, {"words": worker.check}, worker.store.recall, timeout_s=60.0).propose
+    error = await worker.refusal(put(b"flags/a", value), timeout_s=0.01 if value == b"hang" else None)
+    assert error.code == "check_failed"
+    assert "the check 'words'" in caplog.text
+    await worker.applies(put(b"flags/a", b"good"))
+
+
+@on_a_loop
+async def test_without_its_rules_a_worker_writes_nothing() -> None:
+    """A rule that the check cannot use can still be deleted."""
+    worker = Worker()
+    worker.store.error = Unavailable("no leader")
+    assert (await worker.refusal(put(b"other", b"1"))).retryable
+    worker.store.error = None
+    worker.store.put(b"rules/unusable", b"")
+    assert (await worker.refusal(put(b"other", b"1"))).code == "check_failed"
+    await worker.applies(commands.delete(b"rules/unusable"))
+    await worker.applies(put(b"other", b"1"))
+
+
+@on_a_loop
+async def test_wrong_prefixes_are_named_at_the_start() -> None:
+    """Bytes in place of a tuple are an easy mistake."""
+    store = MachineStore()
+    check = Words(store, None)
+    check.prefixes = b"flags/"  # type: ignore[assignment]
+    with pytest.raises(PluginError, match="must be a tuple of bytes"):
+        WriteChecks(store, {"words": check}, store.recall, timeout_s=1.0)
+
+
+@pytest.mark.parametrize("key", [b"k", b"k;turn=1"])
+@pytest.mark.parametrize("name", ["", "ann"])
+class TestRetries:
+    """The first attempt passed, and a rule was set before the second."""
+
+    async def begin(self, name: str, key: bytes) -> tuple[Worker, bytes]:
+        worker, command = Worker(), put(b"flags/a", b"bad", idempotency_key=key)
+        return worker, (await worker.user(name, write=["*"]))(command) if name else command
+
+    @on_a_loop
+    async def test_an_applied_write_gets_its_answer_again(self, name: str, key: bytes) -> None:
+        """The command itself is not proposed: its key could expire before it arrives."""
+        worker, command = await self.begin(name, key)
+        first = worker.store.apply(command)
+        worker.store.put(b"later", b"1")
+        again = await worker.propose(command)
+        assert (again.status, again.revision, again.replayed) == (Status.OK, first.revision, True)
+        assert command not in worker.store.commands
+
+    @on_a_loop
+    async def test_a_write_in_flight_is_never_applied_after_the_refusal(self, name: str, key: bytes) -> None:
+        """It arrives later, and finds its key used up."""
+        worker, command = await self.begin(name, key)
+        await worker.refusal(command)
+        assert worker.store.apply(command).status == Status.IDEMPOTENCY_MISMATCH
+        assert worker.store.value(b"flags/a") is None
+
+    @on_a_loop
+    async def test_a_forgotten_answer_is_unknown(self, name: str, key: bytes) -> None:
+        """The key expires just after it has shown that an attempt was applied."""
+        worker, command = await self.begin(name, key)
+        worker.store.apply(command)
+        checks = WriteChecks(worker.store, {"words": worker.check}, lambda _command: asyncio.sleep(0), timeout_s=60.0)
+        with pytest.raises(OutcomeUnknown, match="an earlier attempt may have been applied"):
+            await checks.propose(command)
+
+
+class TestRules:
+    @on_a_loop
+    async def test_every_worker_uses_a_rule_once_its_put_returns(self) -> None:
+        """The other worker has just read the old rules."""
+        one = Worker()
+        other = Worker(one.store)
+        await other.applies(put(b"new/a", b"bad"))
+        await one.applies(put(b"rules/new/", b"bad"))
+        await other.refusal(put(b"new/a", b"bad"))
+
+    @on_a_loop
+    async def test_a_trusted_copy_spares_the_read_but_refuses_nothing(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """So a deleted rule ends at once."""
+        monkeypatch.setattr(check_rules, "TRUST_S", 3_600.0)
+        worker = Worker()
+        await worker.applies(put(b"flags/a", b"1"))
+        worker.store.reset()
+        for key in (b"flags/a", b"other"):
+            await worker.applies(put(key, b"2"))
+        assert [what for what, _options in worker.store.asked] == ["propose", "propose"]
+        await Worker(worker.store).applies(commands.delete(b"", b""))
+        await worker.applies(put(b"flags/a", b"bad"))
+
+    @on_a_loop
+    async def test_rules_are_read_in_pages(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """The last one counts too."""
+        monkeypatch.setattr(check_rules, "_PAGE_KEYS", 2)
+        worker = Worker()
+        for prefix in (b"f", b"x", b"y", b"z"):
+            worker.store.put(b"rules/" + prefix, b"no")
+        for key in (b"z1", b"fz", b"flags/a"):
+            await worker.refusal(put(key, b"no"))
+
+    @on_a_loop
+    async def test_only_an_admin_changes_one(self) -> None:
+        """A right on all keys is not enough, by any command. Ranges beside the rules can be deleted."""
+        worker = Worker()
+        as_ann, as_root = await worker.user("ann", write=["*"]), await worker.user("root", admin=True)
+        for command in (
+            put(b"rules/flags/", b"x"),
+            put(b"rules/x/%x" % LEASE, b"x", lease=LEASE),
+            commands.add(b"rules/x", 1),
+            txn([], [], [commands.op_put_keeping(b"rules/flags/", None, lease=LEASE)]),
+            commands.delete(b"rules/flags/"),
+            *(commands.delete(*ends) for ends in ((b"", b""), (b"a", b"rules/g"), (b"rules/a", b"z"))),
+            txn([], [op_txn([], [commands.op_delete_range(b"r", b"s")])]),
+        ):
+            assert (await worker.refusal(as_ann(command))).code == "forbidden", command
+        for ends in ((b"a", b"rules/"), (b"rules0", b""), (b"rules", None)):
+            await worker.applies(as_ann(commands.delete(*ends)))
+        await worker.applies(as_root(put(b"rules/flags/", b"x")))
+        await worker.applies(as_root(commands.delete(b"rules/flags/")))
+
+    @on_a_loop
+    async def test_a_rule_has_no_lease(self) -> None:
+        """Its end would remove the rule, and a claim would pass unchecked."""
+        error = await Worker().refusal(put(b"rules/x/%x" % LEASE, b"x", lease=LEASE))
+        assert "without a lease" in str(error)
+
+    @on_a_loop
+    async def test_every_member_must_run_the_check(self) -> None:
+        """One has another check, one is of an older release, and one is away. A rule can still be removed."""
+        worker = Worker()
+        own = {**await worker.store.status(), "members": [{"node_id": f"node{n}"} for n in range(1, 5)]}
+        statuses = {"node1": own, "node2": {"write_checks": {"other": ""}}, "node3": {}}
+        worker.store.statuses = lambda: asyncio.sleep(0, statuses)  # type: ignore[method-assign]
+        error = await worker.refusal(put(b"rules/x", b"x"))
+        assert (error.code, "node2, node3, node4." in str(error)) == ("check_missing", True)
+        await worker.applies(commands.delete(b"rules/flags/"))
+
+
+WORDS = WriteCheckPlugin("words", f"{__name__}:Words")
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"transport.use": "inside"}, "transport 'inside' runs in the node's process"),
+        ({"consensus.use": "open"}, "consensus.open takes unchecked writes at 127.0.0.1:50052"),
+    ],
+)
+def test_a_way_in_without_checks_is_refused(options: dict[str, str], message: str) -> None:
+    """Without a check, the same configuration is fine."""
+    listener = Listener("propose", "127.0.0.1:50052", protected=True)
+    engine = ConsensusPlugin("open", "a:B", lambda _settings: frozenset(), listeners=lambda _settings: [listener])
+    registry = registry_of(WORDS, engine, TransportPlugin("inside", load="a:B"))
+    load_config(None, environ={}, options=options, registry=registry)
+    with pytest.raises(ConfigError, match=message):
+        load_config(None, environ={}, options={**options, "write_check.use": "words"}, registry=registry)
+
+
+class TestContract(WriteCheckContract):
+    plugin = WORDS
+    rules = {b"flags/": b"bad"}  # noqa: RUF012
+    accepted = ((b"flags/a", b"good"),)
+    refused = ((b"flags/a", b"bad"),)
+
+    def test_the_suite_finds_a_wrong_verdict_and_an_exception(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """This check decodes values without care, and refuses none."""
+
+        async def check(_self: Any, _caller: str, _key: bytes, value: bytes) -> str:
+            return value.decode()[:0]
+
+        monkeypatch.setattr(Words, "check", check)
+        with pytest.raises(AssertionError, match="gets accepted"):
+            self.test_each_put_gets_its_own_verdict()
+        with pytest.raises(AssertionError, match="it fails for"):
+            self.test_any_bytes_get_a_verdict()
