@@ -379,10 +379,22 @@ class RefuseToLeadResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class TrimRequest(_message.Message):
-    __slots__ = ("index",)
+    __slots__ = ("index", "budget")
     INDEX_FIELD_NUMBER: _ClassVar[int]
+    BUDGET_FIELD_NUMBER: _ClassVar[int]
     index: int
-    def __init__(self, index: _Optional[int] = ...) -> None: ...
+    budget: LogBudget
+    def __init__(self, index: _Optional[int] = ..., budget: _Optional[_Union[LogBudget, _Mapping]] = ...) -> None: ...
+
+class LogBudget(_message.Message):
+    __slots__ = ("away_entries", "away_bytes", "copy_bytes")
+    AWAY_ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    AWAY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    COPY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    away_entries: int
+    away_bytes: int
+    copy_bytes: int
+    def __init__(self, away_entries: _Optional[int] = ..., away_bytes: _Optional[int] = ..., copy_bytes: _Optional[int] = ...) -> None: ...
 
 class TrimResponse(_message.Message):
     __slots__ = ("first_index",)

@@ -2345,7 +2345,8 @@ func (*RefuseToLeadResponse) Descriptor() ([]byte, []int) {
 
 type TrimRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`  // 0: remove nothing
+	Budget        *LogBudget             `protobuf:"bytes,2,opt,name=budget,proto3" json:"budget,omitempty"` // if set, it holds from now on
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2387,6 +2388,74 @@ func (x *TrimRequest) GetIndex() uint64 {
 	return 0
 }
 
+func (x *TrimRequest) GetBudget() *LogBudget {
+	if x != nil {
+		return x.Budget
+	}
+	return nil
+}
+
+// How long the log may grow for members that need it. Before the first one: nothing, nothing and 1 GiB.
+type LogBudget struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	AwayEntries   uint64                 `protobuf:"varint,1,opt,name=away_entries,json=awayEntries,proto3" json:"away_entries,omitempty"` // for a member that is away or behind, up to whichever of the two is reached first
+	AwayBytes     uint64                 `protobuf:"varint,2,opt,name=away_bytes,json=awayBytes,proto3" json:"away_bytes,omitempty"`
+	CopyBytes     uint64                 `protobuf:"varint,3,opt,name=copy_bytes,json=copyBytes,proto3" json:"copy_bytes,omitempty"` // for a member that is sent a stream, until it has caught up
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LogBudget) Reset() {
+	*x = LogBudget{}
+	mi := &file_consensus_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LogBudget) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LogBudget) ProtoMessage() {}
+
+func (x *LogBudget) ProtoReflect() protoreflect.Message {
+	mi := &file_consensus_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LogBudget.ProtoReflect.Descriptor instead.
+func (*LogBudget) Descriptor() ([]byte, []int) {
+	return file_consensus_proto_rawDescGZIP(), []int{39}
+}
+
+func (x *LogBudget) GetAwayEntries() uint64 {
+	if x != nil {
+		return x.AwayEntries
+	}
+	return 0
+}
+
+func (x *LogBudget) GetAwayBytes() uint64 {
+	if x != nil {
+		return x.AwayBytes
+	}
+	return 0
+}
+
+func (x *LogBudget) GetCopyBytes() uint64 {
+	if x != nil {
+		return x.CopyBytes
+	}
+	return 0
+}
+
 type TrimResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	FirstIndex    uint64                 `protobuf:"varint,1,opt,name=first_index,json=firstIndex,proto3" json:"first_index,omitempty"` // first index of the log now; it may be lower than requested
@@ -2396,7 +2465,7 @@ type TrimResponse struct {
 
 func (x *TrimResponse) Reset() {
 	*x = TrimResponse{}
-	mi := &file_consensus_proto_msgTypes[39]
+	mi := &file_consensus_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2408,7 +2477,7 @@ func (x *TrimResponse) String() string {
 func (*TrimResponse) ProtoMessage() {}
 
 func (x *TrimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[39]
+	mi := &file_consensus_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2421,7 +2490,7 @@ func (x *TrimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimResponse.ProtoReflect.Descriptor instead.
 func (*TrimResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{39}
+	return file_consensus_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *TrimResponse) GetFirstIndex() uint64 {
@@ -2440,7 +2509,7 @@ type HandshakeRequest struct {
 
 func (x *HandshakeRequest) Reset() {
 	*x = HandshakeRequest{}
-	mi := &file_consensus_proto_msgTypes[40]
+	mi := &file_consensus_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2452,7 +2521,7 @@ func (x *HandshakeRequest) String() string {
 func (*HandshakeRequest) ProtoMessage() {}
 
 func (x *HandshakeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[40]
+	mi := &file_consensus_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2465,7 +2534,7 @@ func (x *HandshakeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandshakeRequest.ProtoReflect.Descriptor instead.
 func (*HandshakeRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{40}
+	return file_consensus_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *HandshakeRequest) GetProtocol() uint32 {
@@ -2485,7 +2554,7 @@ type ApplyEntriesRequest struct {
 
 func (x *ApplyEntriesRequest) Reset() {
 	*x = ApplyEntriesRequest{}
-	mi := &file_consensus_proto_msgTypes[41]
+	mi := &file_consensus_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2497,7 +2566,7 @@ func (x *ApplyEntriesRequest) String() string {
 func (*ApplyEntriesRequest) ProtoMessage() {}
 
 func (x *ApplyEntriesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[41]
+	mi := &file_consensus_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2510,7 +2579,7 @@ func (x *ApplyEntriesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyEntriesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyEntriesRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{41}
+	return file_consensus_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ApplyEntriesRequest) GetPrevIndex() uint64 {
@@ -2536,7 +2605,7 @@ type MakeDurableRequest struct {
 
 func (x *MakeDurableRequest) Reset() {
 	*x = MakeDurableRequest{}
-	mi := &file_consensus_proto_msgTypes[42]
+	mi := &file_consensus_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2548,7 +2617,7 @@ func (x *MakeDurableRequest) String() string {
 func (*MakeDurableRequest) ProtoMessage() {}
 
 func (x *MakeDurableRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[42]
+	mi := &file_consensus_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2561,7 +2630,7 @@ func (x *MakeDurableRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MakeDurableRequest.ProtoReflect.Descriptor instead.
 func (*MakeDurableRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{42}
+	return file_consensus_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *MakeDurableRequest) GetIndex() uint64 {
@@ -2579,7 +2648,7 @@ type SnapshotRequest struct {
 
 func (x *SnapshotRequest) Reset() {
 	*x = SnapshotRequest{}
-	mi := &file_consensus_proto_msgTypes[43]
+	mi := &file_consensus_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2591,7 +2660,7 @@ func (x *SnapshotRequest) String() string {
 func (*SnapshotRequest) ProtoMessage() {}
 
 func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[43]
+	mi := &file_consensus_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2604,7 +2673,7 @@ func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{43}
+	return file_consensus_proto_rawDescGZIP(), []int{44}
 }
 
 type SnapshotResponse struct {
@@ -2620,7 +2689,7 @@ type SnapshotResponse struct {
 
 func (x *SnapshotResponse) Reset() {
 	*x = SnapshotResponse{}
-	mi := &file_consensus_proto_msgTypes[44]
+	mi := &file_consensus_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2632,7 +2701,7 @@ func (x *SnapshotResponse) String() string {
 func (*SnapshotResponse) ProtoMessage() {}
 
 func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[44]
+	mi := &file_consensus_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2645,7 +2714,7 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{44}
+	return file_consensus_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *SnapshotResponse) GetPart() isSnapshotResponse_Part {
@@ -2702,7 +2771,7 @@ type RestoreRequest struct {
 
 func (x *RestoreRequest) Reset() {
 	*x = RestoreRequest{}
-	mi := &file_consensus_proto_msgTypes[45]
+	mi := &file_consensus_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2714,7 +2783,7 @@ func (x *RestoreRequest) String() string {
 func (*RestoreRequest) ProtoMessage() {}
 
 func (x *RestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[45]
+	mi := &file_consensus_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2727,7 +2796,7 @@ func (x *RestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRequest) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{45}
+	return file_consensus_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RestoreRequest) GetPart() isRestoreRequest_Part {
@@ -2781,7 +2850,7 @@ type StreamHeader struct {
 
 func (x *StreamHeader) Reset() {
 	*x = StreamHeader{}
-	mi := &file_consensus_proto_msgTypes[46]
+	mi := &file_consensus_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2793,7 +2862,7 @@ func (x *StreamHeader) String() string {
 func (*StreamHeader) ProtoMessage() {}
 
 func (x *StreamHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_consensus_proto_msgTypes[46]
+	mi := &file_consensus_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2806,7 +2875,7 @@ func (x *StreamHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamHeader.ProtoReflect.Descriptor instead.
 func (*StreamHeader) Descriptor() ([]byte, []int) {
-	return file_consensus_proto_rawDescGZIP(), []int{46}
+	return file_consensus_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *StreamHeader) GetLabel() *Position {
@@ -2970,9 +3039,16 @@ const file_consensus_proto_rawDesc = "" +
 	"\x04code\x18\x03 \x01(\tR\x04code\"-\n" +
 	"\x13RefuseToLeadRequest\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\"\x16\n" +
-	"\x14RefuseToLeadResponse\"#\n" +
+	"\x14RefuseToLeadResponse\"Q\n" +
 	"\vTrimRequest\x12\x14\n" +
-	"\x05index\x18\x01 \x01(\x04R\x05index\"/\n" +
+	"\x05index\x18\x01 \x01(\x04R\x05index\x12,\n" +
+	"\x06budget\x18\x02 \x01(\v2\x14.consensus.LogBudgetR\x06budget\"l\n" +
+	"\tLogBudget\x12!\n" +
+	"\faway_entries\x18\x01 \x01(\x04R\vawayEntries\x12\x1d\n" +
+	"\n" +
+	"away_bytes\x18\x02 \x01(\x04R\tawayBytes\x12\x1d\n" +
+	"\n" +
+	"copy_bytes\x18\x03 \x01(\x04R\tcopyBytes\"/\n" +
 	"\fTrimResponse\x12\x1f\n" +
 	"\vfirst_index\x18\x01 \x01(\x04R\n" +
 	"firstIndex\".\n" +
@@ -3055,7 +3131,7 @@ func file_consensus_proto_rawDescGZIP() []byte {
 }
 
 var file_consensus_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_consensus_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
+var file_consensus_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
 var file_consensus_proto_goTypes = []any{
 	(Frame)(0),                         // 0: consensus.Frame
 	(Outcome)(0),                       // 1: consensus.Outcome
@@ -3100,15 +3176,16 @@ var file_consensus_proto_goTypes = []any{
 	(*RefuseToLeadRequest)(nil),        // 40: consensus.RefuseToLeadRequest
 	(*RefuseToLeadResponse)(nil),       // 41: consensus.RefuseToLeadResponse
 	(*TrimRequest)(nil),                // 42: consensus.TrimRequest
-	(*TrimResponse)(nil),               // 43: consensus.TrimResponse
-	(*HandshakeRequest)(nil),           // 44: consensus.HandshakeRequest
-	(*ApplyEntriesRequest)(nil),        // 45: consensus.ApplyEntriesRequest
-	(*MakeDurableRequest)(nil),         // 46: consensus.MakeDurableRequest
-	(*SnapshotRequest)(nil),            // 47: consensus.SnapshotRequest
-	(*SnapshotResponse)(nil),           // 48: consensus.SnapshotResponse
-	(*RestoreRequest)(nil),             // 49: consensus.RestoreRequest
-	(*StreamHeader)(nil),               // 50: consensus.StreamHeader
-	nil,                                // 51: consensus.Status.FiguresEntry
+	(*LogBudget)(nil),                  // 43: consensus.LogBudget
+	(*TrimResponse)(nil),               // 44: consensus.TrimResponse
+	(*HandshakeRequest)(nil),           // 45: consensus.HandshakeRequest
+	(*ApplyEntriesRequest)(nil),        // 46: consensus.ApplyEntriesRequest
+	(*MakeDurableRequest)(nil),         // 47: consensus.MakeDurableRequest
+	(*SnapshotRequest)(nil),            // 48: consensus.SnapshotRequest
+	(*SnapshotResponse)(nil),           // 49: consensus.SnapshotResponse
+	(*RestoreRequest)(nil),             // 50: consensus.RestoreRequest
+	(*StreamHeader)(nil),               // 51: consensus.StreamHeader
+	nil,                                // 52: consensus.Status.FiguresEntry
 }
 var file_consensus_proto_depIdxs = []int32{
 	1,  // 0: consensus.ApplyResponse.outcome:type_name -> consensus.Outcome
@@ -3130,59 +3207,60 @@ var file_consensus_proto_depIdxs = []int32{
 	3,  // 16: consensus.Status.role:type_name -> consensus.Role
 	11, // 17: consensus.Status.membership:type_name -> consensus.Membership
 	37, // 18: consensus.Status.members:type_name -> consensus.MemberStatus
-	51, // 19: consensus.Status.figures:type_name -> consensus.Status.FiguresEntry
+	52, // 19: consensus.Status.figures:type_name -> consensus.Status.FiguresEntry
 	37, // 20: consensus.ListMembersResponse.members:type_name -> consensus.MemberStatus
 	10, // 21: consensus.MemberStatus.member:type_name -> consensus.Member
 	3,  // 22: consensus.MemberStatus.role:type_name -> consensus.Role
 	10, // 23: consensus.ChangeRequest.add:type_name -> consensus.Member
 	1,  // 24: consensus.ChangeResponse.outcome:type_name -> consensus.Outcome
-	9,  // 25: consensus.ApplyEntriesRequest.entries:type_name -> consensus.Entry
-	50, // 26: consensus.SnapshotResponse.header:type_name -> consensus.StreamHeader
-	50, // 27: consensus.RestoreRequest.header:type_name -> consensus.StreamHeader
-	8,  // 28: consensus.StreamHeader.label:type_name -> consensus.Position
-	5,  // 29: consensus.RaftNode.Propose:input_type -> consensus.Command
-	13, // 30: consensus.RaftNode.Hello:input_type -> consensus.HelloRequest
-	15, // 31: consensus.RaftNode.AskBeforeBootstrap:input_type -> consensus.AskBeforeBootstrapRequest
-	17, // 32: consensus.RaftNode.Bootstrap:input_type -> consensus.BootstrapRequest
-	19, // 33: consensus.RaftNode.ReadLog:input_type -> consensus.ReadLogRequest
-	21, // 34: consensus.RaftNode.Start:input_type -> consensus.StartRequest
-	23, // 35: consensus.RaftNode.Stop:input_type -> consensus.StopRequest
-	30, // 36: consensus.RaftNode.Watch:input_type -> consensus.WatchRequest
-	32, // 37: consensus.RaftNode.ListMembers:input_type -> consensus.ListMembersRequest
-	34, // 38: consensus.RaftNode.DescribeMember:input_type -> consensus.DescribeMemberRequest
-	38, // 39: consensus.RaftNode.Change:input_type -> consensus.ChangeRequest
-	40, // 40: consensus.RaftNode.RefuseToLead:input_type -> consensus.RefuseToLeadRequest
-	42, // 41: consensus.RaftNode.Trim:input_type -> consensus.TrimRequest
-	5,  // 42: consensus.StateMachine.Apply:input_type -> consensus.Command
-	44, // 43: consensus.StateMachine.Handshake:input_type -> consensus.HandshakeRequest
-	46, // 44: consensus.StateMachine.MakeDurable:input_type -> consensus.MakeDurableRequest
-	47, // 45: consensus.StateMachine.Snapshot:input_type -> consensus.SnapshotRequest
-	49, // 46: consensus.StateMachine.Restore:input_type -> consensus.RestoreRequest
-	35, // 47: consensus.StateMachine.Describe:input_type -> consensus.DescribeRequest
-	6,  // 48: consensus.RaftNode.Propose:output_type -> consensus.ProposeResponse
-	14, // 49: consensus.RaftNode.Hello:output_type -> consensus.HelloResponse
-	16, // 50: consensus.RaftNode.AskBeforeBootstrap:output_type -> consensus.AskBeforeBootstrapResponse
-	18, // 51: consensus.RaftNode.Bootstrap:output_type -> consensus.BootstrapResponse
-	20, // 52: consensus.RaftNode.ReadLog:output_type -> consensus.ReadLogResponse
-	22, // 53: consensus.RaftNode.Start:output_type -> consensus.StartResponse
-	24, // 54: consensus.RaftNode.Stop:output_type -> consensus.StopResponse
-	31, // 55: consensus.RaftNode.Watch:output_type -> consensus.Status
-	33, // 56: consensus.RaftNode.ListMembers:output_type -> consensus.ListMembersResponse
-	36, // 57: consensus.RaftNode.DescribeMember:output_type -> consensus.Description
-	39, // 58: consensus.RaftNode.Change:output_type -> consensus.ChangeResponse
-	41, // 59: consensus.RaftNode.RefuseToLead:output_type -> consensus.RefuseToLeadResponse
-	43, // 60: consensus.RaftNode.Trim:output_type -> consensus.TrimResponse
-	7,  // 61: consensus.StateMachine.Apply:output_type -> consensus.ApplyResponse
-	12, // 62: consensus.StateMachine.Handshake:output_type -> consensus.NodeState
-	12, // 63: consensus.StateMachine.MakeDurable:output_type -> consensus.NodeState
-	48, // 64: consensus.StateMachine.Snapshot:output_type -> consensus.SnapshotResponse
-	12, // 65: consensus.StateMachine.Restore:output_type -> consensus.NodeState
-	36, // 66: consensus.StateMachine.Describe:output_type -> consensus.Description
-	48, // [48:67] is the sub-list for method output_type
-	29, // [29:48] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	43, // 25: consensus.TrimRequest.budget:type_name -> consensus.LogBudget
+	9,  // 26: consensus.ApplyEntriesRequest.entries:type_name -> consensus.Entry
+	51, // 27: consensus.SnapshotResponse.header:type_name -> consensus.StreamHeader
+	51, // 28: consensus.RestoreRequest.header:type_name -> consensus.StreamHeader
+	8,  // 29: consensus.StreamHeader.label:type_name -> consensus.Position
+	5,  // 30: consensus.RaftNode.Propose:input_type -> consensus.Command
+	13, // 31: consensus.RaftNode.Hello:input_type -> consensus.HelloRequest
+	15, // 32: consensus.RaftNode.AskBeforeBootstrap:input_type -> consensus.AskBeforeBootstrapRequest
+	17, // 33: consensus.RaftNode.Bootstrap:input_type -> consensus.BootstrapRequest
+	19, // 34: consensus.RaftNode.ReadLog:input_type -> consensus.ReadLogRequest
+	21, // 35: consensus.RaftNode.Start:input_type -> consensus.StartRequest
+	23, // 36: consensus.RaftNode.Stop:input_type -> consensus.StopRequest
+	30, // 37: consensus.RaftNode.Watch:input_type -> consensus.WatchRequest
+	32, // 38: consensus.RaftNode.ListMembers:input_type -> consensus.ListMembersRequest
+	34, // 39: consensus.RaftNode.DescribeMember:input_type -> consensus.DescribeMemberRequest
+	38, // 40: consensus.RaftNode.Change:input_type -> consensus.ChangeRequest
+	40, // 41: consensus.RaftNode.RefuseToLead:input_type -> consensus.RefuseToLeadRequest
+	42, // 42: consensus.RaftNode.Trim:input_type -> consensus.TrimRequest
+	5,  // 43: consensus.StateMachine.Apply:input_type -> consensus.Command
+	45, // 44: consensus.StateMachine.Handshake:input_type -> consensus.HandshakeRequest
+	47, // 45: consensus.StateMachine.MakeDurable:input_type -> consensus.MakeDurableRequest
+	48, // 46: consensus.StateMachine.Snapshot:input_type -> consensus.SnapshotRequest
+	50, // 47: consensus.StateMachine.Restore:input_type -> consensus.RestoreRequest
+	35, // 48: consensus.StateMachine.Describe:input_type -> consensus.DescribeRequest
+	6,  // 49: consensus.RaftNode.Propose:output_type -> consensus.ProposeResponse
+	14, // 50: consensus.RaftNode.Hello:output_type -> consensus.HelloResponse
+	16, // 51: consensus.RaftNode.AskBeforeBootstrap:output_type -> consensus.AskBeforeBootstrapResponse
+	18, // 52: consensus.RaftNode.Bootstrap:output_type -> consensus.BootstrapResponse
+	20, // 53: consensus.RaftNode.ReadLog:output_type -> consensus.ReadLogResponse
+	22, // 54: consensus.RaftNode.Start:output_type -> consensus.StartResponse
+	24, // 55: consensus.RaftNode.Stop:output_type -> consensus.StopResponse
+	31, // 56: consensus.RaftNode.Watch:output_type -> consensus.Status
+	33, // 57: consensus.RaftNode.ListMembers:output_type -> consensus.ListMembersResponse
+	36, // 58: consensus.RaftNode.DescribeMember:output_type -> consensus.Description
+	39, // 59: consensus.RaftNode.Change:output_type -> consensus.ChangeResponse
+	41, // 60: consensus.RaftNode.RefuseToLead:output_type -> consensus.RefuseToLeadResponse
+	44, // 61: consensus.RaftNode.Trim:output_type -> consensus.TrimResponse
+	7,  // 62: consensus.StateMachine.Apply:output_type -> consensus.ApplyResponse
+	12, // 63: consensus.StateMachine.Handshake:output_type -> consensus.NodeState
+	12, // 64: consensus.StateMachine.MakeDurable:output_type -> consensus.NodeState
+	49, // 65: consensus.StateMachine.Snapshot:output_type -> consensus.SnapshotResponse
+	12, // 66: consensus.StateMachine.Restore:output_type -> consensus.NodeState
+	36, // 67: consensus.StateMachine.Describe:output_type -> consensus.Description
+	49, // [49:68] is the sub-list for method output_type
+	30, // [30:49] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_consensus_proto_init() }
@@ -3196,11 +3274,11 @@ func file_consensus_proto_init() {
 		(*ChangeRequest_Remove)(nil),
 		(*ChangeRequest_Transfer)(nil),
 	}
-	file_consensus_proto_msgTypes[44].OneofWrappers = []any{
+	file_consensus_proto_msgTypes[45].OneofWrappers = []any{
 		(*SnapshotResponse_Header)(nil),
 		(*SnapshotResponse_Chunk)(nil),
 	}
-	file_consensus_proto_msgTypes[45].OneofWrappers = []any{
+	file_consensus_proto_msgTypes[46].OneofWrappers = []any{
 		(*RestoreRequest_Header)(nil),
 		(*RestoreRequest_Chunk)(nil),
 	}
@@ -3210,7 +3288,7 @@ func file_consensus_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_consensus_proto_rawDesc), len(file_consensus_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   48,
+			NumMessages:   49,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

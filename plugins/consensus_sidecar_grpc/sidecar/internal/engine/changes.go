@@ -30,6 +30,8 @@ const (
 	handOverWithin = 5 * time.Second
 	// keepUpWait limits the wait for one of several candidates to catch up.
 	keepUpWait = 150 * time.Millisecond
+	// catchUpRound: a new member has caught up once it takes all that it lacked within this time.
+	catchUpRound = time.Second
 )
 
 // errMoved: another member leads now or soon, so ask that one. Nothing was done here, except perhaps a transfer.
@@ -254,6 +256,9 @@ func (e *Engine) add(ctx context.Context, running *running, member *pb.Member) *
 	if err := e.trimTo(ctx, running, 1); err != nil {
 		return notChanged(unavailable("the log cannot be let go: %v", err), "")
 	}
+	if err := moveBase(ctx, running); err != nil {
+		e.logger.Info("the newcomer gets more of the log than it needs", "reason", err.Error())
+	}
 	fed, answer := e.commit(ctx, running.raft.AddNonvoter(raft.ServerID(address.NodeID), address.Encode(), 0, left(ctx)))
 	if answer.GetOutcome() != pb.Outcome_OUTCOME_DONE {
 		return answer
@@ -289,27 +294,31 @@ func (e *Engine) checkMember(ctx context.Context, address peers.Address, known r
 	return done()
 }
 
-// caughtUp waits until a new member's node has applied everything committed at the time of the call.
+// caughtUp waits until a new member has stored and applied what is committed, and then what was committed meanwhile,
+// until that is little: writes may wait for it once it votes. Its store may be ahead of its log, so both count.
 func (e *Engine) caughtUp(ctx context.Context, raftNode *raft.Raft, address peers.Address) error {
-	target, term := raftNode.CommitIndex(), raftNode.CurrentTerm()
+	target, term, began := raftNode.CommitIndex(), raftNode.CurrentTerm(), time.Now()
 	reason := "it was not asked"
 	for {
 		if raftNode.State() != raft.Leader || raftNode.CurrentTerm() != term {
 			return unavailable("%s leads no more; send it again", e.config.NodeID)
 		}
 		found, err := e.probe(ctx, address)
-		switch {
+		switch has := min(found.GetAppliedIndex(), e.match(found)); {
 		case err != nil:
 			reason = err.Error()
-		case found.GetAppliedIndex() >= target:
+		case has < target:
+			reason = fmt.Sprintf("it has applied %d of %d", has, target)
+		case time.Since(began) <= catchUpRound:
 			return nil
 		default:
-			reason = fmt.Sprintf("it has applied %d of %d", found.GetAppliedIndex(), target)
+			target, began = raftNode.CommitIndex(), time.Now()
+			continue
 		}
 		select {
 		case <-ctx.Done():
 			return unavailable("%s at %s did not catch up in time: %s", address.NodeID, address.HostPort, reason)
-		case <-time.After(readAgain):
+		case <-time.After(max(readAgain, min(time.Since(began)/10, catchUpRound/4))): // a copy may take hours
 		}
 	}
 }

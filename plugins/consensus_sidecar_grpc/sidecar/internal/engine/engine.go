@@ -91,6 +91,7 @@ type Engine struct {
 	refusal     sync.Once
 	probes      probes
 	fed         atomic.Uint64 // number of streams sent when all members last had the entries to be trimmed
+	budget      atomic.Pointer[pb.LogBudget]
 	counters    counters
 
 	mu      sync.Mutex

@@ -243,6 +243,7 @@ func TestLogStaysForWhoGotAStream(t *testing.T) {
 func TestLogIsBoundedWhileAStreamIsSent(t *testing.T) {
 	t.Parallel()
 	c, leader, laggard := leaveBehind(t, patiently)
+	leader.engine.SetLogBudget(&pb.LogBudget{CopyBytes: 1 << 20})
 	trim := func() (uint64, error) {
 		return leader.engine.Trim(context.Background(), leader.node.State().GetApplied().GetIndex())
 	}
@@ -273,6 +274,82 @@ func TestLogIsBoundedWhileAStreamIsSent(t *testing.T) {
 	close(goOn)
 	leader.mustSubmit("at last")
 	agree(t, c.members, "little", "at last")
+}
+
+// Every member keeps its log for one that is away, as far as the budget allows, and lets it go afterwards.
+func TestLogStaysForWhoIsAway(t *testing.T) {
+	t.Parallel()
+	c, leader := three(t, func(c *config.Config) { c.KeepEntries, c.MaxAppendEntries = 10, 4 })
+	for _, m := range c.members {
+		m.engine.SetLogBudget(&pb.LogBudget{AwayEntries: 150, AwayBytes: 1 << 20, CopyBytes: 1 << 20})
+	}
+	away := c.others(leader)[0]
+	rest := c.others(away)
+	miss := func(name string, count int) {
+		away.stop()
+		for i := range count {
+			leaderOf(t, rest).mustSubmit(fmt.Sprint(name, i))
+		}
+		agree(t, rest, fmt.Sprint(name, count-1))
+		for _, m := range rest {
+			if _, err := m.engine.Trim(context.Background(), m.node.State().GetApplied().GetIndex()); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	miss("short ", 100)
+	for _, m := range rest {
+		if kept := figure(m, "log_entries"); kept < 100 {
+			t.Fatalf("%s has %v entries", m.config.NodeID, kept)
+		}
+	}
+	away.again()
+	agree(t, c.members, "short 99")
+	if taken := figure(away, "streams_taken"); taken != 0 {
+		t.Fatalf("%v streams were taken", taken)
+	}
+	waitFor(t, "a short log", func() bool { return figure(leader, "log_entries") <= 20 })
+	miss("long ", 200)
+	if kept := figure(leader, "log_entries"); kept > 150 {
+		t.Fatalf("%v entries were kept", kept)
+	}
+}
+
+// A new member whose stream took long votes only once it has the entries that were written meanwhile.
+func TestNewcomerVotesOnceItHasCaughtUp(t *testing.T) {
+	t.Parallel()
+	c := begin(t, 1, func(c *config.Config) { c.MaxAppendEntries = 1 })
+	leader, newcomer := c.members[0], newMember(t, "n2", nil)
+	leader.mustSubmit("before")
+	begun, goOn := make(chan struct{}, 100), make(chan struct{})
+	leader.node.OnStream = func() (int, error) {
+		begun <- struct{}{}
+		<-goOn
+		return 0, nil
+	}
+	var wasLearner atomic.Bool
+	newcomer.node.BeforeApply = func(request *pb.ApplyEntriesRequest) (*pb.NodeState, error) {
+		for _, entry := range request.GetEntries() {
+			if strings.HasSuffix(string(entry.GetData()), "last") {
+				time.Sleep(500 * time.Millisecond) // time for a leader that does not wait
+				wasLearner.Store(leader.engine.Standing().GetMembership().GetMembers()[1].GetLearner())
+			}
+		}
+		return nil, nil
+	}
+	newcomer.again()
+	added := make(chan *pb.ChangeResponse, 1)
+	go func() { added <- leader.change(addOf(newcomer)) }()
+	waitFor(t, "a stream", func() bool { return len(begun) > 0 })
+	for i, began := 0, time.Now(); time.Since(began) < 1500*time.Millisecond; i++ { // longer than a round
+		leader.mustSubmit(fmt.Sprint("meanwhile ", i))
+		time.Sleep(10 * time.Millisecond)
+	}
+	leader.mustSubmit("last")
+	close(goOn)
+	if answer := <-added; answer.GetOutcome() != pb.Outcome_OUTCOME_DONE || !wasLearner.Load() {
+		t.Fatal(answer, wasLearner.Load())
+	}
 }
 
 // A stream that breaks off or has the wrong length is not installed; the next one is.

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 
 	"raftkv/sidecar/internal/config"
+	pb "raftkv/sidecar/internal/consensuspb"
 	"raftkv/sidecar/internal/frames"
 	"raftkv/sidecar/internal/logstore"
 	"raftkv/sidecar/internal/node"
@@ -46,6 +47,7 @@ func Open(c *config.Config, wire *frames.Wire, logger *slog.Logger, faults repor
 	}
 	e.ctx, e.end = context.WithCancel(context.Background())
 	e.reads = newReads(e)
+	e.budget.Store(&pb.LogBudget{CopyBytes: firstCopyBytes})
 	if err := e.openLog(folder); err != nil {
 		if errors.Is(err, fs.ErrNotExist) { // a file of the log is missing, and a retry does not help
 			err = refused("%v", err)

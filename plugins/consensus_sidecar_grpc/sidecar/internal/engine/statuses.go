@@ -30,18 +30,19 @@ type probes struct {
 }
 
 type probe struct {
-	said  *peerpb.ProbeResponse // nil: it did not answer
-	heard time.Time             // time of its last answer as a running member
+	said    *peerpb.ProbeResponse // nil: it did not answer
+	running *peerpb.ProbeResponse // its last answer as a running member; nil if there was none
+	heard   time.Time             // time of that answer
 }
 
-// hear stores new answers. A member without one keeps the time of its last answer.
+// hear stores new answers. A member without one keeps its last answer.
 func (p *probes) hear(found map[raft.ServerID]probe) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for id, now := range found {
-		now.heard = time.Now()
+		now.running, now.heard = now.said, time.Now()
 		if now.said.GetLast().GetIndex() == 0 { // it is unreachable, or has not started
-			now.heard = p.all[id].heard
+			now.running, now.heard = p.all[id].running, p.all[id].heard
 		}
 		found[id] = now
 	}

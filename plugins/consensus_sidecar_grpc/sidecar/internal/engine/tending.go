@@ -130,6 +130,7 @@ func (e *Engine) keepProbing(ctx context.Context) {
 	for {
 		e.probeAll(ctx, probeEvery)
 		e.changed.fire()
+		e.grown()
 		select {
 		case <-ctx.Done():
 			return

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	pb "raftkv/sidecar/internal/consensuspb"
 )
 
 const (
@@ -15,10 +17,12 @@ const (
 	trimPause = time.Second
 	// fedSilence is the time after which a silent member that was sent a stream counts as gone.
 	fedSilence = 10 * time.Second
+	// firstCopyBytes is the budget for members that are sent a stream, until the node names one.
+	firstCopyBytes = 1 << 30
 )
 
-// fedBytes limits the part of the log kept for members that receive a stream or have received one. Tests lower it.
-var fedBytes uint64 = 1 << 30
+// SetLogBudget sets how long the log may grow for members that need it.
+func (e *Engine) SetLogBudget(budget *pb.LogBudget) { e.budget.Store(budget) }
 
 // Trim removes entries up to an index, unless a member needs them, and returns the first index that is left.
 func (e *Engine) Trim(ctx context.Context, index uint64) (uint64, error) {
@@ -26,7 +30,7 @@ func (e *Engine) Trim(ctx context.Context, index uint64) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	if err := e.trimTo(ctx, running, index); err != nil {
+	if err := e.trimTo(ctx, running, e.unmissed(index)); err != nil {
 		return 0, err
 	}
 	first, err := e.store.FirstIndex()
@@ -44,12 +48,17 @@ func (e *Engine) trimTo(ctx context.Context, running *running, index uint64) err
 		index = e.unneeded(ctx, running, index)
 	}
 	if running.snapshots.Serving() { // one may have begun while members were probed
-		index = min(index, e.store.Behind(math.MaxUint64, fedBytes))
+		index = min(index, e.beyondCopyBudget())
 	}
 	if index < first {
 		return unavailable("a follower is being sent a stream, or has not caught up since, and needs the log above it")
 	}
 	e.store.Allow(index)
+	return moveBase(ctx, running)
+}
+
+// moveBase moves the label of streams to the applied index, and removes the entries that the store allows.
+func moveBase(ctx context.Context, running *running) (err error) {
 	made := make(chan error, 1)
 	go func() { made <- running.raft.Snapshot().Error() }()
 	select {
@@ -84,20 +93,51 @@ func (e *Engine) unneeded(ctx context.Context, running *running, index uint64) u
 			}
 			continue
 		}
-		// A member below first needs a stream in any case. For the others, keep some entries below the match: Raft's
-		// messages refer to the entry before them, and are repeated if an answer is lost.
-		if match := e.match(found.said); match > 0 && match+1 >= first && match < index {
-			lowest = min(lowest, match-min(match, uint64(e.config.MaxAppendEntries)+1))
-		}
+		lowest = min(lowest, e.unneededAfter(e.match(found.said), first, index))
 	}
 	e.probes.mu.Unlock()
 	if lowest == index {
 		e.fed.Store(sent)
 	}
-	return max(lowest, min(index, e.store.Behind(math.MaxUint64, fedBytes)))
+	return max(lowest, min(index, e.beyondCopyBudget()))
 }
 
-// grown is called when entries were stored.
+func (e *Engine) beyondCopyBudget() uint64 {
+	return e.store.Behind(math.MaxUint64, e.budget.Load().GetCopyBytes())
+}
+
+// unneededAfter reduces an index for a member whose log matches up to match. One below first needs a stream in any
+// case. For the others, some entries below the match stay: Raft's messages refer to the entry before them, and are
+// repeated if an answer is lost.
+func (e *Engine) unneededAfter(match, first, index uint64) uint64 {
+	if match > 0 && match+1 >= first && match < index {
+		return match - min(match, uint64(e.config.MaxAppendEntries)+1)
+	}
+	return index
+}
+
+// unmissed reduces the index up to which the log may be trimmed, within the budget, so that a member that is away or
+// behind needs no stream. Followers do that too, as one of them may lead when it returns.
+func (e *Engine) unmissed(index uint64) uint64 {
+	budget := e.budget.Load()
+	first, err := e.store.FirstIndex()
+	if err != nil || first == 0 || budget.GetAwayEntries() == 0 || budget.GetAwayBytes() == 0 {
+		return index
+	}
+	lowest, servers := index, e.servers()
+	e.probes.mu.Lock()
+	for _, server := range servers {
+		if said := e.probes.all[server.ID].running; said != nil {
+			lowest = min(lowest, e.unneededAfter(e.match(said), first, index))
+		} else if server.ID != e.me { // it may need any entry
+			lowest = min(lowest, first-1)
+		}
+	}
+	e.probes.mu.Unlock()
+	return max(lowest, min(index, e.store.Behind(budget.GetAwayEntries(), budget.GetAwayBytes())))
+}
+
+// grown is called when entries were stored, and when other members may need fewer.
 func (e *Engine) grown() {
 	log := e.store.Figures()
 	if log.Bytes > e.config.KeepBytes+e.config.KeepBytes/4 || log.Entries > 2*e.config.KeepEntries {
@@ -113,7 +153,7 @@ func (e *Engine) keepShort(ctx context.Context, running *running) {
 			return
 		case <-e.growth:
 		}
-		if index := e.store.Behind(e.config.KeepEntries, e.config.KeepBytes); index > 0 {
+		if index := e.unmissed(e.store.Behind(e.config.KeepEntries, e.config.KeepBytes)); index > 0 {
 			if err := e.trimTo(ctx, running, index); err != nil && ctx.Err() == nil {
 				e.logger.Warn("the log has grown long and cannot be let go yet", "reason", err.Error())
 			}

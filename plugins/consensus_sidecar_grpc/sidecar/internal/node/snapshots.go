@@ -22,7 +22,12 @@ const (
 	installedID = "installed" // already installed in the node
 )
 
-const chunkBytes = 256 << 10
+const (
+	// chunkBytes of a stream go to the node in one message, as each message costs it a millisecond.
+	chunkBytes = 1 << 20
+	// chunkWait limits the time for gathering them, so that the node sees the progress on a thin link too.
+	chunkWait = 250 * time.Millisecond
+)
 
 // Snapshots implements raft.SnapshotStore. It has at most one snapshot, which is the node's store. The store may be
 // newer than the snapshot's index.
@@ -201,6 +206,8 @@ type sink struct {
 	base   state.Base
 	stream pb.StateMachine_RestoreClient
 	cancel context.CancelFunc
+	chunk  []byte // not sent yet
+	sentAt time.Time
 }
 
 // ID tells Raft's Restore whether the node has installed the stream already.
@@ -237,17 +244,29 @@ func (k *sink) Write(data []byte) (int, error) {
 			return 0, err
 		}
 	}
-	written := 0
-	for len(data) > 0 {
-		n := min(len(data), chunkBytes)
-		part := &pb.RestoreRequest{Part: &pb.RestoreRequest_Chunk{Chunk: data[:n]}}
-		if err := k.stream.Send(part); err != nil {
-			return written, k.why(err)
+	for written := 0; written < len(data); {
+		n := min(len(data)-written, chunkBytes-len(k.chunk))
+		k.chunk = append(k.chunk, data[written:written+n]...)
+		if len(k.chunk) == chunkBytes || time.Since(k.sentAt) >= chunkWait {
+			if err := k.flush(); err != nil {
+				return written, err
+			}
 		}
 		written += n
-		data = data[n:]
 	}
-	return written, nil
+	return len(data), nil
+}
+
+// flush sends the gathered bytes. Send has encoded them when it returns, so their memory is used again.
+func (k *sink) flush() error {
+	if len(k.chunk) == 0 {
+		return nil
+	}
+	if err := k.stream.Send(&pb.RestoreRequest{Part: &pb.RestoreRequest_Chunk{Chunk: k.chunk}}); err != nil {
+		return k.why(err)
+	}
+	k.chunk, k.sentAt = k.chunk[:0], time.Now()
+	return nil
 }
 
 func (k *sink) begin() error {
@@ -286,6 +305,9 @@ func (k *sink) Close() error {
 		return nil
 	}
 	defer k.cancel()
+	if err := k.flush(); err != nil {
+		return err
+	}
 	s := k.store
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -472,7 +472,11 @@ func (r *RaftLayer) Dial(address raft.ServerAddress, timeout time.Duration) (net
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	return r.port.Dial(ctx, decoded, peerpb.Kind_KIND_RAFT)
+	connection, err := r.port.Dial(ctx, decoded, peerpb.Kind_KIND_RAFT)
+	if err != nil {
+		return nil, err
+	}
+	return &patientConnection{Conn: connection}, nil
 }
 
 // Addr returns this member's address as the membership has it.

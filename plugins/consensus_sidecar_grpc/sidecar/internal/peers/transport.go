@@ -260,8 +260,8 @@ func (t *Transport) isKnown(id raft.ServerID, request *raft.AppendEntriesRequest
 		time.Since(member.at) < t.Patience
 }
 
-// messageBytes limits the entries in one message, except for a single larger one. A message that takes longer than
-// the peer's timeout would be sent again for ever.
+// messageBytes limits the entries in one message, except for a single larger one. The receiver holds a whole message
+// in memory, and stores none of it if the connection breaks.
 const messageBytes = 4 << 20
 
 // appendInParts splits a request that is too long for one message, as long as its entries are committed and only this
@@ -423,6 +423,9 @@ func (t *Transport) check() {
 			if ok && t.Holds(stream.LastLogIndex, stream.LastLogTerm) {
 				go passOver(message, stream)
 				continue
+			}
+			if ok {
+				message.Reader = refusable(message.Reader)
 			}
 			if err := t.refuse(message.Command); err != nil {
 				message.Respond(emptyAnswer(message.Command), err)

@@ -240,6 +240,9 @@ func (s *Service) RefuseToLead(_ context.Context, request *pb.RefuseToLeadReques
 
 // Trim removes old entries from the log.
 func (s *Service) Trim(ctx context.Context, request *pb.TrimRequest) (*pb.TrimResponse, error) {
+	if budget := request.GetBudget(); budget != nil {
+		s.engine.SetLogBudget(budget)
+	}
 	first, err := s.engine.Trim(ctx, request.GetIndex())
 	return &pb.TrimResponse{FirstIndex: first}, translate(err)
 }

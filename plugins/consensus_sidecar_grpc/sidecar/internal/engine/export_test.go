@@ -1,3 +1,0 @@
-package engine
-
-func init() { fedBytes = 1 << 20 }

@@ -1,0 +1,69 @@
+package peers
+
+import (
+	"bufio"
+	"errors"
+	"io"
+	"net"
+	"strings"
+	"time"
+)
+
+const (
+	// slowestBytesPerSecond is the least rate at which a link must carry a long message: a quarter of 1 Mbit/s.
+	slowestBytesPerSecond = 32 << 10
+	// shortBytes pass within the timeout at any rate.
+	shortBytes = 4 << 10
+)
+
+// patientConnection is an outgoing connection whose deadline grows with what is written. Raft gives every message the
+// same time, so on a thin link a long one would be sent again for ever. The system still ends the connection to a dead
+// machine; see unacknowledgedMS.
+type patientConnection struct {
+	net.Conn
+	deadline time.Time
+}
+
+func (c *patientConnection) SetDeadline(deadline time.Time) error {
+	c.deadline = deadline
+	return c.Conn.SetDeadline(deadline)
+}
+
+func (c *patientConnection) Write(data []byte) (int, error) {
+	if len(data) > shortBytes && !c.deadline.IsZero() {
+		needed := time.Duration(len(data)) * time.Second / slowestBytesPerSecond
+		if err := c.SetDeadline(c.deadline.Add(needed)); err != nil {
+			return 0, err
+		}
+	}
+	return c.Conn.Write(data)
+}
+
+var errHungUp = errors.New("the rest of the stream was refused")
+
+// incomingStream is a stream as Raft reads it. Raft discards the rest of one that it does not install, with io.Copy,
+// and handles nothing else meanwhile. That may be gigabytes, so this type ends the connection instead.
+type incomingStream struct {
+	*io.LimitedReader
+	connection *bufio.Reader
+}
+
+// refusable wraps the reader of a stream from Raft's transport.
+func refusable(stream io.Reader) io.Reader {
+	if limited, ok := stream.(*io.LimitedReader); ok {
+		if connection, ok := limited.R.(*bufio.Reader); ok {
+			return incomingStream{limited, connection}
+		}
+	}
+	return stream
+}
+
+// WriteTo is called by io.Copy. If bytes are left, the transport sends Raft's answer and then finds the connection at
+// its end, so it never takes them for messages.
+func (s incomingStream) WriteTo(io.Writer) (int64, error) {
+	if s.N == 0 {
+		return 0, nil
+	}
+	s.connection.Reset(strings.NewReader(""))
+	return 0, errHungUp
+}
