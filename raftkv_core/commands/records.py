@@ -18,7 +18,7 @@ Only deletes from format 5 on have a writer in their change: its length (u8), th
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
@@ -46,6 +46,7 @@ __all__ = [
     "encode_pointer",
     "encode_record",
     "row_hash",
+    "rows_hash",
     "table_key",
     "user_key",
     "without_value",
@@ -189,6 +190,12 @@ def row_hash(key: bytes, row: bytes) -> int:
     for BLAKE2b-64, and each put needs two hashes. It detects damage and divergence, but not forgery: a forger could
     change the digest too."""
     return xxhash.xxh3_64_intdigest(KEY_LENGTH.pack(len(key)) + key + row)
+
+
+def rows_hash(rows: Iterable[tuple[bytes, bytes]], skipped: int = 0) -> int:
+    """Return the sum of `row_hash` over rows, without the first `skipped` bytes of each key; in half the time."""
+    digest, pack = xxhash.xxh3_64_intdigest, KEY_LENGTH.pack
+    return sum([digest(pack(len(key) - skipped) + key[skipped:] + row) for key, row in rows])
 
 
 def check_head(what: str, row: bytes) -> None:

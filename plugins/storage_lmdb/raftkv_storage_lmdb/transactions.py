@@ -395,7 +395,7 @@ class LmdbWrite(_Scanned, WriteTransaction):
         and the sizes of the values."""
         if not rows:
             return 0, []
-        key_sizes, value_sizes = ([*map(len, column)] for column in zip(*rows, strict=True))
+        key_sizes, value_sizes = [len(key) for key, _value in rows], [len(value) for _key, value in rows]
         if not 1 <= min(key_sizes) <= (longest_key := max(key_sizes)) <= LONG_TABLE_KEY_BYTES_MAX:
             raise self._break(
                 StorageError(

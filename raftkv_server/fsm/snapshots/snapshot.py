@@ -19,7 +19,6 @@ any length.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
 from struct import Struct
 from struct import error as StructError
 from typing import Final, NamedTuple
@@ -28,16 +27,18 @@ import xxhash
 
 from raftkv_core.commands.records import (
     CHANGE_DELETE,
+    CHANGE_HEAD,
     CHANGE_KEY,
     ROW_OVERHEAD,
     change_key,
+    changed_key,
     decode_change,
     encode_pointer,
     table_key,
 )
 from raftkv_core.errors import StorageError, StreamInvalid
 from raftkv_core.interfaces.storage import ReadTransaction, Restore, WriteTransaction
-from raftkv_core.limits import IDEMPOTENCY_KEY_BYTES_MAX, LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
+from raftkv_core.limits import FORMAT, IDEMPOTENCY_KEY_BYTES_MAX, LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
 from raftkv_core.values import Position
 from raftkv_server.fsm.leases import decode_lease
 from raftkv_server.fsm.sizes import ALL_SIZES, check_held, largest
@@ -202,9 +203,10 @@ class SnapshotInstaller:
 
     def feed(self, chunk: bytes) -> None:
         """Process the next chunk, of any length."""
-        reader = self._reader
+        reader, size_bytes = self._reader, len(chunk)
         for table, rows in reader.rows(chunk):
-            self._writer.add(table, rows)
+            self._writer.add(table, rows, size_bytes)
+            size_bytes = 0
         if self._progress is not None and reader.header is not None:
             length = reader.header.length_bytes
             self._progress(min(reader.fed_bytes, length), length)
@@ -255,35 +257,23 @@ class _Reader:
                 return
             self.header = read_header(data)
             at = HEAD.size
-        table, last_key = self._last
-        rows: _Rows = []
-        unpack, head_bytes, size = ROW.unpack_from, ROW.size, len(data)
-        while size - at >= head_bytes and data[at] != END_MARK:
-            number, key_length, row_length = unpack(data, at)
+        size = len(data)
+        while size - at >= ROW.size and data[at] != END_MARK:
+            number, key_length, row_length = ROW.unpack_from(data, at)
             if (
                 number >= len(_TABLES)
                 or not 1 <= key_length <= LONG_TABLE_KEY_BYTES_MAX
                 or row_length > LARGE_ROW_BYTES_MAX
             ):
                 raise self._damaged(at, "no row looks like that")
-            middle = at + head_bytes + key_length
-            end = middle + row_length
-            if size < end:
+            if size < at + ROW.size + key_length + row_length:
                 break
-            key = data[at + head_bytes : middle]
-            if number != table or key <= last_key:
-                if number <= table:
-                    raise self._damaged(at, f"rows of {_TABLES[number]} are out of order")
-                if rows:
-                    yield _TABLES[table], rows
-                    rows = []
-                table = number
-            rows.append((key, data[middle:end]))
-            last_key = key
-            at = end
-        if rows:
-            yield _TABLES[table], rows
-        self._last = table, last_key
+            table, last_key = self._last
+            rows, end = _split_rows(data, at, last_key if number == table else b"")
+            if number < table or not rows:
+                raise self._damaged(at, f"rows of {_TABLES[number]} are out of order")
+            self._last, at = (number, rows[-1][0]), end
+            yield _TABLES[number], rows
         self._checksum.update(memoryview(data)[:at])
         if size - at >= END.size and data[at] == END_MARK:
             self._end(*END.unpack_from(data, at))
@@ -313,6 +303,25 @@ class _Reader:
         return StreamInvalid(f"the stream says it has {stated} bytes and has another number")
 
 
+def _split_rows(data: bytes, at: int, last_key: bytes) -> tuple[_Rows, int]:
+    """Return the rows from `at` on, and their end. Stops before one that is incomplete, invalid, out of order or of
+    another table. This loop runs for each row of a store, so it has only local names."""
+    rows: _Rows = []
+    unpack, head_bytes, size, table = ROW.unpack_from, ROW.size, len(data), data[at]
+    last_at, key_max, row_max = size - head_bytes, LONG_TABLE_KEY_BYTES_MAX, LARGE_ROW_BYTES_MAX
+    while at <= last_at:
+        number, key_length, row_length = unpack(data, at)
+        start = at + head_bytes
+        middle = start + key_length
+        end = middle + row_length
+        key = data[start:middle]
+        if end > size or number != table or key <= last_key or key_length > key_max or row_length > row_max:
+            break
+        rows.append((key, data[middle:end]))
+        last_key, at = key, end
+    return rows, at
+
+
 class _RowWriter:
     """Writes and counts rows, and rebuilds those that follow from them."""
 
@@ -326,8 +335,8 @@ class _RowWriter:
         self._recount = Recount()
         self._has_tombstones = False
 
-    def add(self, table: str, rows: _Rows) -> None:
-        """Write the next rows of a table."""
+    def add(self, table: str, rows: _Rows, size_bytes: int) -> None:
+        """Write the next rows of a table, which have about that size."""
         if table != "meta" and self._meta is None:
             self._meta = self._read_meta()
         if table != "changes":
@@ -342,7 +351,7 @@ class _RowWriter:
             self._txn.put_many("dedupe_expiry", [(row[10:18] + key, row[:2]) for key, row in rows])
         elif table == "lease":
             self._txn.put_many("lease_expiry", [(_lease_expiry(row) + key, row[:2]) for key, row in rows])
-        self._batch_bytes += sum(map(len, chain.from_iterable(rows)))
+        self._batch_bytes += size_bytes
         if self._batch_bytes >= BATCH_BYTES:
             self._txn.commit()
             self._txn = self._restore.write()
@@ -354,24 +363,28 @@ class _RowWriter:
         compacted, key_bytes_max = self._meta.state.compacted, largest(self._meta.state.sizes)["key_bytes"]
         deletions: dict[bytes, bytes | None] = {}
         following: _Rows = []
+        has_tombstones = self._has_tombstones
         for key, row in rows:
             try:
-                change = decode_change(row)
-                this = encode_pointer(*CHANGE_KEY.unpack(key))
+                form, flags, op, key_length, prev_revision, prev_sub, _total = CHANGE_HEAD.unpack_from(row)
+                if flags or form != FORMAT or len(row) < CHANGE_HEAD.size + key_length:
+                    key_length = len(decode_change(row).key)  # checks the rest
+                revision, sub = CHANGE_KEY.unpack(key)
             except (StorageError, StructError) as error:
                 raise _unreadable("changes") from error
-            if not 1 <= len(change.key) <= key_bytes_max:
+            if not 1 <= key_length <= key_bytes_max:
                 raise _unreadable("changes")
-            deletions[table_key(change.key)] = this if change.op == CHANGE_DELETE else None
-            if change.prev[0] > compacted:
-                following.append((change_key(*change.prev), this))
+            if has_tombstones := has_tombstones or op == CHANGE_DELETE:
+                this = encode_pointer(revision, sub) if op == CHANGE_DELETE else None
+                deletions[table_key(changed_key(row))] = this
+            if prev_revision > compacted:
+                following.append((change_key(prev_revision, prev_sub), encode_pointer(revision, sub)))
+        self._has_tombstones = has_tombstones
         txn = self._txn
         txn.put_many("changes", rows)
         txn.put_many("next", following)
-        tombstones = [(key, this) for key, this in deletions.items() if this is not None]
-        self._has_tombstones = self._has_tombstones or bool(tombstones)
-        if self._has_tombstones:
-            txn.put_many("tombstones", tombstones)
+        if deletions:
+            txn.put_many("tombstones", [(key, this) for key, this in deletions.items() if this is not None])
             txn.delete_many("tombstones", [key for key, this in deletions.items() if this is None])
 
     def _read_meta(self) -> Meta:

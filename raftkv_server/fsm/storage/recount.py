@@ -6,14 +6,19 @@ are verified before a new epoch begins on the data.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice
+from typing import Final
 
-from raftkv_core.commands.records import ROW_OVERHEAD, row_hash, table_key
+from raftkv_core.commands.records import ROW_OVERHEAD, row_hash, rows_hash, table_key
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_server.fsm.leases import decode_lease
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, TIMES_START, USERS_KEY, State, read_state
 
 __all__ = ["Recount", "find_miscounts"]
+
+_ROWS_AT_ONCE: Final = 32
+"""Few, as each may have megabytes."""
 
 
 class Recount:
@@ -22,19 +27,14 @@ class Recount:
     def __init__(self) -> None:
         self._counted = State()
 
-    def add(self, table: str, rows: Iterable[tuple[bytes, bytes]]) -> None:
+    def add(self, table: str, rows: Sequence[tuple[bytes, bytes]]) -> None:
         """Add rows of `kv`, of `meta`, or of the tables for members, idempotency keys and leases."""
         counted = self._counted
         if table == "meta":
-            rows = list(rows)
             counted.local_digest += sum(row_hash(key, row) for key, row in rows if key == USERS_KEY)
             rows = [(key, row) for key, row in rows if key.startswith(TIMES_START)]
-        count = size = digest = 0
         begin = len(table_key(b"")) if table == "kv" else 0  # the digest covers the clients' keys, without the prefix
-        for key, row in rows:
-            count += 1
-            size += len(key) + len(row)
-            digest += row_hash(key[begin:], row)
+        count, size, digest = len(rows), sum(map(len, chain.from_iterable(rows))), rows_hash(rows, begin)
         if table == "kv":
             counted.keys += count
             counted.live_bytes += size
@@ -72,7 +72,9 @@ def find_miscounts(txn: ReadTransaction) -> Iterator[str]:
     """Describe each number and index that does not match the rows, in one sentence. Reads all keys."""
     recount = Recount()
     for table in ("meta", "kv", "members", "dedupe", "lease", "lease_keys"):
-        recount.add(table, txn.scan(table))
+        rows = txn.scan(table)
+        while some := [*islice(rows, _ROWS_AT_ONCE)]:
+            recount.add(table, some)
     yield from recount.differences(read_state(txn))
     expiries = {row[10:18] + key for key, row in txn.scan("dedupe")}
     if expiries != {key for key, _row in txn.scan("dedupe_expiry")}:
