@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import json
-import sys
-import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from functools import partial
 from typing import Annotated, Any, Final
 from urllib.parse import urlencode
@@ -15,22 +11,23 @@ from urllib.parse import urlencode
 import typer
 
 from raftkv_client.cli.asking import MANAGEMENT_URL, MOVED_URL, Config, Connect, Json, document, management_command
-from raftkv_client.cli.printing import print_result, print_table, printable, progress
+from raftkv_client.cli.newcomer import Newcomer
+from raftkv_client.cli.printing import print_result, print_table, progress
+from raftkv_client.cli.progress_bar import progress_bar
 from raftkv_client.cli.surveying import ask_locally, suggesting_config
-from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, Unavailable
+from raftkv_client.errors import InvalidRequest, OutcomeUnknown, Unavailable
 
 __all__ = ["app"]
 
 Members = list[dict[str, Any]]
 
 ADD_S: Final = 600.0
-"""Default timeout for adding a member, which first gets a copy of the whole store."""
+"""How long a new member may make no progress, by default; also the timeout of each request to add it."""
 CHANGE_S: Final = 30.0
 _CORRECT_FILES: Final = (
     "Now correct cluster.members in every node's file: a restore needs it. `raftkv doctor` prints the line, and "
     "warns until that node's next restart."
 )
-_POLL_INTERVAL_S: Final = 0.3
 _RETRY_INTERVAL_S: Final = 2.0
 _GRACE_S: Final = 5.0
 """How much longer than the node itself the command waits for a change."""
@@ -39,6 +36,15 @@ app = typer.Typer(name="members", help="The members of a cluster.", no_args_is_h
 
 NodeId = Annotated[str, typer.Argument(help="The member's node id.", show_default=False)]
 Timeout = Annotated[float, typer.Option("--timeout", help="Seconds to wait for the change.", min=0.001)]
+AddTimeout = Annotated[
+    float | None,
+    typer.Option(
+        "--timeout",
+        help=f"Seconds to wait for the change; default: until the new node makes no progress for {ADD_S:g} seconds.",
+        min=0.001,
+        show_default=False,
+    ),
+]
 
 
 def _read_members(connect: Connect) -> Members:
@@ -115,7 +121,7 @@ def add(
     ],
     *,
     as_json: Json = False,
-    timeout: Timeout = ADD_S,
+    timeout: AddTimeout = None,
 ) -> None:
     """Add a node, started with an empty data directory and without bootstrap.
 
@@ -142,7 +148,7 @@ def replace_member(
     ] = "",
     *,
     as_json: Json = False,
-    timeout: Timeout = ADD_S,
+    timeout: AddTimeout = None,
 ) -> None:
     """Replace a member by a new node, for example after a disk failure.
 
@@ -158,21 +164,25 @@ def replace_member(
     print_result({"added": new, "removed": old}, text, as_json=as_json)
 
 
-def _admit(connect: Connect, timeout_s: float, **parameters: str) -> None:
-    """Add a member. Retries until the timeout, as the new node may still be starting; every step can be repeated."""
+def _admit(connect: Connect, timeout_s: float | None, **parameters: str) -> None:
+    """Add a member. Retries until the timeout, as the new node may still be starting; every step can be repeated, and
+    a copy goes on meanwhile."""
     with connect():  # fails at once if the address is wrong
         pass
-    end = time.monotonic() + timeout_s
-    with _progress(parameters["node_id"], connect) as report:
-        while True:
-            try:
-                return _change(connect, "POST", "/v1/members", timeout_s, **parameters)
-            except (Unavailable, OutcomeUnknown) as error:
-                if not error.retryable or time.monotonic() + _RETRY_INTERVAL_S >= end:
-                    raise
-                report(f"{error}; retrying")
-            time.sleep(_RETRY_INTERVAL_S)
-            timeout_s = max(end - time.monotonic(), 0.001)
+    began, left_s = time.monotonic(), timeout_s or ADD_S
+    with progress_bar(f"adding {parameters['node_id']}") as show:
+        newcomer = Newcomer(parameters["node_id"], connect, show)
+        with newcomer.watched():
+            while True:
+                try:
+                    return _change(connect, "POST", "/v1/members", left_s, **parameters)
+                except (Unavailable, OutcomeUnknown) as error:
+                    end = newcomer.advanced_at + ADD_S if timeout_s is None else began + timeout_s
+                    if not error.retryable or time.monotonic() + _RETRY_INTERVAL_S >= end:
+                        raise
+                    newcomer.say(f"error {error}", f"{error}; retrying")
+                time.sleep(_RETRY_INTERVAL_S)
+                left_s = max(end - time.monotonic(), 0.001)
 
 
 def _check_newcomer(old: str, new: str, address: str, found: Members) -> None:
@@ -230,49 +240,3 @@ def transfer(
         _change(connect, "POST", "/v1/leader", timeout, **({"node_id": node_id} if node_id else {}))
     text = f"leadership was transferred{f' to {node_id}' if node_id else ''}"
     print_result({"leader": node_id or None}, text, as_json=as_json)
-
-
-@contextmanager
-def _progress(node_id: str, connect: Connect) -> Iterator[Callable[[str], None]]:
-    """While the block runs, report a new member's progress and other messages, without repeating the last one."""
-    done = threading.Event()
-    last_line = ""
-
-    def watch() -> None:
-        while not done.wait(_POLL_INTERVAL_S):
-            try:
-                report(_progress_text(node_id, _read_members(connect)))
-            except ClientError:
-                continue  # the change reports its own errors
-
-    with progress(f"adding {node_id}") as show:
-
-        def report(line: str) -> None:
-            nonlocal last_line
-            if line and line != last_line:
-                last_line = line
-                if sys.stderr.isatty():
-                    show(line)
-                else:
-                    typer.echo(printable(line), err=True)
-
-        watching = threading.Thread(target=watch)
-        watching.start()
-        try:
-            yield report
-        finally:
-            done.set()
-            watching.join()
-
-
-def _progress_text(node_id: str, found: Members) -> str:
-    newcomer = next((each for each in found if each["node_id"] == node_id), None)
-    if newcomer is None or newcomer["role"] != "learner":
-        return ""
-    if not newcomer["reachable"]:
-        return f"{node_id}: no answer yet at {newcomer['address']}; is it running?"
-    if newcomer["lag"] is None:
-        return f"{node_id}: copying data"
-    if not newcomer["match_index"]:
-        return f"{node_id}: copying the store, then up to {newcomer['lag']:,} log entries"
-    return f"{node_id}: {newcomer['lag']:,} entries behind"

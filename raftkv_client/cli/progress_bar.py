@@ -7,14 +7,14 @@ with progress_bar("backup") as show:
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Protocol
+from typing import Any, Protocol
 
 from raftkv_client.cli.printing import printable
 from raftkv_client.health import size
 
-__all__ = ["ShowProgress", "duration", "progress_bar"]
+__all__ = ["ShowProgress", "copy_text", "progress_bar"]
 
 
 class ShowProgress(Protocol):
@@ -38,25 +38,35 @@ def progress_bar(title: str, *, unit: str = "bytes", is_shown: bool = True) -> I
         return size(number) if unit == "bytes" else f"{number:,.0f} {unit}"
 
     def show(done: int, total: int, title: str = title, /) -> None:
-        nonlocal task
-        if done < bar.tasks[0].completed or bool(total) != bool(bar.tasks[0].total):  # earlier rates do not count
-            bar.remove_task(task)
-            task = bar.add_task("", total=total or None, completed=done, figures="")
-        bar.update(task, completed=done, total=total or None, description=printable(title))
+        [task] = bar.tasks
+        if done < task.completed or bool(total) != bool(task.total):  # earlier rates do not count
+            bar.remove_task(task.id)
+            bar.add_task("", total=total or None, completed=done, figures="")
+            [task] = bar.tasks
+        bar.update(task.id, completed=done, total=total or None, description=printable(title))
         figures = f"{amount(done)} of {amount(total)}" if total else ""
-        if total and (rate := bar.tasks[0].speed):
-            figures += f", {amount(rate)}/s, {duration(max(0, total - done) / rate)} left"
-        bar.update(task, figures=figures)
+        if total and (rate := task.speed):
+            figures += f", {amount(rate)}/s, {_duration(max(0, total - done) / rate)} left"
+        bar.update(task.id, figures=figures)
 
     texts = [TextColumn(text, markup=False) for text in ("{task.description}", "{task.fields[figures]}")]
     console = Console(stderr=True)
     with Progress(texts[0], BarColumn(20), texts[1], console=console, transient=True, redirect_stdout=False) as bar:
-        task = bar.add_task(printable(title), total=None, figures="")
+        bar.add_task(printable(title), total=None, figures="")
         yield show
 
 
-def duration(seconds: float) -> str:
-    """Return a time to wait, roughly."""
+def copy_text(copy: Mapping[str, Any]) -> str:
+    """Return the figures of a copy that a member receives, from `copy_to`."""
+    if copy["lacking_bytes"]:
+        return f"its disk lacks {size(copy['lacking_bytes'])} for a copy of the store; give it more space"
+    text = f"copying the store: {size(copy['done_bytes'])} of {size(copy['total_bytes'])}"
+    if copy["left_s"] is None:
+        return text
+    return f"{text}, {size(copy['rate_bytes'])}/s, {_duration(copy['left_s'])} left"
+
+
+def _duration(seconds: float) -> str:
     if seconds < 120:
         return f"{seconds:.0f} s"
     return f"{seconds / 60:.0f} min" if seconds < 7_200 else f"{seconds / 3_600:.1f} h"

@@ -5,26 +5,23 @@ from __future__ import annotations
 import asyncio
 import shutil
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated
 
 import typer
-from rich.console import Console
-from rich.progress import BarColumn, DownloadColumn, TimeRemainingColumn
-from rich.progress import Progress as Bar
 
+from raftkv_client.cli.progress_bar import progress_bar
 from raftkv_core.config import Config, load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
-from raftkv_server.node.storage.backup import Backup, Progress, read_backup, read_members
+from raftkv_server.node.storage.backup import Backup, read_backup, read_members
 from raftkv_server.node.storage.backup import backup as make_backup
 from raftkv_server.node.storage.backup import restore as make_restore
 from raftkv_server.node.storage.revisions import moment
 
-__all__ = ["MinRevision", "ShortRevisions", "backup", "restore", "show_progress"]
+__all__ = ["MinRevision", "ShortRevisions", "backup", "restore"]
 
 ConfigPath = Annotated[
     Path, typer.Option("--config", "-c", help="The node's configuration file.", show_default=False)
@@ -110,7 +107,7 @@ def backup(
     with TemporaryDirectory() if to_output else nullcontext() as folder:
         path = file if folder is None else Path(folder, "backup")
         try:
-            with show_progress("backup") as progress:
+            with progress_bar("backup") as progress:
                 if config:
                     made = asyncio.run(make_backup(_resolve(config)[0], path, progress, stale=stale, replace=force))
                 else:
@@ -142,7 +139,7 @@ def restore(
     are derived from the clock: if it is behind the backup's, --min-revision is required.
     """
     resolved, registry = _resolve(config)
-    with show_progress("restore") as progress:
+    with progress_bar("restore") as progress:
         meta = make_restore(resolved, registry, file, progress, min_revision=min_revision, short=short_revisions)
     typer.echo(f"{resolved.node.data_dir}: {meta.state.keys:,} keys as of revision {meta.state.revision}")
     _print_age(read_backup(file))
@@ -187,14 +184,3 @@ def _print_age(backup: Backup, *, err: bool = False) -> None:
 def _resolve(path: Path) -> tuple[Config, Registry]:
     registry = Registry.discover()
     return load_config(path, registry=registry).config, registry
-
-
-@contextmanager
-def show_progress(what: str) -> Iterator[Progress]:
-    """Show a progress bar on a terminal, and nothing elsewhere: cron would mail it."""
-    if not sys.stderr.isatty():
-        yield lambda _done, _total: None
-        return
-    with Bar(what, BarColumn(), DownloadColumn(), TimeRemainingColumn(), console=Console(stderr=True)) as bar:
-        task = bar.add_task(what, total=None)  # the bar pulses until the length is known
-        yield lambda done, total: bar.update(task, completed=done, total=total)

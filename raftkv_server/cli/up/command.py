@@ -149,7 +149,7 @@ def _fill(nodes: Sequence[Node], backup: Path, registry: Registry, data_dir: Pat
     cluster."""
     from multiprocessing import get_context  # noqa: PLC0415  (slow to import, and rarely needed)
 
-    from raftkv_server.cli.backup import show_progress  # noqa: PLC0415
+    from raftkv_client.cli.progress_bar import progress_bar  # noqa: PLC0415
     from raftkv_server.node.storage.backup import restore  # noqa: PLC0415
 
     def fill(node: Node) -> None:
@@ -164,7 +164,7 @@ def _fill(nodes: Sequence[Node], backup: Path, registry: Registry, data_dir: Pat
     try:
         for process in filling:
             process.start()
-        with show_progress("restore") as progress:
+        with progress_bar("restore") as progress:
             restore(first.config, registry, backup, progress)
         for node, process in zip(others, filling, strict=True):
             process.join()

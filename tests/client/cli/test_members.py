@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+import re
 import subprocess
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from raftkv_client.cli import member_commands
+from raftkv_client.cli import member_commands, newcomer
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Member, MemberStatus
 from raftkv_server.cli import main
@@ -109,9 +111,47 @@ def test_a_newcomer_is_seen_to_catch_up(served: Any, run: Run, cluster: list[Mem
     assert (result.returncode, result.stdout) == (0, "node4 is a member\n")
     assert result.stderr.splitlines() == [
         "node4: no answer yet at d:8088; is it running?",
-        "node4: copying the store, then up to 1,234 log entries",
+        "node4: copying the store",
         "node4: 234 entries behind",
     ]
+
+
+def test_a_long_copy_is_waited_for_and_shown_in_few_lines(
+    served: Any, run: Run, cluster: list[MemberStatus], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A request that times out is repeated while the copy advances. A log does not get a line for each look."""
+    copy = {"node_id": "node4", "done_bytes": 0, "total_bytes": 3 << 30, "rate_bytes": 40 << 20, "left_s": 45}
+    cluster.append(MemberStatus("node4", "d:8088", "learner", reachable=True, match_index=0, lag=1_234))
+    failures, clock = [Unavailable("node4 did not catch up in time")], SimpleNamespace(now=0.0)
+
+    def copy_to(_survey: None, node_id: str) -> dict[str, Any]:
+        copy["done_bytes"] = served.looks << 20
+        return {**copy, "node_id": node_id, "lacking_bytes": 0}
+
+    async def look_often() -> None:
+        looks = served.looks
+        while served.looks < looks + 10:  # noqa: ASYNC110 - the command's own looks
+            await asyncio.sleep(0.001)
+
+    async def add(member: Member, *, timeout_s: float) -> None:
+        if failures:
+            await look_often()
+            clock.now += timeout_s
+            await look_often()
+            raise failures.pop()
+        cluster.pop()
+
+    for module in (member_commands, newcomer):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=lambda _seconds: None))
+    monkeypatch.setattr(newcomer, "_POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(newcomer, "ask_node", lambda _db: None)
+    monkeypatch.setattr(newcomer, "copy_to", copy_to)
+    served.store.add_member = add
+    result = run("add", "node4", "d:8088")
+    assert (result.returncode, result.stdout) == (0, "node4 is a member\n"), result.stderr
+    lines = result.stderr.splitlines()
+    assert re.fullmatch(r"node4: copying the store: \d+ MiB of 3.0 GiB, 40 MiB/s, 45 s left", lines[0])
+    assert 3 <= len(lines) <= 4
 
 
 def test_adding_waits_for_a_node_that_is_starting(served: Any, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

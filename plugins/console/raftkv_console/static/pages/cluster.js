@@ -114,6 +114,16 @@ function stateOf(member) {
   return member.answered || member.reachable ? badge("up", "ok") : badge("unknown");
 }
 
+function copyOf({ node_id, copy }) {
+  if (copy.lacking_bytes) return badge(`no room for a copy: ${size(copy.lacking_bytes)} missing`, "critical");
+  const pace = copy.left_s === null ? "" : `, ${size(copy.rate_bytes)}/s, ${span(copy.left_s)} left`;
+  return [
+    el("progress", { max: copy.total_bytes, value: copy.done_bytes, "aria-label": `Copy to ${node_id}` }),
+    " ",
+    muted(`${size(copy.done_bytes)} of ${size(copy.total_bytes)}${pace}`),
+  ];
+}
+
 function membersTable({ members, asked }) {
   const titles = ["Member", "State", "Role", "Lag", ...(me.metrics ? ["Disk", "Release", "Up for"] : [])];
   const rows = members.map((member) => {
@@ -121,7 +131,7 @@ function membersTable({ members, asked }) {
       [el("strong", {}, member.node_id), " ", muted(member.address), member.node_id === asked && badge("this node")],
       stateOf(member),
       member.role === "leader" ? badge("leader", "note") : member.role,
-      member.lag !== null && count(member.lag, "entry", "entries"),
+      member.copy ? copyOf(member) : member.lag !== null && count(member.lag, "entry", "entries"),
       member.answered && [
         `${size(member.used_bytes)} used `,
         member.free_bytes !== null && muted(`${size(member.free_bytes)} free`),

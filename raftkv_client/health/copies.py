@@ -1,0 +1,16 @@
+"""Finds, in a survey, the copies of the store that members are receiving."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from raftkv_client.health.survey import Survey
+
+__all__ = ["copy_to"]
+
+
+def copy_to(survey: Survey, node_id: str) -> Mapping[str, Any] | None:
+    """Return how far a node's copy is, as it or the leader says; None without one."""
+    statuses = (survey.statuses.get(node_id, {}), *survey.statuses.values())
+    return next((copy for each in statuses for copy in each.get("copies", ()) if copy["node_id"] == node_id), None)
