@@ -36,6 +36,7 @@ from raftkv_core._util.files import sync, write_file
 from raftkv_core.config import Config
 from raftkv_core.errors import DataDirectoryError, DirectoryFull, DirectoryLocked, IdentityMismatch, Unavailable
 from raftkv_server.process import socketdir
+from raftkv_server.process.owners import Owner, other_owner
 
 __all__ = [
     "FORMAT",
@@ -169,15 +170,20 @@ class Migration(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
 
 
 class DirectoryLock:
-    """Exclusive use of a data directory, until `close` or the end of every process that has the descriptor."""
+    """Exclusive use of a data directory, until `close` or the end of every process that has the descriptor.
 
-    def __init__(self, descriptor: int) -> None:
+    If root locks another user's directory, that user gets all that root has written there, at `close`.
+    """
+
+    def __init__(self, descriptor: int, owner: Owner | None = None) -> None:
         self.descriptor: Final = descriptor
+        self._owner = owner
 
     @classmethod
     def acquire(cls, layout: Layout) -> DirectoryLock:
         """Take the lock, creating the directory if necessary. Raises DirectoryLocked, which names the holder."""
         try:
+            owner = other_owner(layout.path)
             layout.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             descriptor = os.open(layout.lock_file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
@@ -194,8 +200,14 @@ class DirectoryLock:
                 f"data directory {layout.path} is in use by process {holder}; "
                 "stop that process or choose another directory"
             ) from None
-        layout.with_room(layout.lock_file, lambda: _write_pid(descriptor))
-        return cls(descriptor)
+        lock = cls(descriptor, owner)
+        try:
+            lock._give_back()  # now too, so that the next command still finds the owner if this one is killed
+            layout.with_room(layout.lock_file, lambda: _write_pid(descriptor))
+        except BaseException:
+            os.close(descriptor)
+            raise
+        return lock
 
     @classmethod
     def inherit(cls, layout: Layout, environ: Mapping[str, str]) -> DirectoryLock | None:
@@ -210,7 +222,22 @@ class DirectoryLock:
         return cls(descriptor)
 
     def close(self) -> None:
-        os.close(self.descriptor)
+        """Raises DataDirectoryError if root's files cannot be left to the directory's owner."""
+        try:
+            self._give_back()
+        finally:
+            os.close(self.descriptor)
+
+    def _give_back(self) -> None:
+        if (owner := self._owner) is None:
+            return
+        try:
+            owner.give_back()
+        except OSError as error:
+            raise DataDirectoryError(
+                f"{owner.top} belongs to user {owner.uid}, and root cannot leave its files to that user: "
+                f"{error.strerror}; run this as the owner"
+            ) from error
 
 
 class DataDirectory(Layout):

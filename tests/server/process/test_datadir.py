@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -288,3 +289,52 @@ def test_a_file_is_replaced_whole(tmp_path: Path) -> None:
     assert path.read_bytes() == b"new"
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert list(tmp_path.iterdir()) == [path]
+
+
+NOBODY = 65_534
+
+
+def owners(folder: Path) -> set[tuple[int, int]]:
+    return {(path.lstat().st_uid, path.lstat().st_gid) for path in [folder, *folder.rglob("*")]}
+
+
+@pytest.mark.needs("root")
+@pytest.mark.parametrize("inside", [".", "data", "new/data"])
+def test_root_leaves_a_users_directory_to_that_user(config: Config, tmp_path: Path, inside: str) -> None:
+    """Every command that writes a data directory locks it, so this holds for `restore`, `recover` and the rest."""
+    (home := tmp_path / "home").mkdir(mode=0o755)
+    os.chown(home, NOBODY, NOBODY)
+    config.node.data_dir = str(home / inside)
+    with DataDirectory.open(config) as data:
+        assert data.lock_file.stat().st_uid == NOBODY, "a kill would leave a directory that looks like root's"
+        (data.storage / "data.mdb").touch()
+    assert owners(home) == {(NOBODY, NOBODY)}
+
+
+@pytest.mark.needs("root")
+def test_root_gives_away_nothing_outside_the_directory(tmp_path: Path) -> None:
+    """Links lead nowhere, and a folder for everybody makes nothing its owner's."""
+    for name, mode in {"outside": 0o700, "data": 0o700, "public": 0o777}.items():
+        (tmp_path / name).mkdir()
+        (tmp_path / name).chmod(mode)
+    for name in ("a", "b"):
+        (tmp_path / "outside" / name).touch()
+    (tmp_path / "data/folder").symlink_to(tmp_path / "outside")
+    (tmp_path / "data/soft").symlink_to(tmp_path / "outside/a")
+    os.link(tmp_path / "outside/b", tmp_path / "data/hard")
+    for name in ("data", "public"):
+        os.chown(tmp_path / name, NOBODY, NOBODY)
+    for name in ("data", "public/data"):
+        DirectoryLock.acquire(Layout(tmp_path / name)).close()
+    assert owners(tmp_path / "outside") == owners(tmp_path / "public/data") == {(0, 0)}
+
+
+@pytest.mark.needs("root")
+def test_root_is_refused_if_it_cannot_give_files_away(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That happens before anything but the lock is written."""
+    Path(config.node.data_dir).mkdir(parents=True, exist_ok=True)
+    os.chown(config.node.data_dir, NOBODY, NOBODY)
+    monkeypatch.setattr(os, "chown", Mock(side_effect=PermissionError(errno.EPERM, "Operation not permitted")))
+    with pytest.raises(DataDirectoryError, match=f"belongs to user {NOBODY}.*run this as the owner"):
+        DataDirectory.open(config)
+    assert not Layout(config.node.data_dir).holds_data()
