@@ -69,8 +69,10 @@ def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
 
 
 def test_every_metric_of_the_board_exists() -> None:
-    """Each query of the Grafana board names metrics of the tables, which the test above compares with a node."""
-    kinds = dict(re.findall(r"^\| `(raftkv_\w+)` \| (\w+) \|", OPERATIONS, re.MULTILINE))
+    """Each query of the Grafana board names metrics of the tables, which the test above compares with a node. Those
+    of the log differ between the engines."""
+    of_all_engines = OPERATIONS.replace(part(OPERATIONS, "The log"), "")
+    kinds = dict(re.findall(r"^\| `(raftkv_\w+)` \| (\w+) \|", of_all_engines, re.MULTILINE))
     known = {f"{name}_bucket" if kind == "histogram" else name for name, kind in kinds.items()}
     queries = [target["expr"] for panel in BOARD["panels"] for target in panel["targets"]]
     queries += [each["query"] for each in BOARD["templating"]["list"] if each["type"] == "query"]
