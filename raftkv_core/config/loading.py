@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -76,6 +77,8 @@ class Loader:
         for section, schema in SECTIONS.items():
             if section != "plugins":
                 self._collect(section, tree_of(schema))
+                if section == "security":
+                    self._place_audit_file(Path(tables["node"]["data_dir"]))
                 tables[section] = self._table((section,), schema)
         plugins = self.choose_plugins()
         for row in self._registry.rows:  # a broken file is an error; an installed plugin may go unused
@@ -90,6 +93,14 @@ class Loader:
         config = msgspec.convert({**tables, **chosen}, Config)
         self._warnings += check_config(config, self._registry, self._where)
         return Resolution(config, self._origins, self._warnings)
+
+    def _place_audit_file(self, data_dir: Path) -> None:
+        """Start a relative `audit_file` from the data directory if its own folder is read-only, as under systemd."""
+        given = self._given.get(("security", "audit_file"))
+        if given is not None and (path := _convert(given)):
+            with suppress(OSError):  # the node reports a missing folder
+                if os.statvfs(path if Path(path).exists() else Path(path).parent).f_flag & os.ST_RDONLY:
+                    self._given[given.path] = given._replace(base=data_dir)
 
     def _collect(self, section: str, tree: Tree) -> None:
         if self._file:

@@ -168,6 +168,11 @@ def test_unusable_certificates_replace_no_good_ones(followed: dict[str, Machine]
     assert host.run("cksum /etc/raftkv/*") == before
 
 
+def test_each_host_keeps_an_audit_log(followed: dict[str, Machine]) -> None:
+    """It lies where the unit may write."""
+    assert '"target": "red"' in followed[HOSTS[0]].run("grep name_add /var/log/raftkv/audit.jsonl")
+
+
 @pytest.mark.needs("systemd")
 def test_systemd_accepts_the_unit(followed: dict[str, Machine]) -> None:
     """It knows every setting, and finds the programs."""

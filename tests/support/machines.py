@@ -31,7 +31,7 @@ for name in etc opt var; do
     mkdir /run/$name-upper /run/$name-work
     mount -t overlay overlay -o lowerdir=/$name,upperdir=/run/$name-upper,workdir=/run/$name-work /$name
 done
-rm -rf /etc/hosts /etc/raftkv /etc/systemd/system/raftkv.service /opt/raftkv /var/lib/raftkv
+rm -rf /etc/hosts /etc/raftkv /etc/systemd/system/raftkv.service /opt/raftkv /var/lib/raftkv /var/log/raftkv
 cat >/etc/hosts
 """
 

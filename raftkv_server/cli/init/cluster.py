@@ -144,7 +144,7 @@ class Cluster:
         self, node_id: str, members: Mapping[str, str], *, host: str, bind: str, data_dir: str, at: str = ""
     ) -> str:
         """Return a node's raftkv.toml. `members` has the host of each first member, and is empty for a later one.
-        `at` comes before the name of each file."""
+        `at` comes before the name of each file; it is read-only, so the audit log then lies beside the data."""
         ports, engine = self.choices.ports, self.choices.consensus
 
         def listens(prefix: str, port: int) -> dict[str, str]:
@@ -163,6 +163,7 @@ class Cluster:
         tables: dict[str, Mapping[str, Any]] = {
             "cluster": {"name": self.choices.name, "id": self.choices.id, **first, "secret_file": at + SECRET_FILE},
             "node": {"id": node_id, "data_dir": data_dir, **begins, **listens("raft_", ports.raft)},
+            "security": {"audit_file": f"{data_dir}.audit.jsonl" if at else "audit.jsonl"},
             "consensus": {"use": engine},
             f"consensus.{engine}": {
                 "tls_certificate_file": at + CHAIN,

@@ -3,7 +3,7 @@
 D/node1/raftkv.toml                 names the other files by relative paths, so the folder runs where it lies
 D/node1/node.pem, node.key, ca.pem  for clients and members alike
 D/node1/cluster.secret, admin.token
-D/node1/raftkv.service, install.sh
+D/node1/raftkv.service, raftkv.logrotate, install.sh
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class Machines:
             **self._cluster.shared,
             KEY: key,
             CHAIN: self._authority.issue(node_id, [host], key),
-            **{name: template(name).encode() for name in ("raftkv.service", "install.sh")},
+            **{name: template(name).encode() for name in ("raftkv.service", "raftkv.logrotate", "install.sh")},
             "raftkv.toml": configuration.encode(),
         }
         return {f"{node_id}/{name}": content for name, content in own.items()}

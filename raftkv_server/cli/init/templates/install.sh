@@ -3,7 +3,8 @@
 #
 #     sh install.sh raftkv-*.whl
 #
-# The program goes to /opt/raftkv, this folder's files to /etc/raftkv, and the data to /var/lib/raftkv/NODE.
+# The program goes to /opt/raftkv, this folder's files to /etc/raftkv, the data to /var/lib/raftkv/NODE, and the audit
+# log to /var/log/raftkv.
 # An installed node keeps its options and secrets. Without a wheel, it gets only its certificates, and needs no restart.
 set -eu
 
@@ -66,7 +67,10 @@ if [ ! -e $config ]; then
         put $name <"$here/$name"
     done
     install -m 644 "$here/raftkv.service" /etc/systemd/system/raftkv.service
-    sed "s|^data_dir = \"data\"|data_dir = \"/var/lib/raftkv/$node\"|" "$here/raftkv.toml" | put raftkv.toml
+    install -d -o raftkv -g raftkv -m 700 /var/lib/raftkv /var/log/raftkv
+    [ ! -d /etc/logrotate.d ] || install -m 644 "$here/raftkv.logrotate" /etc/logrotate.d/raftkv
+    sed -e "s|^data_dir = \"data\"|data_dir = \"/var/lib/raftkv/$node\"|" \
+        -e 's|^audit_file = "audit.jsonl"|audit_file = "/var/log/raftkv/audit.jsonl"|' "$here/raftkv.toml" | put raftkv.toml
 fi
 /opt/raftkv/bin/raftkv config check $config
 systemctl enable --quiet --now raftkv

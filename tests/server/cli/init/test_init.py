@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -60,6 +61,25 @@ def test_it_is_secure_as_written(cluster: Path) -> None:
     keys = {name: content for name, content in contents(cluster).items() if b"PRIVATE KEY" in content}
     assert sorted(keys) == ["ca.key", "node1/node.key", "node2/node.key", "node3/node.key"]
     assert len(set(keys.values())) == 4
+
+
+def test_the_audit_log_is_on_and_can_be_written(cluster: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It lies beside the configuration, or in the data directory if a unit has made that folder read-only."""
+    folder = cluster / "node1"
+    assert configuration(folder).security.audit_file == str(folder / "audit.jsonl")
+    monkeypatch.setattr(os, "statvfs", lambda _path: SimpleNamespace(f_flag=os.ST_RDONLY))
+    assert configuration(folder).security.audit_file == str(folder / "data/audit.jsonl")
+
+
+@pytest.mark.needs("systemd")
+def test_the_unit_is_hardened(cluster: Path) -> None:
+    """systemd rates its exposure at 3 or less, and it has no setting that breaks Python, Go or outgoing https."""
+    unit = cluster / "node1/raftkv.service"
+    command = ["systemd-analyze", "security", "--offline=true", "--threshold=30", unit]
+    done = subprocess.run(command, capture_output=True, check=False)
+    assert done.returncode == 0, done
+    settings = {line.partition("=")[0] for line in unit.read_text().splitlines()}
+    assert not settings & {"MemoryDenyWriteExecute", "ProcSubset", "PrivateNetwork", "IPAddressDeny"}
 
 
 def test_the_admins_environment_works_from_any_folder(cluster: Path) -> None:
