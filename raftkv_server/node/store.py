@@ -100,8 +100,8 @@ class LocalStore(ReadingStore):
         self._pause_detector = pause_detector
         self._now_s = now_s
         self._leader_monitor = Monitor()
-        self._transports: dict[str, Mapping[str, float]] = {}
-        """The metrics that each transport reported."""
+        self._told: dict[str, dict[str, Mapping[str, float]]] = {"transports": {}}
+        """The metrics that each transport, and each service, reported."""
 
     async def get_rows(
         self, keys: Sequence[bytes], *, level: Level, timeout_s: float
@@ -143,7 +143,8 @@ class LocalStore(ReadingStore):
 
     async def status(self) -> dict[str, Any]:
         status = self._status()
-        return {**status, "figures": {**status["figures"], "transports": dict(self._transports)}}
+        told = {kind: dict(figures) for kind, figures in self._told.items()}
+        return {**status, "figures": {**status["figures"], **told}}
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
         own = await self.status()
@@ -168,7 +169,8 @@ class LocalStore(ReadingStore):
         return await self._backup()
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
-        self._transports[transport] = figures
+        is_service = any(each.name == transport for each in self._status.config.extensions.get("service", ()))
+        self._told.setdefault("services" if is_service else "transports", {})[transport] = figures
 
     async def tell_findings(self, source: str, findings: Sequence[Finding]) -> None:
         self._status.findings.tell(source, findings)

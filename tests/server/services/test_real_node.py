@@ -1,11 +1,15 @@
 """Services of a plugin file beside a real node."""
 
+from contextlib import closing
+
 import pytest
 
 from raftkv_testing.deployment import Deployment, wait_for
+from tests.support.nodes import Nodes
 
 pytestmark = [pytest.mark.http, pytest.mark.memory]
 
+ENGINES = ("pysyncobj", "sidecar")
 PLUGIN = """
 import asyncio, os, time
 from raftkv_core import ServicePlugin, commands, hookimpl
@@ -46,11 +50,43 @@ def test_a_service_publishes_and_comes_back_after_a_kill(tmp_path):
     with node_with(tmp_path, "counts").started() as node:
         wait_for(lambda: node.request("GET", "/v1/kv/runs").body == b"1", "the first run")
         assert "it counts" in summaries(node)
-        assert b"raftkv_node_figures_transports_counts_runs_total 1" in node.request("GET", "/metrics").body
+        assert b"raftkv_node_figures_services_counts_runs_total 1" in node.request("GET", "/metrics").body
         node.kill("service")
         wait_for(lambda: node.request("GET", "/v1/kv/runs").body == b"2", "the second run")
         assert {"it counts", "the service counts ended with SIGKILL"} <= summaries(node)
         assert node.stop() == 0
+
+
+@pytest.mark.long
+@pytest.mark.lmdb
+@pytest.mark.parametrize("engine", [pytest.param(each, marks=getattr(pytest.mark, each)) for each in ENGINES])
+def test_leader_only_moves_with_the_leadership(tmp_path, engine):
+    """Afterwards only the new leader shows the service's finding, and nobody a failure."""
+    (tmp_path / "jobs.py").write_text(PLUGIN)
+    more = f"[plugins]\nfiles = ['{tmp_path}/jobs.py']\n[service]\nuse = ['counts']"
+    with closing(Nodes(tmp_path, engine)) as nodes:
+        three = nodes.make("node1", "node2", "node3")
+        for node in three:
+            node.configure(nodes.addresses(), bootstrap=node is three[0], more=more)
+            node.start(wait=False)
+        for node in three:
+            node.wait_ready()
+
+        def running_at():
+            """The leader, once the service runs there and nowhere else."""
+            running = [node.node_id for node in three if "it counts" in summaries(node)]
+            return running[0] if running == [three[0].leader()] else ""
+
+        first = wait_for(running_at, "the service at the leader")
+
+        def moved():
+            if three[0].leader() == first:
+                three[0].request("POST", "/v1/leader", port=three[0].management_port)
+            return running_at() not in ("", first)
+
+        wait_for(moved, "the service at the next leader")
+        assert not [node for node in three if "the service counts ended" in str(summaries(node))]
+        assert "no longer the leader, so the service stops" in nodes.all[first].output()
 
 
 @pytest.mark.long
