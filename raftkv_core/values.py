@@ -184,6 +184,8 @@ class Finding(NamedTuple):
     """What to do, as sentences without the last full stop."""
     command: str = ""
     """The command that belongs to the remedy. Words in capitals stand for what the operator must choose."""
+    member: str = ""
+    """The other member that it concerns, if any. While that one is down, `raftkv doctor` reports only that."""
 
 
 class Record(NamedTuple):

@@ -173,10 +173,10 @@ class CliClient(Client):
             is_chosen = where not in (DEFAULT_URL, MANAGEMENT_URL) or any(
                 os.environ.get(name) for name in ("RAFTKV_URL", "RAFTKV_MANAGEMENT_URL")
             )
-            remedy = "check that it runs" if is_chosen else "start one with `raftkv up`"
+            remedy = f"start one with `raftkv up`, or give another address: `{self._example}`"
             raise client.Unavailable(
                 f"nothing answers at {where} ({error}); a node that is starting needs a few seconds. Otherwise "
-                f"{remedy}, or give another address: `{self._example}`"
+                + ("check that it runs, and that the address is right" if is_chosen else remedy)
             ) from error
         return self
 
@@ -242,16 +242,20 @@ class CliClient(Client):
 
     def ask_once(self, method: str, target: str, body: bytes = b"") -> Response:
         """Send a request to the current node, without retries. `body`: JSON. Raises the error that it answers."""
+        answer = self.exchange_once(method, target, body)
+        if answer.status >= 300:
+            raise client.error_of(answer.status, bytes(answer.body))
+        return answer
+
+    def exchange_once(self, method: str, target: str, body: bytes = b"") -> Response:
+        """Like `ask_once`, but return any answer."""
         node = self._operations.nodes.current
         headers = {"content-type": "application/json"} if body else {}
         call = Call(Request(method, target, headers, body), read=lambda _answer: None, timeout=None)
         try:
-            answer = self._pool.exchange(node, call.request.encode(node.head), self._operations.timeout)
+            return self._pool.exchange(node, call.request.encode(node.head), self._operations.timeout)
         except OSError as error:
             raise no_answer_error(node, error, call) from error
-        if answer.status >= 300:
-            raise client.error_of(answer.status, bytes(answer.body))
-        return answer
 
 
 Connect = Callable[..., CliClient]

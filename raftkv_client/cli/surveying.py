@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -65,7 +66,7 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
     answers = _statuses_by_url(connect)
     statuses = {url: answer for url, answer in answers.items() if not isinstance(answer, ClientError)}
     errors = {url: answer for url, answer in answers.items() if isinstance(answer, ClientError)}
-    findings = [_failed(url, error) for url, error in errors.items()]
+    findings = [_failed(url, error, _why_not_ready(connect, url, error)) for url, error in errors.items()]
     if not statuses:
         if not any(_has_no_leader(error) for error in errors.values()):
             error = min(errors.values(), key=lambda each: isinstance(each, Unavailable))
@@ -134,13 +135,21 @@ def _has_no_leader(error: ClientError) -> bool:
     return isinstance(error, RequestError) and error.code == NO_LEADER
 
 
-def _failed(url: str, error: ClientError) -> Finding:
+def _why_not_ready(connect: Connect, url: str, error: ClientError) -> str:
+    """Return what a node that refuses tokens tells everybody, such as for whom it waits; "" if nothing."""
+    if _has_no_leader(error):
+        with suppress(ClientError, ValueError, KeyError), connect(url=url) as db:
+            return str(json.loads(db.exchange_once("GET", "/health").body)["reason"])
+    return ""
+
+
+def _failed(url: str, error: ClientError, reason: str = "") -> Finding:
     remedy = (
         "Wait if that node is starting; otherwise start it, or repair its listener. If it is no member any more, "
         "take its URL out of RAFTKV_URL"
     )
     if _has_no_leader(error):
-        summary = f"the node at {url} has no contact with a leader, so it refuses tokens"
+        summary = f"the node at {url} has no contact with a leader, so it refuses tokens{reason and f' ({reason})'}"
         remedy = "It serves again once it reaches a leader"
     elif isinstance(error, Unavailable) and isinstance(error.__cause__, NotSent):
         summary = f"nothing answers at {url} ({error.__cause__})"

@@ -75,18 +75,33 @@ def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
     exposed = {f"{each['name']} ({each['bind']})": each for each in status.get("exposed_listeners", ())}
     no_credential = [name for name, each in exposed.items() if not each["asks_for_credential"]]
     for name in dict.fromkeys([*no_credential, *status.get("insecure_listeners", ())]):
-        key = (
-            "cluster.secret_file" if name.startswith("raft ") else 'access = "names" or token_file for the transport'
-        )
         summary = f"{node_id} lets everybody on the network in at {name}"
-        yield Finding("open_listener", "critical", node_id, summary, f"Set {key}, and restart the node")
+        yield Finding("open_listener", "critical", node_id, summary, *_close(name))
     for name, each in exposed.items():
         if each["is_encrypted"] is False:
-            keys = "tls_cert_file and tls_key_file for the transport"
+            remedy = "Set tls_cert_file and tls_key_file for the transport, restart the node, and use https:// URLs"
             if each["name"] == "raft":
-                keys = "the engine's tls_* options, as docs/encryption.md describes for a running cluster"
+                remedy = (
+                    "Set the engine's tls_* files and tls_accept_clear_text = true, and restart the nodes one at a "
+                    "time. Then remove tls_accept_clear_text in the same way; see docs/encryption.md"
+                )
             summary = f"{node_id} sends data in clear text at {name}"
-            yield Finding("clear_text", "warning", node_id, summary, f"Set {keys}, and restart the node")
+            yield Finding("clear_text", "warning", node_id, summary, remedy)
+
+
+def _close(listener: str) -> tuple[str, str]:
+    """Return the remedy for an open listener, and its command."""
+    if listener.startswith("raft "):
+        return (
+            "Make one secret, copy it to every node, and set cluster.secret_file there. Then restart all nodes "
+            "together, which is a short outage: nodes with and without a secret refuse each other",
+            "raftkv config secret",
+        )
+    return (
+        'Make a token for an admin, and one for each client. Then set access = "names" for every transport, and '
+        "restart the nodes one at a time",
+        "raftkv token add NAME --admin",
+    )
 
 
 def _warnings(node_id: str, status: Status) -> Iterator[Finding]:
@@ -139,6 +154,14 @@ def _gaps(survey: Survey) -> Iterator[Finding]:
     if survey.own.get("digest") == "":
         summary = "digests, listeners and the configuration were not checked"
         yield Finding("not_checked", "note", None, summary, "Only an admin may see them; use an admin's token")
+    older = [node_id for node_id, status in survey.answers.items() if "restart_check" not in status]
+    if older and len(survey.voters) > 1:
+        summary = f"whether {listed(older)} would come back after a restart was not checked"
+        remedy = "That needs 0.1.4 or newer. Until the upgrade, run `raftkv config check` there before a restart"
+        yield Finding("not_checked", "note", None, summary, remedy)
+    if survey.checking:
+        summary = f"whether {listed(survey.checking)} would come back after a restart is still being checked"
+        yield Finding("not_checked", "note", None, summary, "Look again in a few seconds")
     without_status = [each for each in survey.voters if each not in survey.away and not survey.statuses.get(each)]
     if mute := [each for each in without_status if each in survey.statuses or not survey.has_asked_all]:
         summary = f"{listed(mute)} sent no status, so disk, data and listeners were not checked there"

@@ -14,6 +14,8 @@ def findings(survey: Survey) -> Iterator[Finding]:
     reporters: dict[Finding, list[str]] = {}
     for node_id, status in survey.answers.items():
         for each in status.get("findings", ()):
+            if each.get("member") in survey.away and each["member"] not in survey.answers:
+                continue
             finding = Finding(each["check"], each["severity"], None, each["summary"], each["remedy"], each["command"])
             if node_id not in reporters.setdefault(finding, []):
                 reporters[finding].append(node_id)

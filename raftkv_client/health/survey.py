@@ -69,6 +69,11 @@ class Survey(NamedTuple):
             and (member["reachable"] is False or (self.has_asked_all and member["node_id"] not in self.statuses))
         ]
 
+    @property
+    def checking(self) -> list[str]:
+        """The members that are still finding out whether they would come back after a restart."""
+        return [node_id for node_id, status in self.answers.items() if status.get("restart_check") == "running"]
+
 
 def figure(status: Status, part: str, name: str) -> Any:
     """Return one of a node's figures; None if it has no such figure."""

@@ -41,6 +41,8 @@ INTERNAL_VARIABLES: Final = frozenset(
         "RAFTKV_LOCK_FD",
         "RAFTKV_PARENT_PID",
         "RAFTKV_WAIT_FD",
+        "RAFTKV_INCIDENTS_FD",
+        "RAFTKV_ORIGIN",
         "RAFTKV_DEBUG",
         "RAFTKV_URL",
         "RAFTKV_MANAGEMENT_URL",

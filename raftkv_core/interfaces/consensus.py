@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import random
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal, Protocol
@@ -410,6 +410,16 @@ class Consensus(ABC):
         """Optional. Return `ConsensusContext.describe()` of another member, with or without a leader; b"" if its
         release cannot answer that. Raises Unavailable if it does not answer in time."""
         return b""
+
+    async def try_connections(self, context: ConsensusContext, settings: Any) -> Mapping[str, str] | None:  # noqa: ARG002
+        """Optional. Open and close a connection to each other member, as an engine with this context and these
+        settings would after a restart; while no members are known, to those of `context.members`. Leave the
+        connections in use alone. May be called before `start`.
+
+        Return the reason of each failure by node id, within seconds; None if the engine cannot try. Raise ConfigError
+        if such an engine would not start.
+        """
+        return None
 
     async def add_member(self, member: Member, timeout_s: float) -> None:  # noqa: ARG002
         """Add a voter, and return when it has caught up. Engines with the capability `membership` override this

@@ -13,15 +13,13 @@ import typer
 
 from raftkv_core._util.files import saving
 from raftkv_core.config import load_config
-from raftkv_core.config.checks import check_machine, load_selected
 from raftkv_core.config.cluster_secret import make_secret
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_server.cli.config_text import as_tables, fresh_cluster_id, render, show
 from raftkv_server.cli.lazy import installed_plugins, names_of
 from raftkv_server.cli.up.layout import SECRET_FILE, consensus_engines
-from raftkv_server.process.datadir import Layout
-from raftkv_server.process.join_credentials import check_join_files
+from raftkv_server.process.preflight import check_start
 from raftkv_server.tls.monitor import TlsMonitor
 
 __all__ = ["app"]
@@ -117,9 +115,7 @@ def check(
     registry = Registry.discover()
     resolution = load_config(path, registry=registry)
     config = resolution.config
-    load_selected(config, registry)
-    check_join_files(config.node, Layout(config.node.data_dir))
-    check_machine(config, registry, prepare=False)
+    check_start(config, registry)
     tls = TlsMonitor(config, registry)
     if expired := tls.expired():
         raise ConfigError(". ".join(expired))

@@ -7,10 +7,12 @@ node and then the transports, restarts a node that died, and stops everything in
 from __future__ import annotations
 
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated
 
+import msgspec
 import typer
 
 from raftkv_core.config import load_config
@@ -20,6 +22,7 @@ from raftkv_server.process.addresses import wait_for_addresses
 from raftkv_server.process.launch import prepare
 from raftkv_server.process.log_format import LineLogger
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
+from raftkv_server.process.preflight import ORIGIN, Origin
 from raftkv_server.process.supervisor import NodeSupervisor, run
 
 __all__ = ["app"]
@@ -51,10 +54,12 @@ def serve(
     registry = Registry.discover()
     resolution = load_config(path or config_file, registry=registry)
     config = resolution.config
+    origin = msgspec.json.encode(Origin.of(config, path or config_file, resolution.warnings)).decode()
     log = LineLogger(config.logging, node=config.node.id)
     make_nonblocking(partial(log, "warning"))
     for warning in resolution.warnings:
         log("warning", warning)
-    with closing(prepare(config, registry)) as launch:
+    with closing(prepare(config, registry)) as prepared:
+        launch = replace(prepared, environ={**prepared.environ, ORIGIN: origin})
         status = run(NodeSupervisor(launch, log)) if wait_for_addresses(config, registry, log) else 0
     raise typer.Exit(status)

@@ -27,6 +27,7 @@ Read it in this order:
     reads/                 `barrier`, then the watch registry and the node's lag
     join, status, survey   joining a cluster; status and readiness; the other members' statuses
     findings               what an operator must act on
+    restart_check          whether the node would come back after a restart
     users, audit           sending the users to workers; the audit log
     environment, faults    the clock and network given to plugins; blaming a plugin for its errors
 """

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
+from functools import cache
 from pathlib import Path
 
 import msgspec
@@ -59,7 +60,8 @@ async def _serve(runtime: NodeRuntime) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    starting = loop.create_task(runtime.start())
+    let_transports_start = cache(notify_ready)  # it may be done only once
+    starting = loop.create_task(runtime.start(let_transports_start))
     stopping = loop.create_task(stop.wait())
     await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
     if not starting.done():  # a long replay can be interrupted at any point
@@ -68,7 +70,7 @@ async def _serve(runtime: NodeRuntime) -> None:
         return
     stopping.cancel()
     starting.result()
-    notify_ready()
+    let_transports_start()
     tune_gc()  # before the transports start listening
     await runtime.serve_until_stopped(stop)
 

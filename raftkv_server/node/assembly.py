@@ -49,6 +49,7 @@ from raftkv_server.node.machine import NodeMachine
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.reads.watch_registry import WatchRegistry
+from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.server import NodeServer, Services
 from raftkv_server.node.status import NodeStatus, exposed_listeners, needs_named_admin
 from raftkv_server.node.storage.checks import (
@@ -348,7 +349,15 @@ class Assembly:
             replaying=lambda: not self.started,
             lag_monitor=self.lag_monitor,
             tls=TlsMonitor(config, self.env.registry, self.env.now_s),
-            needs_named_admin=needs_named_admin(config, self.env.registry),
+            restart_check=RestartCheck(
+                config,
+                self.env.registry,
+                self.engine,
+                context_for=self._context,
+                is_new=lambda: self.is_new,
+                logger=logger,
+            ),
+            needs_named_admin=partial(needs_named_admin, config, self.env.registry),
             now_s=self.env.now_s,
         )
         self.sealing = Sealing(machine, self.proposer.propose, partial(self.env.random_bytes, 16))
@@ -394,12 +403,12 @@ class Assembly:
         settings = registry.settings(plugin, config.consensus.settings)
         factory: EngineFactory = make_engine or registry.load(plugin)
         with self.consensus_blame.refusing("__init__", sure=True):
-            engine = factory(self._context(), settings)
+            engine = factory(self._context(config), settings)
         check_engine(config.consensus.name, engine)
         return engine
 
-    def _context(self) -> ConsensusContext:
-        env, config = self.env, self.env.config
+    def _context(self, config: Config) -> ConsensusContext:
+        env = self.env
         return ConsensusContext(
             directory=env.data.consensus,
             identity=Identity(
@@ -411,7 +420,7 @@ class Assembly:
             ),
             bind=config.node.raft_bind,
             advertise=config.node.raft_advertise or config.node.raft_bind,
-            members=self.configured_members(),
+            members=self.configured_members(config),
             open_log=self._open_log,
             clock=env.clock,
             random=env.random,
@@ -421,14 +430,14 @@ class Assembly:
             propose=lambda command, timeout_s: self.store.propose(command, timeout_s=timeout_s),
             secret=read_secret(config.cluster.secret_file),
             insecure=config.node.raft_insecure,
-            describe=lambda: describe(self.status, env.logger),
+            describe=lambda: describe(self.status.examined, env.logger),
             previous_secret=read_secret(config.cluster.previous_secret_file, "previous_secret_file"),
         )
 
-    def configured_members(self) -> list[Member]:
-        """Return the members that the configuration names, including this node."""
-        node = self.env.config.node
-        members = {node.id: node.raft_advertise or node.raft_bind, **self.env.config.cluster.members}
+    def configured_members(self, config: Config | None = None) -> list[Member]:
+        """Return the members that a configuration names, by default the one in use, including this node."""
+        config = config or self.env.config
+        members = {config.node.id: config.node.raft_advertise or config.node.raft_bind, **config.cluster.members}
         return [Member(node_id, address) for node_id, address in members.items()]
 
     def _open_log(self) -> DurableLog:

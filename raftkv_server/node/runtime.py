@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from math import inf
 from pathlib import Path
@@ -95,6 +95,7 @@ class NodeRuntime:
         self._cause: BaseException | None = None
         """The exception behind the failure, if known."""
         self._read_only = False
+        self._on_waiting: Callable[[], None]
 
     # ---------------------------------------------------------------- public state
 
@@ -116,13 +117,15 @@ class NodeRuntime:
 
     # ---------------------------------------------------------------- start
 
-    async def start(self) -> None:
-        """Start the node. Returns when it is ready or is waiting for other members; the node socket answers much
-        earlier.
+    async def start(self, on_waiting: Callable[[], None] = lambda: None) -> None:
+        """Start the node. Returns when it is ready or is waiting for a leader; the node socket answers much earlier.
+        A bootstrap waits for all other members, which may take hours: it calls `on_waiting`, so that transports can
+        start and say for whom.
 
         Raises ConfigError, PluginError, DataDirectoryError, StorageError or NodeFailed, with nothing left open.
         """
         sys.setswitchinterval(SWITCH_INTERVAL_S)
+        self._on_waiting = on_waiting
         try:
             await self._start_or_read_only()
             self._check_failure()
@@ -156,6 +159,7 @@ class NodeRuntime:
         parts = self._parts = Assembly(self._env, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine)
         parts.status.tls.poll(self._logger)  # now, as a bootstrap waits for members that may refuse the certificate
         await self._listen(parts, socket)
+        self._spawn(parts.status.restart_check.run(self._on_waiting), "check for a restart")
         with parts.consensus_blame.refusing("start"):
             await parts.bootstrap_if_configured()
             if make_engine is None and await parts.surviving_log() is None:

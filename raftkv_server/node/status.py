@@ -5,15 +5,18 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from raftkv_core import __version__
 from raftkv_core.addresses import Address
-from raftkv_core.config import Config
+from raftkv_core.config import Config, read_tokens
 from raftkv_core.config.checks import capabilities, insecure_listeners, listeners
+from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import Consensus
 from raftkv_core.registry import Registry
 from raftkv_server.fsm.apply import SEALED
@@ -22,6 +25,7 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.times import TIMES_FORM
 from raftkv_server.node.findings import Findings
 from raftkv_server.node.reads.lag import LagMonitor
+from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.storage.sync_times import RecentSyncs
@@ -65,10 +69,17 @@ def needs_named_admin(config: Config, registry: Registry) -> bool:
     """Whether only names get in at a management listener. A token in a file is an admin's, and never expires."""
     managing = {transport for transport, listener in listeners(config, registry) if listener.name == "management"}
     return any(
-        each.settings.get("access") == "names" and not any(map(each.settings.get, ("token_file", "join_token_file")))
+        each.settings.get("access") == "names"
+        and not _has_token(each.settings.get("join_token_file") or each.settings.get("token_file"))
         for each in config.transports
         if each.name in managing
     )
+
+
+def _has_token(file: str | None) -> bool:
+    with suppress(ConfigError):
+        return bool(file and read_tokens(Path(file)))
+    return False
 
 
 @dataclass
@@ -91,7 +102,8 @@ class NodeStatus:
     """Whether the engine is still starting."""
     lag_monitor: LagMonitor
     tls: TlsMonitor
-    needs_named_admin: bool
+    restart_check: RestartCheck
+    needs_named_admin: Callable[[], bool]
     now_s: Callable[[], float]
     """The time of day."""
     why_not_joined: Callable[[], str] = lambda: ""
@@ -99,7 +111,9 @@ class NodeStatus:
 
     def __post_init__(self) -> None:
         self.recent_syncs = RecentSyncs(lambda: self.engine.status().figures)
+        self.warnings = self.restart_check.origin.warnings or self.warnings  # the supervisor also saw the file
         self.findings = Findings()
+        self.findings.watch(self.restart_check.findings)
         self._began = time.monotonic()
         self._commit = installed_commit()
         self._python = this_python()._asdict()
@@ -108,7 +122,9 @@ class NodeStatus:
         """Return why the node cannot serve all requests now; empty if it is ready."""
         status = self.engine.status()
         reasons = []
-        if self.replaying():
+        if awaited := self.restart_check.waiting_for():
+            reasons.append(f"waiting for {' and '.join(awaited)} to answer, before the cluster can begin")
+        elif self.replaying():
             applied, last = self.machine.applied.index, status.last_index
             reasons.append(f"replaying the log: {applied} of {last}" if applied < last else "starting")
         elif status.leader is None:
@@ -164,10 +180,15 @@ class NodeStatus:
 
     def _last_admin(self) -> list[str]:
         """This is no alarm, because anybody may read those."""
-        end_s = self.machine.users.admins_end_s() if self.needs_named_admin else None
-        if end_s is None or end_s - self.now_s() >= ADMIN_NOTICE_S:
+        end_s = self.machine.users.admins_end_s()
+        if end_s is None or end_s - self.now_s() >= ADMIN_NOTICE_S or not self.needs_named_admin():
             return []
         return [f"the last admin's token expires on {time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime(end_s))}"]
+
+    def examined(self) -> dict[str, Any]:
+        """Return the status for a look at the whole cluster, and begin a check for a restart if one is due."""
+        self.restart_check.ask()
+        return self()
 
     def __call__(self) -> dict[str, Any]:
         machine, status, config = self.machine, self.engine.status(), self.config
@@ -205,6 +226,7 @@ class NodeStatus:
             "alarms": self._alarms(),
             "warnings": [*self.warnings, *self.tls.warnings(), *self._last_admin()],
             "findings": [each._asdict() for each in (*status.findings, *self.findings())],
+            "restart_check": self.restart_check.state,
             "members": msgspec.to_builtins(self.engine.member_statuses()),
             "configured_members": [
                 {"node_id": node_id, "address": address} for node_id, address in config.cluster.members.items()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -14,6 +15,7 @@ from raftkv_core.interfaces.consensus import Consensus
 __all__ = ["ask_members", "describe"]
 
 TIMEOUT_S: Final = 2.0
+POLL_INTERVAL_S: Final = 0.05
 
 Status = dict[str, Any]
 
@@ -28,14 +30,22 @@ def describe(status: Callable[[], Status], logger: Any) -> bytes:
 
 
 async def ask_members(engine: Consensus, node_id: str) -> dict[str, Status]:
-    """Return what `Store.statuses` has for the members other than `node_id`."""
+    """Implement `Store.statuses`. A member that is checking its files or connections is asked again, until
+    `TIMEOUT_S` has passed."""
+    now = asyncio.get_running_loop().time
+    deadline = now() + TIMEOUT_S
 
     async def ask(member: str) -> Status | None:
-        try:
-            return msgspec.json.decode(await engine.ask_description(member, TIMEOUT_S) or b"{}", type=Status)
-        except Unavailable:
-            return None
+        status = None
+        with suppress(Unavailable):
+            while True:
+                text = await engine.ask_description(member, deadline - now())
+                status = msgspec.json.decode(text or b"{}", type=Status)
+                if status.get("restart_check") != "running" or now() + 2 * POLL_INTERVAL_S > deadline:
+                    break
+                await asyncio.sleep(POLL_INTERVAL_S)
+        return status
 
-    others = [member.node_id for member in engine.members() if member.node_id != node_id]
-    answers = await asyncio.gather(*map(ask, others))
-    return {member: status for member, status in zip(others, answers, strict=True) if status is not None}
+    members = [member.node_id for member in engine.members() if member.node_id != node_id]
+    answers = await asyncio.gather(*map(ask, members))
+    return {member: status for member, status in zip(members, answers, strict=True) if status is not None}

@@ -21,7 +21,15 @@ from raftkv_server._util.resolved import RESOLVED
 from raftkv_server.process.datadir import LOCK_FD, DirectoryLock, Layout
 from raftkv_server.process.join_credentials import check_join_files
 
-__all__ = ["RESOLVED", "SERVICE_FAILED", "SERVICE_STOP_S", "Launch", "LogFunction", "prepare"]
+__all__ = [
+    "RESOLVED",
+    "SERVICE_FAILED",
+    "SERVICE_STOP_S",
+    "Launch",
+    "LogFunction",
+    "prepare",
+    "without_current_folder",
+]
 
 NODE_LABEL: Final = "raftkv_core.node"
 """An argument that the node ignores. Scripts and test kits of earlier releases find its process by this word."""
@@ -92,7 +100,7 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
         plugin = registry.transport(selected.name)
         settings = registry.settings(plugin, selected.settings)
         if plugin.command is not None:
-            transports.append((plugin.name, _safe(plugin.command(settings))))
+            transports.append((plugin.name, without_current_folder(plugin.command(settings))))
             stops_s.append(plugin.stop_s(settings))
             waiting += [plugin.name] * plugin.waits
     services = [selected.name for selected in config.extensions.get("service", ())]
@@ -101,11 +109,16 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
     layout.run.mkdir(mode=0o700, exist_ok=True)
     layout.write_running(layout.resolved_file, config.to_json())
     return Launch(
-        node=_safe((sys.executable, "-m", "raftkv_server.node", str(layout.resolved_file), NODE_LABEL)),
+        node=without_current_folder(
+            (sys.executable, "-m", "raftkv_server.node", str(layout.resolved_file), NODE_LABEL)
+        ),
         transports=transports,
         environ={**os.environ, RESOLVED: str(layout.resolved_file), FILES: ",".join(config.plugin_files)},
         waiting=waiting,
-        services=[(name, _safe((sys.executable, "-m", "raftkv_server.services", name))) for name in services],
+        services=[
+            (name, without_current_folder((sys.executable, "-m", "raftkv_server.services", name)))
+            for name in services
+        ],
         transport_stop_s=max(stops_s),
         stall_s=config.log.stall_s,
         lock=lock,
@@ -113,7 +126,7 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
     )
 
 
-def _safe(command: Sequence[str]) -> Sequence[str]:
+def without_current_folder(command: Sequence[str]) -> Sequence[str]:
     """Keep `python -m` from importing modules in the current folder. Python 3.10 has no option for that."""
     if not hasattr(sys.flags, "safe_path") or tuple(command[:2]) != (sys.executable, "-m"):
         return command

@@ -35,12 +35,13 @@ def test_released_members_are_checked(tmp_path: Path, engine: str, monkeypatch: 
                 node.enter = ()
             cluster.start()
 
-        findings_of([], environ=everybody)
+        unchecked = findings_of(["not_checked"], environ=everybody)["not_checked"]["summary"]
+        assert unchecked == "whether node1, node2 and node3 would come back after a restart was not checked"
         assert "node1 and node3 sent no status" in findings_of(["not_checked"], environ=one)["not_checked"]["summary"]
         assert run_here("status", environ=one).stdout.count(b"connected") == 2
 
         upgrade(first)
-        summary = findings_of(["releases"], environ=everybody)["releases"]["summary"]
+        summary = findings_of(["releases", "not_checked"], environ=everybody)["releases"]["summary"]
         assert summary.endswith(f"{__version__} on node1; {THEN} on node2 and node3")
         found = findings_of(["releases", "not_checked"], "--config", str(first.config), environ={})
         assert "0.1.2 or older on node2 and node3" in found["releases"]["summary"]

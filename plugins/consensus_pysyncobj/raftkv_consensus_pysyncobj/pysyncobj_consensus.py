@@ -21,6 +21,7 @@ from raftkv_consensus_pysyncobj.replication import Replicator
 from raftkv_consensus_pysyncobj.rounds import Rounds
 from raftkv_consensus_pysyncobj.snapshot_transfer import SnapshotTransfer
 from raftkv_consensus_pysyncobj.statuses import Statuses
+from raftkv_consensus_pysyncobj.trial import try_members
 from raftkv_core.commands import check_entry
 from raftkv_core.errors import MachineFault, NotApplied, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import (
@@ -381,6 +382,12 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
     async def ask_description(self, node_id: str, timeout_s: float) -> bytes:
         return await self.statuses.description_of(node_id, timeout_s)
+
+    async def try_connections(self, context: ConsensusContext, settings: PySyncObjSettings) -> Mapping[str, str]:
+        configured = {member.node_id: [member.address] for member in context.members}
+        members = {each: [*configured.get(each, ()), *self.addresses(each)] for each in self.membership.now}
+        others = {node_id: places for node_id, places in (members or configured).items() if node_id != self.me}
+        return await try_members(context, settings, others)
 
     async def add_member(self, member: Member, timeout_s: float) -> None:
         await self.changes.ask(ADD, member.node_id, member.address, timeout_s)

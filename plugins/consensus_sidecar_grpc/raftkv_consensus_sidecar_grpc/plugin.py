@@ -17,6 +17,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta
 
 from raftkv_consensus_sidecar_grpc.program import find_program, provide_program
+from raftkv_consensus_sidecar_grpc.trial import check_files
 from raftkv_core.addresses import Address
 from raftkv_core.config import read_tokens
 from raftkv_core.errors import ConfigError
@@ -184,7 +185,9 @@ def _check(settings: SidecarSettings) -> None:
             read_tokens(Path(settings.token_file))
         except ConfigError as error:
             raise ConfigError(f"[consensus.sidecar] token_file: {error}") from error
-    find_program(settings.program_file)
+    program = find_program(settings.program_file)
+    if settings.tls_certificate_file:
+        check_files(program, settings.tls_files._asdict())
 
 
 def _prepare(settings: SidecarSettings) -> None:

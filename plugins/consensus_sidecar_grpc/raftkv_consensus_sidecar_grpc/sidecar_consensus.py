@@ -11,6 +11,7 @@ Modules:
     supervisor.py         restarts of the sidecar
     boundary.py           the calls that the node serves; also snapshot_chunks.py, first_version.py
     proposals.py          entries on their way to the leader
+    trial.py              what a new sidecar would make of the present files
     translate.py          conversion between messages and the core's types
     sidecar_consensus.py  the interface to the core
 
@@ -20,14 +21,16 @@ The sidecar has its own log, so this engine never opens the core's (`ConsensusCo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, TypeVar
 
 from raftkv_consensus_sidecar_grpc import fork as _fork  # noqa: F401 - before gRPC
 from raftkv_consensus_sidecar_grpc.boundary import Boundary
+from raftkv_consensus_sidecar_grpc.configuration import Configuration
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
+from raftkv_consensus_sidecar_grpc.program import find_program
 from raftkv_consensus_sidecar_grpc.proposals import Proposals
 from raftkv_consensus_sidecar_grpc.session import CallFailed, Session, SidecarEnded
 from raftkv_consensus_sidecar_grpc.supervisor import Supervisor, refusal
@@ -42,6 +45,7 @@ from raftkv_consensus_sidecar_grpc.translate import (
     role_of,
     timeout_ms,
 )
+from raftkv_consensus_sidecar_grpc.trial import try_members
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import (
     Consensus,
@@ -323,6 +327,15 @@ class SidecarConsensus(Consensus):
         except CallFailed as error:
             raise Unavailable(f"{error}; retry") from error
         return bytes(answer.data)
+
+    async def try_connections(self, context: ConsensusContext, settings: SidecarSettings) -> Mapping[str, str] | None:
+        members = members_of(self._known.membership) or context.members
+        others = {each.node_id: each.address for each in members if each.node_id != context.identity.node_id}
+        unused = "unix:/unused"
+        line = Configuration(context, settings).line(
+            session=32 * "0", cluster_id=b"", sidecar_address=unused, node_address=unused
+        )
+        return await asyncio.to_thread(try_members, find_program(settings.program_file), line, others)
 
     # ---------------------------------------------------------------- members
 

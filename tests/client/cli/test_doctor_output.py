@@ -19,6 +19,7 @@ class Cluster:
     def __init__(self, served: Any, count: int = 3) -> None:
         self.url = f"http://127.0.0.1:{served.port}"
         common = {"leader": "node1", "version": "0.1.3", "ready": True, "history_id": "h", "applied_index": 9}
+        common["restart_check"] = "done"
         self.statuses = {f"node{n}": {**common, "node_id": f"node{n}", "digest": "d"} for n in range(1, count + 1)}
         self.lags = dict.fromkeys(self.statuses, 0)
         served.store.facts.update(self.statuses["node1"])

@@ -119,13 +119,18 @@ def test_bytes_stay_as_they_are(run: Run, served: Any) -> None:
         (("members", "transfer"), b"`raftkv members transfer --url http://127.0.0.1:6100`"),
     ],
 )
-def test_a_host_that_nobody_could_look_up_is_named(words: tuple[str, ...], example: bytes) -> None:
-    """The error is that of an unreachable node, with an example for another address."""
+def test_a_host_that_nobody_could_look_up_is_named(
+    words: tuple[str, ...], example: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The error is that of an unreachable node. Only a user who chose no address gets an example on this machine."""
     url = "http://node1..lan:8080"
     result = run_here(*words, environ={"RAFTKV_URL": url, "RAFTKV_MANAGEMENT_URL": url})
     assert result.returncode == ExitCode.NOT_APPLIED
     assert b"nothing answers at http://node1..lan:8080" in result.stderr
-    assert example in result.stderr
+    assert b"127.0.0.1" not in result.stderr
+    for default in ("DEFAULT_URL", "MANAGEMENT_URL"):
+        monkeypatch.setattr(f"raftkv_client.cli.asking.{default}", url)
+    assert example in run_here(*words, "--url", url, environ={}).stderr
 
 
 @pytest.mark.parametrize(
@@ -300,11 +305,14 @@ def test_exit_codes_tell_the_outcome(run: Run, served: Any, error: Exception, co
     assert (result.returncode, result.stderr.decode()) == (code, f"raftkv: {error}\n")
 
 
-def test_nothing_answers(served: Any) -> None:
-    """Nothing was applied, and the error contains a command that works once the URL is right."""
+def test_nothing_answers(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing was applied. At the default address, the error contains a command that works once the URL is right."""
     result = run_at("http://127.0.0.1:1", "put", "a", "1")
     assert result.returncode == ExitCode.NOT_APPLIED
     assert b"check that it runs" in result.stderr
+    assert b":8180" not in result.stderr
+    monkeypatch.setattr("raftkv_client.cli.asking.DEFAULT_URL", "http://127.0.0.1:1")
+    result = run_here("put", "a", "1", "--url", "http://127.0.0.1:1", environ={})
     shown = re.search(r"`raftkv ([^`]*--url) http://\S+`", result.stderr.decode())
     assert shown
     other = run_at("http://127.0.0.1:1", *shown[1].split(), f"http://127.0.0.1:{served.port}")

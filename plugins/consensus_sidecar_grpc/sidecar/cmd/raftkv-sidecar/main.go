@@ -2,6 +2,7 @@
 // contract.
 //
 //	raftkv-sidecar run        reads a line of JSON and then frames from standard input, a socket, until that closes
+//	raftkv-sidecar try        checks files, or connections to members, and prints the result as JSON
 //	raftkv-sidecar version    prints versions as JSON
 package main
 
@@ -45,6 +46,8 @@ func main() {
 	switch os.Args[1] {
 	case "run":
 		run()
+	case "try":
+		try()
 	case "version":
 		_ = json.NewEncoder(os.Stdout).Encode(map[string]any{
 			"version": version, "protocol": config.Protocol, "built_with": builtWith(),
@@ -55,7 +58,7 @@ func main() {
 }
 
 func usage() {
-	fmt.Fprintln(os.Stderr, "usage: raftkv-sidecar run | version    (started by a RaftKV node; do not run it by hand)")
+	fmt.Fprintln(os.Stderr, "usage: raftkv-sidecar run | try | version    (started by a RaftKV node; do not run it by hand)")
 	os.Exit(report.ExitConfiguration)
 }
 

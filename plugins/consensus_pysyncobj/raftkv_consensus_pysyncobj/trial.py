@@ -1,0 +1,37 @@
+"""Try new connections to the members, as this node would open them after a restart.
+
+They are of the kind "ask", which every release answers, and which replaces no link at either end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+
+from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
+from raftkv_consensus_pysyncobj.wire import Wire
+from raftkv_core.interfaces.consensus import ConsensusContext
+from raftkv_server.tls import MemberTlsSettings
+
+__all__ = ["try_members"]
+
+
+async def try_members(
+    context: ConsensusContext, tls: MemberTlsSettings, members: Mapping[str, Sequence[str]]
+) -> dict[str, str]:
+    """Return why a member is reached at none of its addresses, by node id. Raises ConfigError for unusable files."""
+    wire = Wire(context, context.secret, silence_s=0, queue_bytes_max=0, tls=tls)  # it gets no links
+
+    async def why_not(node_id: str) -> str:
+        reasons = []
+        for address in dict.fromkeys(members[node_id]):
+            try:
+                (await wire.connect(node_id, address, "ask")).close()
+            except (*BROKEN, WireError) as error:
+                reasons.append(f"{address}: {str(error) or type(error).__name__}")
+            else:
+                return ""
+        return "; ".join(reasons)
+
+    reasons = await asyncio.gather(*map(why_not, members))
+    return {node_id: reason for node_id, reason in zip(members, reasons, strict=True) if reason}

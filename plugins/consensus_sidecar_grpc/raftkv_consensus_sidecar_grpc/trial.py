@@ -1,0 +1,55 @@
+"""Ask the sidecar's program what a new sidecar would make of the files as they are now: `raftkv-sidecar try`.
+
+Each question is a short process of its own, so it cannot disturb the running sidecar. See docs-boundary.md.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from raftkv_core.errors import ConfigError
+
+__all__ = ["check_files", "try_members"]
+
+TIMEOUT_S: Final = 60.0
+"""The program gives up on a member after three seconds."""
+
+
+class _Verdict(msgspec.Struct):
+    refusal: str = ""
+    unreached: dict[str, str] = {}
+
+
+def check_files(program: Path, files: Mapping[str, str]) -> None:
+    """Raise ConfigError if Go cannot use the TLS files."""
+    verdict = _ask(program, {"tls": files})
+    if verdict is not None and verdict.refusal:
+        raise ConfigError(
+            f"[consensus.sidecar] the sidecar cannot use its TLS files ({verdict.refusal}); it needs keys of RSA, "
+            "Ed25519, or the curve P-256, P-384 or P-521"
+        )
+
+
+def try_members(program: Path, line: bytes, members: Mapping[str, str]) -> dict[str, str] | None:
+    """Return why connections to these addresses fail with this line of configuration, by node id; None if the
+    program cannot tell. Blocks. Raises ConfigError if a sidecar would refuse the line."""
+    verdict = _ask(program, {"config": msgspec.Raw(line), "members": members})
+    if verdict is not None and verdict.refusal:
+        raise ConfigError(f"the sidecar would refuse its configuration: {verdict.refusal}")
+    return None if verdict is None else verdict.unreached
+
+
+def _ask(program: Path, question: Mapping[str, Any]) -> _Verdict | None:
+    """Return None for a `program_file` of an older release, which lacks the command and prints no verdict."""
+    try:
+        ended = subprocess.run(  # noqa: S603 - the configured program
+            [program, "try"], input=msgspec.json.encode(question), capture_output=True, timeout=TIMEOUT_S, check=False
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise ConfigError(f"the sidecar's program cannot be run: {error}") from error
+    return msgspec.json.decode(ended.stdout, type=_Verdict) if ended.stdout.startswith(b"{") else None

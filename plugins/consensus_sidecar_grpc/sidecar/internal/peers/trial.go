@@ -1,0 +1,107 @@
+package peers
+
+// What `raftkv config check` and `raftkv doctor` ask of a process that serves nobody: whether a new sidecar could use
+// the files as they are now, and whether the members would let it in.
+
+import (
+	"context"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"sync"
+	"time"
+
+	"raftkv/sidecar/internal/config"
+	"raftkv/sidecar/internal/peerpb"
+)
+
+// trialTimeMax limits a trial however patient the sidecar is, because an operator waits for it.
+const trialTimeMax = 3 * time.Second
+
+// CheckFiles returns why a sidecar could not work with these files. OpenSSL knows more kinds of keys than Go, so the
+// node cannot tell.
+func CheckFiles(files *config.TLS) error {
+	loaded, err := loadCertificates(files, slog.New(slog.DiscardHandler))
+	if loaded == nil {
+		return err
+	}
+	own := loaded.config.Certificates[0]
+	issuers := [][]byte{own.Leaf.RawIssuer}
+	for _, der := range own.Certificate[1:] {
+		intermediate, err := parseUsable(der)
+		if err != nil {
+			return fmt.Errorf("%s holds an authority that Go cannot use: %w", files.Certificate, err)
+		}
+		issuers = append(issuers, intermediate.RawIssuer)
+	}
+	// Go skips an authority that it cannot use, which matters only if this member's chain needs it.
+	var skipped error
+	for block, rest := pem.Decode([]byte(loaded.pems[2])); block != nil; block, rest = pem.Decode(rest) {
+		authority, err := parseUsable(block.Bytes)
+		if err != nil && block.Type == "CERTIFICATE" {
+			skipped = fmt.Errorf("%s holds an authority that Go cannot use: %w", files.Authority, err)
+		}
+		for _, issuer := range issuers {
+			if err == nil && string(authority.RawSubject) == string(issuer) {
+				return nil
+			}
+		}
+	}
+	return skipped
+}
+
+func parseUsable(der []byte) (*x509.Certificate, error) {
+	certificate, err := x509.ParseCertificate(der)
+	if err == nil && certificate.PublicKeyAlgorithm == x509.UnknownPublicKeyAlgorithm {
+		return nil, errors.New("its kind of key is unknown")
+	}
+	return certificate, err
+}
+
+// Try opens a connection to each member, given as addresses by node id, and closes it after the handshake. It returns
+// the reasons for failures by node id. A connection of KIND_ASK changes nothing at the other end, in any release.
+func Try(c *config.Config, members map[string]string) (map[string]string, error) {
+	greeter, err := NewGreeter(c, stranger{c.ClusterID})
+	if err != nil {
+		return nil, err
+	}
+	quiet := slog.New(slog.DiscardHandler)
+	secured, err := loadCertificates(c.TLS, quiet)
+	if err != nil {
+		return nil, err
+	}
+	p := &Port{
+		config: c, greeter: greeter, logger: quiet, tls: secured, ctx: context.Background(),
+		timeout: min(trialTimeMax, config.Milliseconds(c.PeerTimeoutMS)), open: map[net.Conn]struct{}{},
+	}
+	failed := map[string]string{}
+	var mu sync.Mutex
+	var tried sync.WaitGroup
+	for nodeID, hostPort := range members {
+		tried.Add(1)
+		go func() {
+			defer tried.Done()
+			connection, err := p.Dial(p.ctx, Address{HostPort: hostPort, NodeID: nodeID}, peerpb.Kind_KIND_ASK)
+			if err == nil {
+				_ = connection.Close()
+				return
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			failed[nodeID] = err.Error()
+		}()
+	}
+	tried.Wait()
+	return failed, nil
+}
+
+// stranger is the Known of a process without a log.
+type stranger struct{ clusterID string }
+
+func (s stranger) History() ([]byte, string) { return nil, s.clusterID }
+func (stranger) DirectoryOf(string) string   { return "" }
+func (stranger) Alone() bool                 { return false }
+func (stranger) Closed() string              { return "" }

@@ -1,0 +1,234 @@
+"""Finds out whether this node would come back after a restart: whether it could start from its files as they are now,
+and whether the other members would let it connect with them.
+
+A running node shows neither. It read most files at its start, and a secret or certificate is checked only when a
+connection begins. The same trial tells a new node for whom it waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from math import inf
+from pathlib import Path
+from typing import Any, Final, Literal
+
+import msgspec
+
+from raftkv_core.config import Config
+from raftkv_core.errors import ConfigError, RaftkvError
+from raftkv_core.interfaces.consensus import Consensus, ConsensusContext
+from raftkv_core.registry import Registry
+from raftkv_core.registry.files import FILES
+from raftkv_core.values import Finding
+from raftkv_server.process import preflight
+from raftkv_server.process.datadir import Layout, _identify
+from raftkv_server.process.launch import RESOLVED, without_current_folder
+from raftkv_server.process.preflight import Origin, Verdict, fingerprint
+
+__all__ = ["RestartCheck"]
+
+REMEMBERED_S: Final = 10.0
+"""How long a result answers further questions, unless a file changes."""
+FAILURE_REMEMBERED_S: Final = 1.0
+"""The same after a connection failed at once: that member may only have been restarting."""
+INTERVAL_S: Final = 60.0
+"""Between two checks that nobody asked for, which the alert needs. After a failure it is `REMEMBERED_S`."""
+WAITING_INTERVAL_S: Final = 2.0
+FILES_TRUSTED_S: Final = 3_600.0
+"""How long unchanged files that were usable are not checked again. Libraries and programs may change unseen."""
+PREFLIGHT_TIMEOUT_S: Final = 120.0
+
+
+class RestartCheck:
+    """Checks in the background, and when `ask` is called. Use it on the node's event loop."""
+
+    def __init__(
+        self,
+        config: Config,
+        registry: Registry,
+        engine: Consensus,
+        *,
+        context_for: Callable[[Config], ConsensusContext],
+        is_new: Callable[[], bool],
+        logger: Any,
+    ) -> None:
+        """`context_for` makes what an engine would get with a configuration; `is_new`: whether the store is empty."""
+        self._running = self._config = config
+        """The configuration in use, and the last one that could be read."""
+        self._registry = registry
+        self._engine = engine
+        self._context_for = context_for
+        self._is_new = is_new
+        self._logger = logger
+        self.origin = Origin.inherited(config)
+        self._fingerprint = self.origin.fingerprint
+        self._files_refusal = ""
+        self._files_valid_until = time.monotonic() + FILES_TRUSTED_S
+        self._refusal = ""
+        """Why the node would not start."""
+        self._unreached: Mapping[str, str] = {}
+        self._gap: Finding | None = None
+        """What could not be checked."""
+        self._was_waiting = False
+        self._valid_until = -inf
+        self._is_due = asyncio.Event()
+        self._runs = False
+
+    @property
+    def state(self) -> Literal["running", "done"]:
+        """Whether the findings are about to be replaced."""
+        return "running" if self._is_due.is_set() else "done"
+
+    def ask(self) -> None:
+        """Begin a check, unless the last one still holds. Does nothing without `run`, as in a simulation."""
+        if self._runs and (
+            time.monotonic() >= self._valid_until or self._was_waiting != self._is_waiting() or self._have_changed()
+        ):
+            self._is_due.set()
+
+    async def run(self, on_waiting: Callable[[], None]) -> None:
+        """Check until cancelled. Call `on_waiting` whenever the node is found to wait for other members."""
+        self._runs = True
+        while True:
+            has_failed = self._refusal or self._unreached
+            pause_s = WAITING_INTERVAL_S if self._is_waiting() else REMEMBERED_S if has_failed else INTERVAL_S
+            timer = asyncio.get_running_loop().call_later(pause_s, self._is_due.set)
+            await self._is_due.wait()
+            timer.cancel()
+            began = time.monotonic()
+            try:
+                await self._check()
+            except Exception as error:  # a task that fails would stop the node
+                self._logger.exception("the check for a restart failed")
+                summary = f"it could not check whether it would start again: {error!r}"
+                self._gap = Finding("not_checked", "warning", summary, "Its log says more")
+            now = time.monotonic()
+            is_quick_failure = self._unreached and now - began < FAILURE_REMEMBERED_S
+            self._valid_until = now + (FAILURE_REMEMBERED_S if is_quick_failure else REMEMBERED_S)
+            self._is_due.clear()
+            if self.waiting_for():
+                on_waiting()
+
+    def waiting_for(self) -> list[str]:
+        """Return the configured members that a node without a cluster cannot reach."""
+        return sorted(self._unreached) if self._was_waiting and self._is_waiting() else []
+
+    def findings(self) -> Iterator[Finding]:
+        if self._gap is not None:
+            yield self._gap
+        if self._refusal:
+            remedy = "Correct that on its machine, and do not restart it before"
+            yield Finding("restart", "warning", f"it would not start again: {self._refusal}", remedy)
+        for member in self.waiting_for():
+            remedy = (
+                "A new cluster begins once all of cluster.members answer. Start them, and open the way to their "
+                "ports. If one is gone for good, correct cluster.members in every node's file, and restart the nodes"
+            )
+            yield Finding("waiting", "critical", f"it waits for {member} ({self._unreached[member]})", remedy)
+        members = set() if self._was_waiting else {member.node_id for member in self._engine.members()}
+        for member in sorted(members & self._unreached.keys()):
+            reason = self._unreached[member]
+            remedy = f"Restart no node until this is mended. {_mend_link(reason)}"
+            yield Finding("links", "warning", f"a new connection to {member} fails ({reason})", remedy, member=member)
+
+    def _is_waiting(self) -> bool:
+        return self._is_new() and not self._engine.members() and len(self._running.cluster.members) > 1
+
+    def _have_changed(self) -> bool:
+        return fingerprint(self._config, self.origin.file) != self._fingerprint
+
+    async def _check(self) -> None:
+        if self._have_changed() or time.monotonic() >= self._files_valid_until:
+            await self._check_files()
+        is_waiting, self._gap = self._is_waiting(), None
+        refusal, unreached = self._files_refusal, None
+        if not refusal:
+            try:
+                await asyncio.to_thread(_check_directory, self._config, self._running)
+                unreached = await self._try_connections()
+            except RaftkvError as error:
+                refusal = str(error)
+        self._refusal, self._was_waiting = refusal, is_waiting
+        self._unreached = {member: "; ".join(why.splitlines()) for member, why in (unreached or {}).items()}
+
+    async def _check_files(self) -> None:
+        """Run `preflight`. A file that changes meanwhile counts as changed afterwards."""
+        file = self.origin.file
+        while True:
+            before = fingerprint(self._config, file)
+            verdict = await _run_preflight(self.origin, self._running)
+            self._config = verdict.config or self._config
+            if fingerprint(self._config, file) == before or verdict.refusal:
+                break
+        self._fingerprint, self._files_refusal = before, verdict.refusal
+        self._files_valid_until = time.monotonic() + (INTERVAL_S if verdict.refusal else FILES_TRUSTED_S)
+
+    async def _try_connections(self) -> Mapping[str, str] | None:
+        if not self._is_waiting() and all(each.node_id == self._running.node.id for each in self._engine.members()):
+            return None
+        chosen = self._config.consensus
+        settings = self._registry.settings(self._registry.consensus(chosen.name), chosen.settings)
+        unreached = await self._engine.try_connections(self._context_for(self._config), settings)
+        if unreached is None:
+            summary = f"consensus {chosen.name!r} cannot try new connections to the other members"
+            self._gap = Finding(
+                "links", "note", summary, "After a change of secrets or certificates, restart one node"
+            )
+        return unreached
+
+
+def _mend_link(reason: str) -> str:
+    """Return the remedy for a connection that failed."""
+    if "secret" in reason:
+        return (
+            "Give both the same cluster.secret_file, or replace the secret in the two rounds of docs/encryption.md. "
+            "Only for a cluster's first secret, restart all nodes together"
+        )
+    if "tls" in reason.lower() or "certificate" in reason:
+        return "Each needs the other's authority in its tls_authority_file; run `raftkv config check` on both"
+    return "Check that the member runs, its address in cluster.members, and the firewalls between the two"
+
+
+async def _run_preflight(origin: Origin, config: Config) -> Verdict:
+    """Run the check in the environment of the supervisor. `Popen` does not copy this process, as the event loop's
+    own subprocesses would."""
+    environ = {name: value for name, value in os.environ.items() if name != RESOLVED}
+    if origin.file:
+        environ.pop(FILES, None)
+        environ |= {} if origin.files_variable is None else {FILES: origin.files_variable}
+    command = without_current_folder((sys.executable, "-m", preflight.__name__, origin.file))
+    pipe = subprocess.PIPE
+    process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environ)  # noqa: S603, ASYNC220
+    try:
+        output, errors = await asyncio.to_thread(process.communicate, config.to_json(), PREFLIGHT_TIMEOUT_S)
+    finally:
+        process.kill()
+    with suppress(msgspec.DecodeError):
+        return msgspec.json.decode(output.rpartition(b"\n")[2], type=Verdict)
+    last_line = errors.decode(errors="replace").strip().rpartition("\n")[2]
+    return Verdict(None, f"`raftkv config check` fails with status {process.returncode}: {last_line}")
+
+
+def _check_directory(config: Config, running: Config) -> None:
+    """Raise what a start would for the data directory and the audit log, or if it would leave the data behind."""
+    layout = Layout(config.node.data_dir)
+    if config.node.data_dir != running.node.data_dir and not layout.holds_data():
+        raise ConfigError(
+            f"node.data_dir is now {layout.path}, which is empty; its data is in {running.node.data_dir}"
+        )
+    try:
+        _identify(layout, config)
+    except OSError as error:
+        raise ConfigError(f"{error}; make it readable for the node's user") from error
+    if not layout.holds_data():
+        raise ConfigError(f"its data directory {layout.path} is gone; make a backup now, and replace the node")
+    for key, name in (("node.data_dir", config.node.data_dir), ("security.audit_file", config.security.audit_file)):
+        path = Path(name)
+        if name and not os.access(path if path.exists() else path.parent, os.W_OK):
+            raise ConfigError(f"{key} {path} cannot be written; make it writable for the node's user")

@@ -1,0 +1,114 @@
+"""Checks whether a node could start from its files as they are now, for `raftkv config check` and the doctor.
+
+A running node does that in a process of its own, `python -m raftkv_server.process.preflight FILE`, which imports the
+plugins that the file selects and that are installed now. It prints a `Verdict`. That takes about a second, so the
+node first compares `fingerprint` with that of the last check, or of its start.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+import raftkv_core
+from raftkv_core.config import Config, load_config
+from raftkv_core.config.checks import check_machine, load_selected
+from raftkv_core.errors import RaftkvError
+from raftkv_core.registry import Registry
+from raftkv_core.registry.files import FILES
+from raftkv_server.process.datadir import Layout
+from raftkv_server.process.join_credentials import check_join_files
+
+__all__ = ["ORIGIN", "Origin", "Verdict", "check_start", "fingerprint"]
+
+ORIGIN: Final = "RAFTKV_ORIGIN"
+"""Environment variable of the node: its `Origin`, as JSON."""
+
+
+class Origin(msgspec.Struct, frozen=True):
+    """What the supervisor made a node's configuration from."""
+
+    file: str = ""
+    """Empty if there is none that could be read again."""
+    fingerprint: str = ""
+    warnings: list[str] = []
+    files_variable: str | None = None
+    """The operator's value of the variable `FILES`, which the supervisor overwrites for its children."""
+
+    @classmethod
+    def of(cls, config: Config, path: Path | None, warnings: list[str]) -> Origin:
+        """Call this right after `load_config`."""
+        file = str(path.absolute()) if path is not None and path.is_file() else ""
+        file = "" if file.startswith(("/dev/fd/", "/dev/std", "/proc/")) else file
+        return cls(file, fingerprint(config, file), warnings, os.environ.get(FILES))
+
+    @classmethod
+    def inherited(cls, config: Config) -> Origin:
+        """Return the origin of this node. One that `raftkv serve` did not start has only its configuration."""
+        text = os.environ.get(ORIGIN)
+        return msgspec.json.decode(text, type=cls) if text else cls.of(config, None, [])
+
+
+class Verdict(msgspec.Struct, frozen=True):
+    """The result of a check."""
+
+    config: Config | None
+    """None if the file is unusable."""
+    refusal: str = ""
+    """Why the node would not start."""
+
+
+def check_start(config: Config, registry: Registry) -> None:
+    """Raise ConfigError for a missing library, or an unusable file that the configuration names."""
+    load_selected(config, registry)
+    check_join_files(config.node, Layout(config.node.data_dir))
+    check_machine(config, registry, prepare=False)
+
+
+def fingerprint(config: Config, file: str) -> str:
+    """Return a text that changes with the configuration's file, the files that it names, and the installation."""
+    paths = [file, sys.executable, raftkv_core.__file__, *config.plugin_files, *_named(msgspec.to_builtins(config))]
+    return " ".join(_stamp(path) for path in sorted(set(paths)) if path)
+
+
+def _named(value: Any) -> Iterator[str]:
+    """Yield the values of all keys that end in `_file`, except the audit log, which the node itself writes."""
+    for key, each in value.items() if isinstance(value, Mapping) else enumerate(value):
+        if isinstance(each, Mapping | list):
+            yield from _named(each)
+        elif isinstance(each, str) and str(key).endswith("_file") and key != "audit_file":
+            yield each
+
+
+def _stamp(path: str) -> str:
+    try:
+        stat = Path(path).stat()
+    except OSError:
+        return "-"
+    return f"{stat.st_ino}:{stat.st_size}:{stat.st_ctime_ns}"  # the last also changes with owner and mode
+
+
+def _check(file: str) -> Verdict:
+    """Without a file, check the resolved configuration on standard input."""
+    config = None
+    try:
+        if file:
+            registry = Registry.discover()
+            config = load_config(Path(file), registry=registry).config
+        else:
+            config = Config.from_json(sys.stdin.buffer.read())
+            registry = Registry.discover(config.disabled)
+        check_start(config, registry)
+    except RaftkvError as error:
+        return Verdict(config, str(error))
+    return Verdict(config)
+
+
+if __name__ == "__main__":
+    verdict = _check(sys.argv[1])
+    sys.stdout.write(f"\n{msgspec.json.encode(verdict).decode()}")  # a plugin may have printed something
