@@ -50,9 +50,8 @@ class Heads:
                     key_at = node + _NODE.size
                     at = key_at + key_bytes
                     if flags & _IN_OWN_PAGES:
-                        first = self._page(
-                            *_PAGE_NUMBER.unpack_from(page, at), _PAGE.size + min(size, self._head_bytes)
-                        )
+                        (number,) = _PAGE_NUMBER.unpack_from(page, at)
+                        first = self._page(number, _PAGE.size + min(size, self._head_bytes))
                         yield page[key_at:at], first[_PAGE.size :]
                     else:
                         yield page[key_at:at], page[at : at + size]
