@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import count
+from itertools import count, islice
 from operator import itemgetter
 from typing import Any, NamedTuple, NoReturn
 
@@ -30,7 +30,7 @@ from raftkv_core.commands import Op, Outcome
 from raftkv_core.commands.entries import DecodedEntry, ProposalId, decode_entry
 from raftkv_core.commands.records import CHANGE_KEY, CHANGE_PUT, change_key, changed_key, decode_change
 from raftkv_core.errors import MachineFault, RaftkvError
-from raftkv_core.interfaces.storage import Storage
+from raftkv_core.interfaces.storage import Storage, WriteTransaction
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Change, Entry, EntryKind, Position, new
 from raftkv_server.fsm.apply import Applier, Check, FormatRaise
@@ -50,6 +50,8 @@ __all__ = ["AppliedEntry", "StateMachine"]
 
 DIGEST_EVERY_INDEXES = 1_024
 DIGESTS_KEPT = 64
+WRITTEN_ROWS_MAX = 4_096
+"""Rows that a commit sorts and writes at once. The event loop cannot run during a sort, or another long call in C."""
 _GENESIS = bytes((Op.GENESIS,))
 _KIND = itemgetter(slice(1, 4, 2))
 _PUTS = frozenset(map(bytes, ((Op.PUT, 0xC4), (Op.PUT, 0xC5), (Op.IN_TURN, Op.PUT))))
@@ -401,10 +403,7 @@ class StateMachine(Applier):
                     if table == "changes":
                         rows = without_forgotten_preimages(rows, state.compacted)  # noqa: PLW2901 - the same rows
                     written += len(rows)
-                    deleted = [key for key, row in rows.items() if row is None] if None in rows.values() else []
-                    kept: Any = {key: row for key, row in rows.items() if row is not None} if deleted else rows
-                    txn.put_many(table, sorted(kept.items()))
-                    txn.delete_many(table, deleted)
+                    _write_rows(txn, table, rows)
             txn.put("meta", STATE_KEY, state.encode())
             more = trim_rows(txn, state.compacted, max(TRIM_ROWS_MIN, 2 * written))
             txn.commit()
@@ -453,6 +452,15 @@ class StateMachine(Applier):
     def close(self) -> None:
         """Close apply's read transaction. The caller closes the storage."""
         self._buffer.close()
+
+
+def _write_rows(txn: WriteTransaction, table: str, rows: Mapping[bytes, bytes | None]) -> None:
+    pending: Iterator[Any] = iter(rows.items())
+    has_deletes = None in rows.values()
+    while part := [*islice(pending, WRITTEN_ROWS_MAX)]:
+        deleted = [key for key, row in part if row is None] if has_deletes else []
+        txn.put_many(table, sorted([each for each in part if each[1] is not None] if deleted else part))
+        txn.delete_many(table, deleted)
 
 
 def _finish(steps: Steps[Outcome]) -> Outcome:
