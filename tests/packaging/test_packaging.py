@@ -13,6 +13,8 @@ from packaging.markers import Environment, default_environment
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from raftkv_core.hookspecs import ExtensionPlugin
+from raftkv_core.registry import Registry
 from tools.packaging.distributions import client, product
 from tools.testing.interpreters import SUPPORTED, dotted
 from tools.testing.needs import PLUGINS
@@ -92,6 +94,16 @@ def test_classifiers_name_the_supported_pythons() -> None:
 def test_requirements_install_everything() -> None:
     """`pip install -r requirements.txt` installs the repository, and so everything."""
     assert (ROOT / "requirements.txt").read_text().splitlines() == ["-e ."]
+
+
+@pytest.mark.parametrize("installer", ["Dockerfile", "raftkv_server/cli/init/templates/install.sh"])
+def test_deployments_have_the_libraries_of_every_plugin(installer: str) -> None:
+    """Selecting a shipped plugin then needs no further installation."""
+    [extras] = re.findall(r"[.}]\[([a-z,]+)\]", (ROOT / installer).read_text())
+    ours = [row.descriptor for row in Registry.discover().rows if row.distribution == CORE.name]
+    required = {remedy for each in ours if isinstance(each, ExtensionPlugin) for remedy in each.requires.values()}
+    assert {f"raftkv[{extra}]" for extra in extras.split(",")} == required
+    assert set(extras.split(",")) <= CORE.project["optional-dependencies"].keys()
 
 
 def test_every_plugin_is_tested_and_type_checked() -> None:
