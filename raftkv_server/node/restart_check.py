@@ -27,7 +27,7 @@ from raftkv_core.registry import Registry
 from raftkv_core.registry.files import FILES
 from raftkv_core.values import Finding
 from raftkv_server.process import preflight
-from raftkv_server.process.datadir import Layout, _identify
+from raftkv_server.process.datadir import Layout, identify
 from raftkv_server.process.launch import RESOLVED, without_current_folder
 from raftkv_server.process.preflight import Origin, Verdict, fingerprint
 
@@ -223,7 +223,7 @@ def _check_directory(config: Config, running: Config) -> None:
             f"node.data_dir is now {layout.path}, which is empty; its data is in {running.node.data_dir}"
         )
     try:
-        _identify(layout, config)
+        identify(layout, config)
     except OSError as error:
         raise ConfigError(f"{error}; make it readable for the node's user") from error
     if not layout.holds_data():

@@ -147,8 +147,8 @@ class LocalStore(ReadingStore):
         return {**status, "figures": {**status["figures"], **told}}
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
-        own = await self.status()
-        return {own["node_id"]: own, **await ask_members(self._engine, own["node_id"])}
+        self._status.restart_check.ask()
+        return await ask_members(self._engine, self._status.config.node.id, self.status)
 
     async def raise_floor(self, revision: int) -> int:
         return self._watched.raise_floor(revision)

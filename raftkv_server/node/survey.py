@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -29,7 +29,7 @@ def describe(status: Callable[[], Status], logger: Any) -> bytes:
         return b""
 
 
-async def ask_members(engine: Consensus, node_id: str) -> dict[str, Status]:
+async def ask_members(engine: Consensus, node_id: str, own: Callable[[], Awaitable[Status]]) -> dict[str, Status]:
     """Implement `Store.statuses`. A member that is checking its files or connections is asked again, until
     `TIMEOUT_S` has passed."""
     now = asyncio.get_running_loop().time
@@ -39,13 +39,16 @@ async def ask_members(engine: Consensus, node_id: str) -> dict[str, Status]:
         status = None
         with suppress(Unavailable):
             while True:
-                text = await engine.ask_description(member, deadline - now())
-                status = msgspec.json.decode(text or b"{}", type=Status)
+                if member == node_id:
+                    status = await own()
+                else:
+                    text = await engine.ask_description(member, deadline - now())
+                    status = msgspec.json.decode(text or b"{}", type=Status)
                 if status.get("restart_check") != "running" or now() + 2 * POLL_INTERVAL_S > deadline:
                     break
                 await asyncio.sleep(POLL_INTERVAL_S)
         return status
 
-    members = [member.node_id for member in engine.members() if member.node_id != node_id]
+    members = list(dict.fromkeys([node_id, *(member.node_id for member in engine.members())]))
     answers = await asyncio.gather(*map(ask, members))
     return {member: status for member, status in zip(members, answers, strict=True) if status is not None}

@@ -46,6 +46,7 @@ __all__ = [
     "DirectoryLock",
     "Layout",
     "Migration",
+    "identify",
     "read_identity",
     "read_migration",
     "write_file",
@@ -275,7 +276,7 @@ class DataDirectory(Layout):
                 f"{layout.path} is no longer empty and was not changed; restore into an empty directory"
             )
         try:
-            identity = _identify(layout, config)
+            identity = identify(layout, config)
             if layout.recovery_file.exists() and not recovering:
                 raise DataDirectoryError(
                     f"the recovery of data directory {layout.path} was interrupted; complete it with: raftkv "
@@ -435,7 +436,7 @@ def read_migration(layout: Layout) -> Migration | None:
         ) from None
 
 
-def _identify(layout: Layout, config: Config) -> DirectoryIdentity:
+def identify(layout: Layout, config: Config) -> DirectoryIdentity:
     """Return the directory's identity, or a new one for an empty directory. Raises IdentityMismatch if it belongs to
     another cluster, node or engine."""
     wanted = DirectoryIdentity(

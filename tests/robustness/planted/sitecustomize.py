@@ -53,14 +53,14 @@ def same_disk() -> None:
     """A data directory is identified by its node's name, so a wiped one passes for the old member."""
     from raftkv_server.process import datadir
 
-    identify = datadir._identify
+    identify = datadir.identify
 
     def planted(layout: Any, config: Any) -> Any:
         found = identify(layout, config)
         found.directory_id = config.node.id.encode().hex().zfill(32)
         return found
 
-    datadir._identify = planted
+    datadir.identify = planted
 
 
 def half_an_entry() -> None:

@@ -1,0 +1,105 @@
+"""A running node finds out whether it could start again. `tests/integration/test_remedies.py` has the connections."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from raftkv_core.config import load_config
+from raftkv_core.registry import Registry
+from raftkv_server.node import restart_check
+from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.process.datadir import DataDirectory
+from raftkv_server.process.preflight import ORIGIN, Origin
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb]
+
+COMMON = 'node.bootstrap = true\nlog.segment_bytes = "16MiB"\ntransport.http.token_file = "tokens"\n'
+Look = Callable[[], Awaitable[str]]
+"""Returns the summaries of the node's findings, once its check is done."""
+
+
+@pytest.fixture
+def on_a_node(tmp_path: Path, logger: Any, run: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """`on_a_node(test)` awaits `test(look)` while a node runs from `raftkv.toml`."""
+
+    async def running(test: Callable[[Look], Awaitable[None]]) -> None:
+        file = tmp_path / "raftkv.toml"
+        file.write_text(f'{COMMON}security.audit_file = "audit/log"\n')
+        (tmp_path / "audit").mkdir()
+        (tmp_path / "tokens").write_text("a-token\n")
+        config = load_config(file, registry=Registry.discover()).config
+        monkeypatch.setenv(ORIGIN, msgspec.json.encode(Origin.of(config, file, [])).decode())
+
+        async def look() -> str:
+            while (status := (await node.store.statuses())["node1"])["restart_check"] == "running":
+                pass
+            return "\n".join(each["summary"] for each in status["findings"])
+
+        with DataDirectory.open(config, environ={}) as data:
+            node = NodeRuntime(config, Registry.discover(), data, logger=logger)
+            await node.start()
+            try:
+                await test(look)
+            finally:
+                stop = asyncio.Event()
+                stop.set()
+                await node.serve_until_stopped(stop)
+
+    return lambda test: run(running(test))
+
+
+def test_a_changed_file_counts_at_once(on_a_node: Any, tmp_path: Path) -> None:
+    """The result of a moment ago is not repeated, neither after the damage nor after its repair."""
+
+    async def test(look: Look) -> None:
+        assert await look() == ""
+        (tmp_path / "tokens").write_text("")
+        assert f"would not start again: [transport.http] token_file: {tmp_path}/tokens contains no" in await look()
+        (tmp_path / "tokens").write_text("another-token\n")
+        assert await look() == ""
+
+    on_a_node(test)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("line", "summary"),
+    [
+        ("log.synk = true", "unknown key"),
+        ('node.id = "node9"', "belongs to node 'node1', not to 'node9'"),
+        ('node.data_dir = "elsewhere"', "elsewhere, which is empty"),
+        ('cluster.secret_file = "secret"', "secret cannot be read"),
+    ],
+)
+def test_the_configuration_is_read_again(on_a_node: Any, tmp_path: Path, line: str, summary: str) -> None:
+    """An edit that the next start would refuse, or that would leave the data behind, is reported until undone."""
+
+    async def test(look: Look) -> None:
+        (tmp_path / "raftkv.toml").write_text(COMMON + line)
+        assert summary in await look()
+        (tmp_path / "raftkv.toml").write_text(COMMON)
+        assert await look() == ""
+
+    on_a_node(test)
+
+
+def test_unchanged_files_cost_no_process(on_a_node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each check still looks at the data directory and the audit log."""
+    monkeypatch.delattr(restart_check, "_run_preflight")
+
+    async def test(look: Look) -> None:
+        for path, summary in (("audit", "security.audit_file"), ("data/identity.json", "no identity.json")):
+            (tmp_path / path).rename(tmp_path / "away")
+            monkeypatch.setattr(restart_check, "REMEMBERED_S", 0.5)
+            while summary not in (found := await look()):
+                assert "could not check" not in found
+                await asyncio.sleep(0.05)
+            (tmp_path / "away").rename(tmp_path / path)
+
+    on_a_node(test)
