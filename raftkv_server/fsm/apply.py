@@ -74,6 +74,9 @@ SEALED: Final = (
 PAUSE_ROWS: Final = 2_500
 """Rows after which apply pauses between two commands, or within the end of a lease. A pause wakes all watchers, so
 one transaction of the usual kind stays below it."""
+LEASED_KEY_ROWS: Final = 20
+"""The work of removing a key with its lease. Its steps must stay at a few milliseconds: a heartbeat and its answer
+wait for several of them, and on a busy machine each takes many times as long."""
 
 
 class MemberReport(NamedTuple):
@@ -509,7 +512,7 @@ class Applier:
                 self.leases.end(lease)
                 return removed
             self.remove(tkey, row)
-            self._work += 1 + len(row) // ROW_BYTES
+            self._work += LEASED_KEY_ROWS + len(row) // ROW_BYTES
             if self._work >= PAUSE_ROWS:
                 yield from self._pause()
         self.leases.drop(lease)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 
 from raftkv_core import commands as c
@@ -30,10 +32,12 @@ def test_a_large_lease_ends_in_one_revision_from_format_5_on(
     revision = machine.revision
     entry = begun.entry([c.lease_revoke(7) if is_revoked else c.expire(*machine.leases.due(1)[0])])
     results = machine.apply(entry.index - 1, [entry], may_pause=True)
-    if first:
-        assert (results, machine.revision, machine.begin_commit()) == ([], revision, None)
-        results = [machine.resume()]
-    assert results[0].outcomes[0][:3] == (Status.OK, revision + 1, removed)
+    assert (results, machine.revision, machine.begin_commit()) == ([], revision, None)
+    left = [3_000, machine.state.keys]
+    while (applied := machine.resume()) is None:
+        left.append(machine.state.keys)
+    assert max(before - after for before, after in pairwise(left)) <= 200, "heartbeats wait for each step"
+    assert applied.outcomes[0][:3] == (Status.OK, revision + 1, removed)
     assert (machine.state.keys, machine.state.leases) == (3_000 - removed, not first)
 
 
