@@ -113,6 +113,7 @@ class NodeStatus:
         self.recent_syncs = RecentSyncs(lambda: self.engine.status().figures)
         self.warnings = self.restart_check.origin.warnings or self.warnings  # the supervisor also saw the file
         self.findings = Findings()
+        self.findings.watch(self.space.file_findings)
         self.findings.watch(self.restart_check.findings)
         self._began = time.monotonic()
         self._commit = installed_commit()
@@ -234,6 +235,7 @@ class NodeStatus:
             "older_members": self._older_members(),
             "space": {
                 "used_bytes": self.space.used_bytes,
+                "file_bytes": self.space.file_bytes,
                 "free_bytes": self.space.free_bytes,
                 "low": self.space.low,
                 "low_bytes": self.space.store_low_bytes,

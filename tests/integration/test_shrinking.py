@@ -42,7 +42,7 @@ def test_shrink_gives_the_space_back(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert ("holds no data" in said_here(*shrink).stderr, node.data.exists()) == (True, False)
     with node.started():
         bloat(node)
-        wait_for(lambda: node.status()["figures"]["storage"]["pages_free"] > 2_560, "the end of the compaction")
+        wait_for(lambda: (space := node.status()["space"])["file_bytes"] > 10 * space["used_bytes"], "true figures")
         assert "is in use by process" in said_here(*shrink).stderr
     before = contents(node)
     with monkeypatch.context() as full:

@@ -22,7 +22,7 @@ FACTS = {
     "alarms": [],
     "digest": "00000000000000ff",
     "compacted_revision": 0,
-    "space": {"used_bytes": 1, "free_bytes": 9, "low": False},
+    "space": {"used_bytes": 1, "file_bytes": 4, "free_bytes": 9, "low": False},
 }
 """What a node's status has beyond that of the kit's store."""
 

@@ -37,6 +37,7 @@ def test_members_have_the_urls_that_they_published(server, etcd, three):
     status = etcd("Maintenance/Status")
     assert status.leader == status.header.member_id == members[0].ID
     assert (status.version, status.raftTerm, status.raftIndex, status.raftAppliedIndex) == ("3.6.11", 3, 8, 7)
+    assert (status.dbSize, status.dbSizeInUse) == (4, 1)
     assert (status.storageVersion, status.dbSizeQuota, status.HasField("downgradeInfo")) == ("3.6.0", 10, True)
 
 
@@ -76,7 +77,7 @@ def test_leadership_moves_to_the_member_with_that_id(server, etcd, three):
 def test_alarms_are_the_nodes_own(server, etcd):
     """Clients can neither raise nor disarm one."""
     assert not etcd("Maintenance/Alarm").alarms
-    server.store.facts["space"] = {"used_bytes": 1, "low": True}
+    server.store.facts["space"] = {"used_bytes": 1, "file_bytes": 4, "low": True}
     assert not etcd("Maintenance/Alarm", action="DEACTIVATE", alarm="NOSPACE").alarms
     assert [(each.memberID, each.alarm) for each in etcd("Maintenance/Alarm").alarms] == [(id_of("node1"), 1)]
     with pytest.raises(Failed, match="12: raftkv: clients cannot raise alarms"):

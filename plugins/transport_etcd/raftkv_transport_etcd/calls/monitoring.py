@@ -92,7 +92,6 @@ def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
     """Yield those of etcd's metrics that mean the same here."""
     from prometheus_client.metrics_core import GaugeMetricFamily  # noqa: PLC0415 - most workers never show metrics
 
-    used_bytes = status["space"]["used_bytes"]
     for name, help_text, value in (
         ("server_has_leader", "Whether this node knows a leader", bool(status["leader"])),
         ("server_is_leader", "Whether this node leads", status["role"] == "leader"),
@@ -100,8 +99,8 @@ def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
         ("server_proposals_committed_total", "Index of the last committed entry", status["commit_index"]),
         ("server_proposals_applied_total", "Index of the last applied entry", status["applied_index"]),
         ("server_quota_backend_bytes", "Used and free space of the store", quota_of(status)),
-        ("mvcc_db_total_size_in_bytes", "Used space of the store", used_bytes),
-        ("mvcc_db_total_size_in_use_in_bytes", "Used space of the store", used_bytes),
+        ("mvcc_db_total_size_in_bytes", "Size of the store's file", status["space"]["file_bytes"]),
+        ("mvcc_db_total_size_in_use_in_bytes", "Used space of the store", status["space"]["used_bytes"]),
         ("debugging_mvcc_current_revision", "The newest revision", status["revision"]),
         ("debugging_mvcc_compact_revision", "The compacted revision", status["compacted_revision"]),
     ):

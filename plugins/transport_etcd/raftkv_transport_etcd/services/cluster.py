@@ -60,7 +60,7 @@ class Cluster:
         return pb.StatusResponse(
             header=self._node.header(status["revision"]),
             version=VERSION,
-            dbSize=status["space"]["used_bytes"],
+            dbSize=status["space"]["file_bytes"],
             dbSizeInUse=status["space"]["used_bytes"],
             leader=id_of(status["leader"]) if status["leader"] else 0,
             raftIndex=status["commit_index"],
@@ -113,7 +113,7 @@ class Cluster:
         )
 
     async def defragment(self, store: LimitedStore, _request: pb.DefragmentRequest) -> pb.DefragmentResponse:
-        """Do nothing: storage reuses free space by itself, and maintenance scripts expect success."""
+        """Do nothing: `raftkv shrink` needs a stopped node, and maintenance scripts expect success."""
         store.require("admin")
         return pb.DefragmentResponse(header=self._node.header(self._node.newest_sent))
 
