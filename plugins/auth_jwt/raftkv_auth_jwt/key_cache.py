@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import Future
+from contextlib import suppress
 from math import inf
 from time import monotonic
 from typing import Final
@@ -26,9 +27,11 @@ class KeyCache:
     """Keeps the last keys while their source is away. Use it on the event loop's thread."""
 
     def __init__(self, settings: JwtSettings) -> None:
-        """Raises ConfigError for an unusable `keys_file`."""
         self._settings = settings
-        self._keys = read_keys(settings) if settings.keys_file else None
+        self._keys: list[Key] | None = None
+        if settings.keys_file:
+            with suppress(ConfigError):  # `refresh` reports it; a worker that is replaced must still serve others
+                self._keys = read_keys(settings)
         self._wake: asyncio.Future[None] | None = None
         """Set while `refresh` waits for its next fetch."""
         self._is_hurried = False

@@ -117,6 +117,19 @@ def test_the_last_keys_outlast_a_failure_of_the_issuer(issuer, answer, reason, n
     run(scenario)
 
 
+def test_a_worker_starts_although_the_file_has_gone(tmp_path):
+    """The file was checked when the node started. Its loss is reported, and must not stop the transport."""
+
+    async def scenario():
+        async with running(keys_file=str(tmp_path / "gone")) as (sign_in, task):
+            with pytest.raises(ConfigError, match="gone cannot be read"):
+                await task
+            with pytest.raises(Unavailable):
+                sign_in.identify(token())
+
+    run(scenario)
+
+
 def test_https_is_verified_and_carries_the_bearer_token(tmp_path):
     """Kubernetes serves its keys under its own authority, to service accounts. `config check` asks no issuer."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
