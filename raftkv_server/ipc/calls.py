@@ -15,6 +15,7 @@ from msgspec import Struct
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.consensus import Level, Member
 from raftkv_core.interfaces.transport import Finding, ReadInfo, Store
+from raftkv_core.values import Outcome
 from raftkv_server.ipc.frames import UNDECODABLE
 
 __all__ = [
@@ -168,13 +169,16 @@ class NodeCall(Struct, array_like=True, frozen=True):
 
 
 class RowStore(Store, Protocol):
-    """A store that can also read many keys at once."""
+    """A store that can also read many keys at once, and outcomes by their idempotency keys."""
 
     async def get_rows(
         self, keys: Sequence[bytes], *, level: Level, timeout_s: float
     ) -> tuple[ReadInfo, list[bytes | None]]:
         """Return the newest encoded records of `keys`, from one snapshot; None for a key that does not exist. The
         result is cut to what fits into one answer, but has at least the first."""
+
+    async def recall(self, command: bytes) -> Outcome | None:
+        """See `raftkv_server.node.writes.recall`."""
 
 
 class Sealer(Protocol):
@@ -202,6 +206,7 @@ class Calls:
             "client_urls": (decoder(TransportCall), _untimed(store.client_urls)),
             "range": (decoder(RangeCall), store.range),
             "query": (decoder(QueryCall), store.query),
+            "recall": (decoder(QueryCall), _untimed(store.recall)),
             "lease": (decoder(LeaseCall), store.lease),
             "leases": (decoder(LeasesCall), store.leases),
             "changes": (decoder(ChangesCall), _untimed(store.changes)),

@@ -51,7 +51,7 @@ from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.server import NodeServer, Services
-from raftkv_server.node.status import NodeStatus, exposed_listeners, needs_named_admin
+from raftkv_server.node.status import NodeStatus, exposed_listeners, needs_named_admin, write_checks
 from raftkv_server.node.storage.checks import (
     check_core_log,
     check_engine,
@@ -337,6 +337,7 @@ class Assembly:
             capabilities=sorted(offered),
             insecure_listeners=insecure_listeners(config, self.env.registry),
             exposed_listeners=exposed_listeners(config, self.env.registry),
+            write_checks=write_checks(config, self.env.registry),
             warnings=[*config_warnings(config, self.env.registry)],
             metrics={
                 "proposer": self.proposer.metrics,

@@ -7,18 +7,21 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from raftkv_core import __version__
+from raftkv_core._util.schema import is_secret
 from raftkv_core.addresses import Address
 from raftkv_core.config import Config, read_tokens
 from raftkv_core.config.checks import capabilities, insecure_listeners, listeners
 from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import Consensus
 from raftkv_core.registry import Registry
+from raftkv_core.registry.loading import CORE
 from raftkv_server.fsm.apply import SEALED
 from raftkv_server.fsm.sizes import largest, reported
 from raftkv_server.fsm.state import StateMachine
@@ -33,7 +36,7 @@ from raftkv_server.process.build_info import installed_commit
 from raftkv_server.process.python_build import this_python
 from raftkv_server.tls.monitor import TlsMonitor
 
-__all__ = ["NodeStatus", "exposed_listeners", "needs_named_admin"]
+__all__ = ["NodeStatus", "exposed_listeners", "needs_named_admin", "write_checks"]
 
 ADMIN_NOTICE_S: Final = 14 * 86_400
 
@@ -82,6 +85,24 @@ def _has_token(file: str | None) -> bool:
     return False
 
 
+def write_checks(config: Config, registry: Registry) -> dict[str, str]:
+    """Return a fingerprint of each selected write check, which members compare: of its settings other than secrets,
+    and of its version unless it comes with RaftKV."""
+    found = {}
+    for selected in config.extensions.get("write_check", ()):
+        row = registry.find("write_check", selected.name)
+        version = row.version if row is not None and row.distribution != CORE else ""
+        facts = msgspec.json.encode([version, _without_secrets(selected.settings)], order="sorted")
+        found[selected.name] = sha256(facts).hexdigest()[:8]
+    return found
+
+
+def _without_secrets(table: Any) -> Any:
+    if not isinstance(table, dict):
+        return table
+    return {key: _without_secrets(value) for key, value in table.items() if not is_secret(key)}
+
+
 @dataclass
 class NodeStatus:
     """Collects the status on each call."""
@@ -94,6 +115,7 @@ class NodeStatus:
     capabilities: Sequence[str]
     insecure_listeners: Sequence[str]
     exposed_listeners: Sequence[Mapping[str, Any]]
+    write_checks: Mapping[str, str]
     warnings: Sequence[str]
     """Risks of the configuration."""
     metrics: Mapping[str, Callable[[], Mapping[str, int | float]]]
@@ -216,6 +238,7 @@ class NodeStatus:
             "storage": config.storage.name,
             "consensus": config.consensus.name,
             "transports": [transport.name for transport in config.transports],
+            "write_checks": dict(self.write_checks),
             "capabilities": sorted(self.capabilities),
             "version": __version__,
             "commit": self._commit,

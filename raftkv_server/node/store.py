@@ -141,6 +141,9 @@ class LocalStore(ReadingStore):
         self._admission.propose(sink, 0, [command], now + self._resolve_timeout(timeout_s))
         return await sink.future
 
+    async def recall(self, command: bytes) -> Outcome | None:
+        return self._admission.recall(command)
+
     async def status(self) -> dict[str, Any]:
         status = self._status()
         told = {kind: dict(figures) for kind, figures in self._told.items()}
