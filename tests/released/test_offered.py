@@ -7,6 +7,7 @@ import json
 import re
 from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, get_args
 
 import pytest
@@ -125,7 +126,7 @@ def test_public_classes_methods_and_arguments_remain(release: str) -> None:
 
 def test_a_renamed_argument_is_taken_under_both_names() -> None:
     """0.1.2 called it `follower`, and 0.1.3 `users`."""
-    users = object()
+    users = SimpleNamespace(caller=None)
     for name in ("follower", "users"):
         assert Authenticator(**{name: users}, limit=None, file=None, names=True)._users is users
     with pytest.raises(TypeError, match="users"):
