@@ -108,6 +108,8 @@ class Generations:
             folder = _folder(self._directory, self.number)
             if not folder.is_dir():
                 raise _missing(folder, self._name)
+            for unfinished in self._directory.glob(f"{_CURRENT}*.new"):
+                unfinished.unlink()
             self.discard()
             self.tidy()
         return folder

@@ -170,7 +170,8 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         stored = self._load(entry.key, entry.value)
         if stored is None:
             return
-        if job is self._conflicting:
+        is_replacing = job is self._conflicting
+        if is_replacing:
             if _rule(job.trigger) == _rule(stored.trigger):
                 job.next_run_time = stored.next_run_time
         elif self._looked_up and self._looked_up[0] is job and self._looked_up[1] == job.next_run_time:
