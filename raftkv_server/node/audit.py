@@ -101,8 +101,7 @@ class AuditLog:
         now = timestamp()
         lines = "".join(json.dumps({"time": now, "node": self._node_id, **event}) + "\n" for event in events)
         try:
-            with open(self._path, "ab", opener=_private) as file:
-                file.write(lines.encode())
+            _append(self._path, lines.encode())
         except OSError as error:
             self.lines_lost += len(events)
             if not self._is_failing:
@@ -185,6 +184,20 @@ def _key(key: bytes) -> Event:
         return {"key": key.decode()}
     except UnicodeDecodeError:
         return {"key_hex": key.hex()}
+
+
+def _append(path: str, lines: bytes) -> None:
+    """Append all lines or none. Half a line, as from a full disk, would also spoil the next one."""
+    with open(path, "ab", buffering=0, opener=_private) as file:
+        written = 0
+        try:
+            while written < len(lines):
+                written += file.write(lines[written:])
+        except OSError:
+            if written:
+                with suppress(OSError):  # a pipe, or a file that may only grow
+                    file.truncate(file.tell() - written)
+            raise
 
 
 def _private(path: str, flags: int) -> int:

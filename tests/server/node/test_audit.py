@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import resource
 from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
@@ -89,3 +90,19 @@ def test_every_raise_of_the_format_is_logged_and_audited(tape: Any, tmp_path: Pa
     assert [facts(line) for line in lines if line["event"] == "format_raise"] == expected
     assert [facts(call.kwargs) for call in logger.calls] == expected
     assert [call.method_name for call in logger.calls] == ["warning", "warning", "info"]
+
+
+def test_a_full_disk_leaves_no_half_line(tmp_path: Path) -> None:
+    """The lines after the loss can be read."""
+    file = tmp_path / "audit"
+    machine = StateMachine(MemoryStorage(tmp_path, None))
+    audit = AuditLog(SecuritySettings(audit_file=str(file)), machine, "node1", CapturingLogger())
+    audit.write({"event": "put", "key": "before"})
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (file.stat().st_size + 10, limits[1]))
+    try:
+        audit.write({"event": "put", "key": "lost"})
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    audit.write({"event": "put", "key": "after"})
+    assert (logged(file), audit.lines_lost) == ([("put", "before"), ("put", "after")], 1)
