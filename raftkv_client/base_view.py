@@ -16,18 +16,18 @@ from raftkv_client.following import Follower, State, log
 from raftkv_client.forks import call_after_fork, is_uwsgi_master
 from raftkv_client.snapshots import Snapshot
 
-__all__ = ["BaseView", "F"]
+__all__ = ["VIEWS", "BaseView", "F"]
 
 V = TypeVar("V")
 F = TypeVar("F", bound=Callable[[frozenset[str]], object])
 
-_VIEWS: Final[WeakValueDictionary[int, BaseView[Any]]] = WeakValueDictionary()
+VIEWS: Final[WeakValueDictionary[int, BaseView[Any]]] = WeakValueDictionary()
 _ANNOUNCING: Final[ContextVar[State | None]] = ContextVar("announcing", default=None)
 """The state whose callbacks this thread or task is running."""
 
 
 def _after_fork() -> None:
-    for view in list(_VIEWS.values()):
+    for view in list(VIEWS.values()):
         view._notice_fork()
 
 
@@ -51,7 +51,7 @@ class BaseView(Mapping[str, V]):
         """The process in which the view follows the store; 0 while it waits for a worker."""
         self._fork_locks: dict[int, threading.Lock] = {}
         """A lock for each child process: an inherited one might be taken for good."""
-        _VIEWS[id(self)] = self
+        VIEWS[id(self)] = self
 
     def __repr__(self) -> str:
         follower = self._follower

@@ -6,21 +6,37 @@
 
 `raftkv` is a single node, `raftkv_cluster` has three. They start with the first test that uses them and run until the
 end of the session, or of the xdist worker. Each test gets an empty store with all nodes running.
+Clients of RAFTKV_URL go there during the test, even those that were made before it (redirection.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import nullcontext
+from functools import cache
 from typing import TYPE_CHECKING
 
 import pytest
 
 if TYPE_CHECKING:
     from raftkv_testing.local_cluster import LocalCluster
+    from raftkv_testing.redirection import Redirection
 
 __all__ = ["raftkv", "raftkv_cluster"]
 
 _CREDENTIALS = ("RAFTKV_TOKEN_FILE", "RAFTKV_MANAGEMENT_TOKEN_FILE", "RAFTKV_CA_FILE", "RAFTKV_CERT_FILE")
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    if any(map(_uses_store, session.items)):
+        _redirection().note_imported()
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    """Guard the real store also while the test's other fixtures begin and end."""
+    with _redirection().guarding() if _uses_store(item) else nullcontext():
+        yield
 
 
 @pytest.fixture
@@ -53,9 +69,22 @@ def _running(nodes: int) -> Iterator[LocalCluster]:
 
 
 def _handed_out(store: LocalCluster) -> Iterator[LocalCluster]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("RAFTKV_URL", store.url)
+    with _redirection().guarding(), pytest.MonkeyPatch.context() as patch:
         for name in _CREDENTIALS:
             patch.delenv(name, raising=False)
         store.reset()
-        yield store
+        with _redirection().to(store.url):
+            patch.setenv("RAFTKV_URL", store.url)
+            yield store
+
+
+def _uses_store(item: pytest.Item) -> bool:
+    """Look for the inner fixtures, as a project may have a `raftkv` of its own."""
+    return not {"_raftkv_node", "_raftkv_nodes"}.isdisjoint(getattr(item, "fixturenames", ()))
+
+
+@cache
+def _redirection() -> Redirection:
+    from raftkv_testing.redirection import Redirection  # noqa: PLC0415 - only when a test uses a store
+
+    return Redirection()
