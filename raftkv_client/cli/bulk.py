@@ -17,14 +17,14 @@ import typer
 
 from raftkv_client.cli import formats, syncing
 from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
-from raftkv_client.cli.difference import Difference, Yes, confirm, count_differences, print_differences
+from raftkv_client.cli.difference import Yes, confirm, count_differences, difference_row, print_differences
 from raftkv_client.cli.formats.contents import BadFile, Format, Row, Unfit, check_prefix, key_name
 from raftkv_client.cli.formats.detection import format_of_lines, may_be_settings, refuse_other_files, warn_of_base64
 from raftkv_client.cli.past import At, Revision, resolve_revision
 from raftkv_client.cli.printing import print_result, printable, progress, write
 from raftkv_client.cli.streaming import stream_export, stream_import
 from raftkv_client.errors import ClientError, InvalidRequest
-from raftkv_client.values import octets, put_octets
+from raftkv_client.values import octets
 
 __all__ = ["export_keys", "import_keys"]
 
@@ -36,7 +36,15 @@ def export_keys(
     connect: Connect,
     prefix: Annotated[str, typer.Argument(help="Only keys that begin with this.")] = "",
     *,
-    chosen: Annotated[Format, typer.Option("--format", help="The format to write.")] = Format.ndjson,
+    given: Annotated[
+        Format | None,
+        typer.Option(
+            "--format", help="The format to write; default: ndjson, or json with --typed.", show_default=False
+        ),
+    ] = None,
+    typed: Annotated[
+        bool, typer.Option("--typed", help="Read each value as JSON, as `import --typed` stores it.")
+    ] = False,
     revision: Revision = None,
     at: At = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print NDJSON; this is the default.")] = False,
@@ -49,6 +57,9 @@ def export_keys(
     The formats env, json, yaml and toml leave the prefix out of the keys; give it
     to `raftkv import --prefix`. Only NDJSON includes keys with a lease.
     """
+    chosen = given or (Format.json if typed else Format.ndjson)
+    if typed and not chosen.has_types:
+        raise InvalidRequest(f"{chosen.value} has no types; --typed needs --format json, yaml or toml")
     if as_json and chosen not in (Format.ndjson, Format.json):
         raise InvalidRequest(f"--json contradicts --format {chosen.value}; leave one out")
     with connect() as db:
@@ -56,12 +67,12 @@ def export_keys(
         if chosen is Format.ndjson:
             count = stream_export(db, os.fsencode(prefix), revision)
         else:
-            count = _export_file(db, os.fsencode(prefix), revision, chosen)
+            count = _export_file(db, os.fsencode(prefix), revision, chosen, typed=typed)
     if prefix and not count:
         _note(f"no key begins with {prefix!r}; to export all keys to a file, use `raftkv export > FILE`")
 
 
-def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: Format) -> int:
+def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: Format, *, typed: bool) -> int:
     """Print all of the file or nothing. Returns the number of keys with the prefix."""
     left_out = prefix if chosen.is_relative else b""
     check_prefix(left_out)
@@ -69,7 +80,7 @@ def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: For
         entries = list(db.range(prefix, revision=revision))
         rows = [Row(octets(entry.key)[len(left_out) :], entry.value) for entry in entries if not entry.lease]
         try:
-            data = formats.write(rows, chosen)
+            data = formats.write(rows, chosen, typed=typed)
         except Unfit as error:
             raise InvalidRequest(
                 f"the key {key_name(left_out + error.key)} does not fit into {chosen.value}: {error}. Export another "
@@ -99,6 +110,9 @@ def import_keys(
             "--format", help="The file's format, if its name and content do not show it.", show_default=False
         ),
     ] = None,
+    typed: Annotated[
+        bool, typer.Option("--typed", help="Store each value as JSON, so that text and numbers stay apart.")
+    ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would change, and write nothing.")] = False,
     prune: Annotated[bool, typer.Option("--prune", help="Remove the prefix's keys that the file lacks.")] = False,
     allow_empty: Annotated[bool, typer.Option("--allow-empty", help="Accept a file without keys.")] = False,
@@ -130,12 +144,8 @@ def import_keys(
         parts = _parts(source)
         head = _first_line(parts)
         start = head.decode("utf-8-sig", "replace")
-        if (
-            prefix is None
-            and not dry_run
-            and given in (None, Format.ndjson)
-            and _node_reads(start, "" if given else file)
-        ):
+        may_stream = prefix is None and not (dry_run or typed) and given in (None, Format.ndjson)
+        if may_stream and _node_reads(start, "" if given else file):
             if not given and (warning := warn_of_base64(start)):
                 _note(warning)
             stream_import(db, chain([head], parts), size, as_json=as_json)
@@ -143,7 +153,7 @@ def import_keys(
         under = os.fsencode(prefix or "")
         try:
             refuse_other_files(head)  # they may be larger than the memory
-            contents = formats.read(b"".join([head, *parts]), file, given)
+            contents = formats.read(b"".join([head, *parts]), file, given, typed=typed)
             rows = syncing.place(contents, under, prune=prune, allow_empty=allow_empty)
         except BadFile as error:
             raise InvalidRequest(f"{'standard input' if file == '-' else file}: {error}") from error
@@ -166,7 +176,7 @@ def _execute(db: CliClient, plan: syncing.Plan, *, dry_run: bool, prune: bool, y
         _note("the changes are too many for one transaction, so they are written in parts")
     if dry_run:
         if as_json:
-            result["differences"] = [_document(each) for each in differences]
+            result["differences"] = [difference_row(each) for each in differences]
         else:
             print_differences(differences)
         print_result(result, f"{summary}; dry run, nothing was written", as_json=as_json)
@@ -179,14 +189,6 @@ def _execute(db: CliClient, plan: syncing.Plan, *, dry_run: bool, prune: bool, y
     result |= {"written": counts["added"] + counts["changed"], "revision": revision, "transactions": transactions}
     parts = f" in {transactions:,} transactions" if transactions > 1 else ""
     print_result(result, f"{summary}{parts}, revision {revision}", as_json=as_json)
-
-
-def _document(difference: Difference) -> dict[str, Any]:
-    row: dict[str, Any] = {}
-    for name, data in difference._asdict().items():
-        if data is not None:
-            put_octets(row, name, data)
-    return row
 
 
 def _note(text: str) -> None:

@@ -10,14 +10,15 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 
 from raftkv_client.cli.printing import one_line, printable
 from raftkv_client.errors import ClientError, InvalidRequest
+from raftkv_client.values import put_octets
 
-__all__ = ["Difference", "Yes", "confirm", "count_differences", "print_differences"]
+__all__ = ["Difference", "Yes", "confirm", "count_differences", "difference_row", "print_differences"]
 
 Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 
@@ -38,6 +39,15 @@ def count_differences(differences: Sequence[Difference]) -> dict[str, int]:
     added = sum(each.before is None for each in differences)
     removed = sum(each.after is None for each in differences)
     return {"added": added, "changed": len(differences) - added - removed, "removed": removed}
+
+
+def difference_row(difference: Difference) -> dict[str, Any]:
+    """Return a difference for --json."""
+    row: dict[str, Any] = {}
+    for name, data in difference._asdict().items():
+        if data is not None:
+            put_octets(row, name, data)
+    return row
 
 
 def print_differences(differences: Iterable[Difference], *, err: bool = False) -> None:

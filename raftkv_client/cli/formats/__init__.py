@@ -4,6 +4,7 @@
     data = write(contents.rows, Format.toml)
 
 Each format has a module with `read(text) -> Contents` and `write(rows) -> str`, which is imported on first use.
+With `typed`, the values of rows are JSON.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Final
 
 from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, Unfit, key_name
 from raftkv_client.cli.formats.detection import decode, detect, warn_of_base64
+from raftkv_client.cli.formats.nesting import nest
 from raftkv_client.errors import ClientError
 
 __all__ = ["read", "warn_of_readers", "write"]
@@ -28,14 +30,14 @@ _INVISIBLE: Final = {
 _PADDED: Final = re.compile(r"(^|/)\s|\s(/|$)")
 
 
-def read(data: bytes, name: str, given: Format | None) -> Contents:
+def read(data: bytes, name: str, given: Format | None, *, typed: bool = False) -> Contents:
     """Read a whole file. Without a `given` format, its name and content decide. Raises BadFile."""
     text = decode(data)
     if not text.strip():
         return Contents(Format.env, [])
     found = given or detect(text, name)
     try:
-        contents = _parse(text, found)
+        contents = _parse(text, found, typed=typed)
     except BadFile as error:
         hint = "" if given else f" (read as {found.value}; --format chooses another format)"
         for letter, what in _INVISIBLE.items():
@@ -43,12 +45,14 @@ def read(data: bytes, name: str, given: Format | None) -> Contents:
                 line = text.count("\n", 0, text.index(letter)) + 1
                 hint += f". Line {line} has {what}"
         raise BadFile(f"{error}{hint}") from error
+    if typed and contents.rows and not found.has_types:
+        raise BadFile(f"it was read as {found.value}, which has no types; --typed needs JSON, YAML or TOML")
     if found is Format.ndjson and not given and (warning := warn_of_base64(text)):
         contents.notes.append(warning)
-    is_typed = found.is_relative or found.is_line_based  # by a person, unlike an export
-    if is_typed and (padded := [row.key for row in contents.rows if _PADDED.search(row.key.decode())]):
+    is_handwritten = found.is_relative or found.is_line_based  # unlike an export
+    if is_handwritten and (padded := [row.key for row in contents.rows if _PADDED.search(row.key.decode())]):
         contents.notes.append(f"spaces around a name are part of the key, as in {key_name(padded[0])}")
-    if is_typed and (marked := [row.key for row in contents.rows if BOM_UTF8 in row.key + row.value]):
+    if is_handwritten and (marked := [row.key for row in contents.rows if BOM_UTF8 in row.key + row.value]):
         contents.notes.append(
             f"{key_name(marked[0])} or its value has a byte order mark; joined files need a line break between"
         )
@@ -57,11 +61,11 @@ def read(data: bytes, name: str, given: Format | None) -> Contents:
     return contents
 
 
-def write(rows: Sequence[Row], chosen: Format) -> bytes:
+def write(rows: Sequence[Row], chosen: Format, *, typed: bool = False) -> bytes:
     """Return a file that `read` turns into the same keys and values. Raises Unfit for a key that it cannot hold."""
-    if (text := _write_exactly(rows, chosen)) is not None:
+    if (text := _write_exactly(rows, chosen, typed=typed)) is not None:
         return text.encode()
-    row = next((row for row in rows if _write_exactly([row], chosen) is None), rows[0])
+    row = next((row for row in rows if _write_exactly([row], chosen, typed=typed) is None), rows[0])
     raise Unfit(row.key, "it would be read back differently")
 
 
@@ -70,19 +74,21 @@ def warn_of_readers(rows: Sequence[Row], chosen: Format) -> list[str]:
     return list(_module(chosen).warn_of_readers(rows)) if chosen is Format.env else []
 
 
-def _write_exactly(rows: Sequence[Row], chosen: Format) -> str | None:
+def _write_exactly(rows: Sequence[Row], chosen: Format, *, typed: bool) -> str | None:
     """Write rows and read them back, as libraries have corners where the two disagree. None if they do."""
     try:
-        text: str = _module(chosen).write(rows, *_arguments(chosen))
-        again = _parse(text, chosen).rows
+        text: str = _module(chosen).write(rows, **_options(chosen, typed=typed))
+        again = _parse(text, chosen, typed=typed).rows
+        if typed:  # JSON may be spelled in many ways, and an object comes back as several keys
+            return text if nest(again, typed=True) == nest(rows, typed=True) else None
     except (BadFile, RecursionError):
         return None
     return text if {row.key: row.value for row in again} == {row.key: row.value for row in rows} else None
 
 
-def _parse(text: str, chosen: Format) -> Contents:
+def _parse(text: str, chosen: Format, *, typed: bool) -> Contents:
     try:
-        contents: Contents = _module(chosen).read(text, *_arguments(chosen))
+        contents: Contents = _module(chosen).read(text, **_options(chosen, typed=typed))
     except RecursionError as error:
         raise BadFile("it is nested too deeply, or contains itself") from error
     except UnicodeEncodeError as error:
@@ -90,8 +96,10 @@ def _parse(text: str, chosen: Format) -> Contents:
     return contents
 
 
-def _arguments(chosen: Format) -> tuple[str, ...]:
-    return {Format.csv: (",",), Format.tsv: ("\t",)}.get(chosen, ())
+def _options(chosen: Format, *, typed: bool) -> dict[str, object]:
+    if chosen in (Format.csv, Format.tsv):
+        return {"delimiter": "," if chosen is Format.csv else "\t"}
+    return {"typed": typed} if chosen.has_types else {}
 
 
 def _module(chosen: Format) -> ModuleType:

@@ -30,6 +30,11 @@ class Format(str, Enum):
         return self in (Format.env, Format.json, Format.yaml, Format.toml)
 
     @property
+    def has_types(self) -> bool:
+        """Whether it tells text from numbers, truth values and lists."""
+        return self in (Format.json, Format.yaml, Format.toml)
+
+    @property
     def is_line_based(self) -> bool:
         """Whether a file that broke off may still be valid."""
         return self in (Format.env, Format.yaml, Format.toml, Format.csv, Format.tsv)

@@ -7,18 +7,19 @@ from collections.abc import Sequence
 
 from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row
 from raftkv_client.cli.formats.json_values import json_values
-from raftkv_client.cli.formats.nesting import Bare, flatten, nest
+from raftkv_client.cli.formats.nesting import Bare, flatten, indented, nest
 
 __all__ = ["read", "write"]
 
 
-def read(text: str) -> Contents:
+def read(text: str, *, typed: bool) -> Contents:
     (_line, tree), *others = json_values(text, Bare)
     if others:
         cause = 'a second JSON value begins; settings are one object, and NDJSON has "key" and "value" on each line'
         raise BadFile(cause, others[0][0])
-    return Contents(Format.json, flatten(tree))
+    return Contents(Format.json, flatten(tree, typed=typed))
 
 
-def write(rows: Sequence[Row]) -> str:
-    return json.dumps(nest(rows), indent=2, ensure_ascii=False) + "\n"
+def write(rows: Sequence[Row], *, typed: bool) -> str:
+    tree = nest(rows, typed=typed)
+    return (indented(tree) if typed else json.dumps(tree, indent=2, ensure_ascii=False)) + "\n"

@@ -1,7 +1,7 @@
 """Converts between nested settings and keys, for JSON, YAML and TOML: `{"db": {"port": 5432}}` is `db/port`.
 
 A reader hands over dicts, lists and text. It marks what the file had without quotes as `Bare`, and never converts it
-to a number, which would turn `1.10` into `1.1`.
+to a number, which would turn `1.10` into `1.1`. Values are stored as plain text, or with `typed` as JSON.
 """
 
 from __future__ import annotations
@@ -9,15 +9,18 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Sequence
+from decimal import Decimal
 from typing import Any, Final
 
 from raftkv_client.cli.formats.contents import BadFile, Row, Unfit
+from raftkv_client.cli.formats.json_values import json_values
 
-__all__ = ["Bare", "flatten", "nest"]
+__all__ = ["Bare", "Number", "flatten", "indented", "nest"]
 
 _JSON_LITERAL: Final = re.compile(r"true|false|null|-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 _PORTABLE_LITERAL: Final = re.compile(r"true|false|-?[0-9]{1,15}(\.[0-9]+)?")
 """What all three formats write alike, and any program reads without loss."""
+_JSON_TYPE: Final = {"content_type": "application/json"}
 
 
 class Bare(str):
@@ -26,20 +29,69 @@ class Bare(str):
     __slots__ = ()
 
 
-def flatten(tree: Any) -> list[Row]:
+class Number(Bare):
+    """A number of a stored JSON value. It equals only the same digits, and no text."""
+
+    __slots__ = ()
+    __hash__ = Bare.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Number) and self.lower() == other.lower()
+
+
+def flatten(tree: Any, *, typed: bool) -> list[Row]:
     """Return a row for each value. Raises BadFile if the top is not a mapping."""
     if not isinstance(tree, dict):
         kind = "a list" if isinstance(tree, list) else "a single value"
         raise BadFile(f"it holds {kind}, but keys need names with values at the top")
-    return list(_rows(tree, ""))
+    return list(_rows(tree, "", typed=typed))
 
 
-def _rows(tree: dict[str, Any], path: str) -> Iterator[Row]:
+def _rows(tree: dict[str, Any], path: str, *, typed: bool) -> Iterator[Row]:
     for name, value in tree.items():
         if isinstance(value, dict) and value:
-            yield from _rows(value, f"{path}{name}/")
+            yield from _rows(value, f"{path}{name}/", typed=typed)
+        elif typed:
+            yield Row(f"{path}{name}".encode(), _json(_strict(value, f"{path}{name}")).encode(), options=_JSON_TYPE)
         else:
             yield Row(f"{path}{name}".encode(), (value if isinstance(value, str) else _json(value)).encode())
+
+
+def _strict(value: Any, name: str) -> Any:
+    """Spell all that is `Bare` as JSON does. Raises BadFile where JSON cannot, or versions of YAML disagree."""
+    if isinstance(value, list):
+        return [_strict(each, name) for each in value]
+    if isinstance(value, dict):
+        return {key: _strict(each, name) for key, each in value.items()}
+    if not isinstance(value, Bare) or _JSON_LITERAL.fullmatch(value):
+        return value
+    return _strict_word(value, name)
+
+
+def _strict_word(value: Bare, name: str) -> Any:
+    word = value.lower().replace("_", "").removeprefix("+")
+    if word in ("", "~"):
+        return None
+    if _JSON_LITERAL.fullmatch(word):
+        return Bare(word)
+    if re.fullmatch(r"-?0(x[0-9a-f]+|o[0-7]+|b[01]+)", word):
+        return int(word, 0)
+    if re.fullmatch(r"-?([0-9]+\.[0-9]*|\.[0-9]+)(e[-+]?[0-9]{1,4})?", word):
+        return Bare(Decimal(word.replace(".", ".0") if re.search(r"\.(e|$)", word) else word))
+    if re.match(r"[0-9]+[-:][0-9]", word):  # a date or a time
+        return str(value)
+    raise BadFile(
+        f"the value {str(value)!r} of {name!r} has no certain meaning in JSON; put it in quotes if it is text, or "
+        "write true, false or a decimal number"
+    )
+
+
+def indented(value: Any, indent: str = "") -> str:
+    """Return a tree as JSON with a line for each name, and its numbers as they were typed."""
+    if not (isinstance(value, dict) and value):
+        return _json(value)
+    lines = (f"{indent}  {_json(name)}: {indented(each, indent + '  ')}" for name, each in value.items())
+    return "{\n" + ",\n".join(lines) + f"\n{indent}}}"
 
 
 def _json(value: Any) -> str:
@@ -53,22 +105,34 @@ def _json(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-def nest(rows: Sequence[Row]) -> dict[str, Any]:
+def nest(rows: Sequence[Row], *, typed: bool) -> dict[str, Any]:
     """Return the tree that `flatten` turns into these rows. Raises Unfit."""
     tree: dict[str, Any] = {}
-    for row in sorted(rows):  # a key comes before those below it
+    keys = {row.key for row in rows}
+    for row in sorted(rows):
         key, value = row.texts()
         *folders, name = key.split("/")
         branch = tree
         for depth, folder in enumerate(folders, 1):
+            if (above := "/".join(folders[:depth]).encode()) in keys:
+                raise Unfit(above, "it has both a value and keys below it")
             branch = branch.setdefault(folder, {})
-            if not isinstance(branch, dict):
-                raise Unfit("/".join(folders[:depth]).encode(), "it has both a value and keys below it")
-        branch[name] = _typed(value)
+        branch[name] = _parsed(row.key, value) if typed else _guessed(value)
     return tree
 
 
-def _typed(text: str) -> Any:
+def _parsed(key: bytes, text: str) -> Any:
+    """Read a value as JSON, with its numbers as `Number`. Raises Unfit."""
+    try:
+        ((_line, value),) = json_values(text, Number)
+        _strict(value, "")  # NaN and Infinity are no JSON
+        _json(value).encode()  # an escape may be half of a character
+    except (BadFile, ValueError, RecursionError):
+        raise Unfit(key, "its value is not JSON, which --typed needs") from None
+    return value
+
+
+def _guessed(text: str) -> Any:
     """Return a number, a truth value or a plain list if it is written as exactly this text, else the text."""
     try:
         value = json.loads(text)

@@ -9,16 +9,16 @@ import tomlkit
 from tomlkit.exceptions import ParseError, TOMLKitError
 from tomlkit.parser import Parser
 
-from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, unix_lines
-from raftkv_client.cli.formats.nesting import Bare, flatten, nest
+from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, Unfit, unix_lines
+from raftkv_client.cli.formats.nesting import Bare, Number, flatten, nest
 
 __all__ = ["read", "write"]
 
 
-def read(text: str) -> Contents:
+def read(text: str, *, typed: bool) -> Contents:
     parser = Parser(unix_lines(text))
     try:
-        return Contents(Format.toml, flatten(_tree(parser.parse())))
+        return Contents(Format.toml, flatten(_tree(parser.parse()), typed=typed))
     except ParseError as error:
         raise BadFile(f"not valid TOML: {str(error).rpartition(' at line ')[0]}", error.line) from error
     except TOMLKitError as error:
@@ -35,5 +35,16 @@ def _tree(item: Any) -> Any:
     return item if isinstance(item, bool) else Bare(item.as_string())
 
 
-def write(rows: Sequence[Row]) -> str:
-    return tomlkit.dumps(nest(rows))
+def write(rows: Sequence[Row], *, typed: bool) -> str:
+    return tomlkit.dumps(_items(nest(rows, typed=typed), ""))
+
+
+def _items(value: Any, key: str) -> Any:
+    """Make numbers keep their digits. Raises Unfit for null."""
+    if isinstance(value, dict):
+        return {name: _items(each, f"{key}/{name}") for name, each in value.items()}
+    if isinstance(value, list):
+        return [_items(each, key) for each in value]
+    if value is None:
+        raise Unfit(key[1:].encode(), "TOML has no null")
+    return tomlkit.value(str(value)) if isinstance(value, Number) else value

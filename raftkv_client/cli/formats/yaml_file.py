@@ -10,7 +10,7 @@ from typing import Any, Final
 import yaml
 
 from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row
-from raftkv_client.cli.formats.nesting import Bare, flatten, nest
+from raftkv_client.cli.formats.nesting import Bare, Number, flatten, nest
 
 __all__ = ["read", "write"]
 
@@ -26,7 +26,7 @@ _TYPED_ELSEWHERE: Final = re.compile(
 """Numbers, truth values and dates to readers of YAML 1.2 or to Go's. PyYAML would leave some without quotes."""
 
 
-def read(text: str) -> Contents:
+def read(text: str, *, typed: bool) -> Contents:
     text = re.sub(r"(?<=[\r\n])\ufeff", "", text)  # of joined files
     try:
         documents = [node for node in yaml.compose_all(text, yaml.SafeLoader) if node.value != ""]
@@ -43,7 +43,7 @@ def read(text: str) -> Contents:
     if len(documents) > 1:
         raise BadFile("a second document begins; import each from a file of its own", _line(documents[1]))
     converter = _Converter(_GROWTH_MAX * max(len(text), 5_000))
-    contents = Contents(Format.yaml, flatten(converter.convert(documents[0])) if documents else [])
+    contents = Contents(Format.yaml, flatten(converter.convert(documents[0]), typed=typed) if documents else [])
     if found := re.search(r"(?m)^ *[\w.-]+:\xa0", text):
         line = text.count("\n", 0, found.start()) + 1
         contents.notes.append(f"line {line} has a no-break space after its colon, so YAML does not see a name there")
@@ -99,9 +99,13 @@ class _Dumper(yaml.SafeDumper):
         style = '"' if not data.isprintable() else "'" if _TYPED_ELSEWHERE.fullmatch(data) else None
         return self.represent_scalar(f"{_TAG}str", data, style)
 
+    def represent_number(self, data: Number) -> yaml.ScalarNode:
+        return self.represent_scalar(f"{_TAG}{'int' if data.lstrip('-').isdigit() else 'float'}", str(data))
+
 
 _Dumper.add_representer(str, _Dumper.represent_str)
+_Dumper.add_representer(Number, _Dumper.represent_number)
 
 
-def write(rows: Sequence[Row]) -> str:
-    return yaml.dump(nest(rows), Dumper=_Dumper, allow_unicode=True, sort_keys=False, width=sys.maxsize)
+def write(rows: Sequence[Row], *, typed: bool) -> str:
+    return yaml.dump(nest(rows, typed=typed), Dumper=_Dumper, allow_unicode=True, sort_keys=False, width=sys.maxsize)

@@ -242,6 +242,49 @@ def test_yaml_quotes_what_other_readers_take_for_no_text(text: str) -> None:
     assert formats.write([Row(text.encode(), text.encode())], Format.yaml).decode() == f"'{text}': '{text}'\n"
 
 
+@pytest.mark.parametrize(
+    ("name", "text", "expected"),
+    [
+        ("a.json", '{"a": "1.10", "b": 1.10, "c": {"d": [null, "é"]}, "e": {}}', '"1.10"|1.10|[null, "é"]|{}'),
+        ("a.yaml", "a: True\nb:\nc: [~, 0x1F, +1_0, .5, 1.]\non: 'no'", 'true|null|[null, 31, 10, 0.5, 1.0]|"no"'),
+        ("a.yaml", "a: 2024-01-02\nb: 12:30\nc: Summer sale", '"2024-01-02"|"12:30"|"Summer sale"'),
+        ("a.toml", "a = 0o644\nb = 1_0.10\nc = 07:32:00\nd = false", '420|10.10|"07:32:00"|false'),
+    ],
+)
+def test_typed_values_are_json(name: str, text: str, expected: str) -> None:
+    """Numbers keep their digits where JSON can spell them, and dates become text."""
+    assert (
+        b"|".join(row.value for row in formats.read(text.encode(), name, None, typed=True).rows).decode() == expected
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "text"), [("a.yaml", "a: no"), ("a.yaml", "a: [010]"), ("a.toml", "a = inf"), ("a.json", '{"a": NaN}')]
+)
+def test_an_uncertain_type_is_not_guessed(name: str, text: str) -> None:
+    """As text, a flag `no` would be true for a program; as a truth value, a country would be lost."""
+    with pytest.raises(BadFile, match="of 'a' has no certain meaning"):
+        formats.read(text.encode(), name, None, typed=True)
+
+
+@pytest.mark.parametrize("chosen", [Format.json, Format.yaml, Format.toml])
+def test_a_typed_export_has_the_same_types_and_digits(chosen: Format) -> None:
+    """Text that looks like something else stays text, and a stored object becomes part of the document."""
+    values = [b'"true"', b"true", b'"1.10"', b"1.10", b"1e3", b"1" * 30, b'[{"a": [1, "1"]}]', b"{}", b'"a\\nb"']
+    rows = [Row(b"x/%d" % number, value) for number, value in enumerate(values)]
+    written = formats.write([*rows, Row(b"y", b'{"z":2}')], chosen, typed=True)
+    again = formats.read(written, "-", chosen, typed=True).rows
+    assert sorted(row[:2] for row in again) == [*(row[:2] for row in rows), (b"y/z", b"2")]
+
+
+@pytest.mark.parametrize("value", [b"Summer sale", b"", b"NaN", b"1 2", b'"\\ud800"', b"[null]"])
+def test_a_typed_export_names_a_value_that_it_cannot_hold(value: bytes) -> None:
+    """It is no JSON, or TOML lacks it."""
+    with pytest.raises(Unfit) as raised:
+        formats.write([Row(b"a", b"1"), Row(b"b", value)], Format.toml, typed=True)
+    assert raised.value.key == b"b"
+
+
 def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """The client may have been installed with typer alone."""
     monkeypatch.delitem(sys.modules, f"{formats.__name__}.yaml_file", raising=False)

@@ -144,6 +144,18 @@ def test_an_empty_file_can_be_allowed(run: Run, db: Client, file: bytes) -> None
     assert (run(*PRUNE, "--allow-empty", "--yes", stdin=file).returncode, stored(db)) == (0, {})
 
 
+def test_typed_flags_reach_a_view_and_come_back(run: Run, db: Client) -> None:
+    """A view that decodes JSON sees what the file has, and the export is the same document."""
+    flags = {"on": True, "banner": "Summer sale", "version": "1.10", "shops": [1, "2"], "limit": None}
+    run("import", "--typed", "--prefix", "flags/", stdin=json.dumps(flags).encode())
+    with db.view("flags/", decode=json.loads, interval=0.05) as view:
+        assert view == flags
+    assert {entry.content_type for entry in db.range()} == {"application/json"}
+    assert json.loads(run("export", "flags/", "--typed").stdout) == flags
+    assert b"has no types" in run("export", "--typed", "--format", "env").stderr
+    assert b"has no types" in run("import", "--typed", stdin=b'{"key":"a","value":"1"}\n').stderr
+
+
 def test_only_rows_are_streamed(run: Run, db: Client, tmp_path: Path) -> None:
     """Settings on one line are none, whatever their names, and the node reads joined files."""
     (tmp_path / "a.json").write_text('{"key":"abc","region":"eu"}\n')
