@@ -171,6 +171,8 @@ class CommandPlugin:
     help: str = ""
     """One line for `raftkv --help`, which does not import the command."""
     kind: Literal["command"] = "command"
+    group: str = ""
+    """Its heading in `raftkv --help`, such as `Keys` or a new one; by default, one that names its distribution."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,8 +9,10 @@ from __future__ import annotations
 import sys
 from importlib import import_module
 from importlib.util import find_spec
+from itertools import groupby
+from typing import Any
 
-from raftkv_client.cli import COMMANDS
+from raftkv_client.cli import COMMANDS, GROUPS
 
 __all__ = ["main"]
 
@@ -21,12 +23,20 @@ def main() -> int:
         if find_spec(server):
             return int(import_module(f"{server}.cli").main())
     try:
-        import typer  # noqa: PLC0415 - an optional dependency
+        import typer.core  # noqa: PLC0415 - an optional dependency
     except ModuleNotFoundError:
         sys.stderr.write("raftkv: the commands need typer; run `pip install 'raftkv-client[cli]'`\n")
         return 2
 
+    class Root(typer.core.TyperGroup):
+        def format_commands(self, _ctx: Any, formatter: Any) -> None:
+            for heading, commands in groupby(COMMANDS, lambda command: GROUPS[command[0]]):
+                with formatter.section(heading):
+                    formatter.write_dl([(name, summary) for name, _load, summary in commands])
+
     app = typer.Typer(
+        cls=Root,
+        rich_markup_mode=None,
         help="Client commands for RaftKV. To run nodes too, install the distribution `raftkv`.",
         no_args_is_help=True,
         pretty_exceptions_enable=False,

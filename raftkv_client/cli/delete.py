@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Annotated, Final
 
 import typer
 
 from raftkv_client import transactions
 from raftkv_client.cli.asking import CliClient, Connect, Json, client_command, document
+from raftkv_client.cli.difference import Difference, difference_row
 from raftkv_client.cli.keys import IdempotencyKey, IfRevision, write_headers
-from raftkv_client.cli.printing import print_result, shell_line
+from raftkv_client.cli.printing import print_result, printable, shell_line
 from raftkv_client.cli.progress_bar import progress_bar
-from raftkv_client.errors import Compacted, InvalidRequest, RequestError, Unavailable
+from raftkv_client.errors import Compacted, InvalidRequest, PreconditionFailed, RequestError, Unavailable
 from raftkv_client.handles import Stream
 from raftkv_client.operations import query, quoted
 from raftkv_client.transactions import Operation
@@ -38,6 +39,7 @@ def delete(
         typer.Option("--prefix", help="Instead of a key: remove all keys that begin with this.", show_default=False),
     ] = "",
     every: Annotated[bool, typer.Option("--all", help="Instead of a key: remove all keys.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="List the keys, and remove nothing.")] = False,
     if_revision: IfRevision = None,
     idempotency_key: IdempotencyKey = "",
     as_json: Json = False,
@@ -53,6 +55,9 @@ def delete(
     if not key and (if_revision is not None or idempotency_key):
         raise InvalidRequest("--if-revision and --idempotency-key only work with a single key")
     with connect() as db:
+        if dry_run:
+            _preview(db, key, prefix, if_revision, as_json=as_json)
+            return
         if key:
             target = f"/v1/kv/{quoted(os.fsencode(key))}"
             deleted, revision = db.write(
@@ -62,6 +67,29 @@ def delete(
             deleted, revision = _delete_all(db, prefix)
     what = f"{deleted:,} keys removed" if not key else "removed" if deleted else "nothing to remove"
     print_result({"deleted": deleted, "revision": revision}, f"{what}, revision {revision}", as_json=as_json)
+
+
+def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, as_json: bool) -> None:
+    """Print the keys that the command would remove. Raises PreconditionFailed if it would."""
+    entries: Iterable[Entry]
+    if key:
+        done = db.txn(then=[transactions.get(os.fsencode(key))])
+        (entries,), revision = done.results, done.revision
+        changed = next((entry.revision for entry in entries), 0)
+        if if_revision not in (None, changed):
+            raise PreconditionFailed(f"the key is at revision {changed}, not at the requested one")
+    else:
+        keys = db.range(os.fsencode(prefix), keys_only=True)
+        entries, revision = _outlast_compaction(db, os.fsencode(prefix), keys), keys.revision
+    count, rows = 0, []
+    for entry in entries:
+        count += 1
+        if as_json:
+            rows.append(difference_row(Difference(octets(entry.key), None, None)))
+        else:
+            typer.secho(f"- {printable(octets(entry.key).decode(errors='backslashreplace'))}", fg="red")
+    summary = f"{count:,} key{'s' * (count != 1)} would be removed; dry run, nothing was changed"
+    print_result({"deleted": count, "revision": revision, "differences": rows}, summary, as_json=as_json)
 
 
 def _deletion(answer: Response) -> tuple[int, int]:

@@ -31,6 +31,9 @@ def history(
     connect: Connect,
     key: Key,
     *,
+    prefix: Annotated[
+        bool, typer.Option("--prefix", help="List the changes of all keys that begin with this.")
+    ] = False,
     limit: Annotated[
         int | None,
         typer.Option("--limit", help="Maximum number of versions; default: all.", min=1, show_default=False),
@@ -43,8 +46,8 @@ def history(
     Exit code 1 if there is no version.
     """
     with connect() as db:
-        versions = db.history(os.fsencode(key), limit=limit)
-        if key.endswith("/") and not versions:
+        versions = [] if prefix else db.history(os.fsencode(key), limit=limit)
+        if prefix or (key.endswith("/") and not versions):
             _print_folder(key, _folder_changes(db, os.fsencode(key), limit), as_json=as_json)
             return
     if not versions:
@@ -67,7 +70,9 @@ def _folder_changes(db: CliClient, prefix: bytes, limit: int | None) -> list[Cha
     """Return the kept changes of the keys with a prefix, newest first."""
 
     def ask_compacted() -> int:
-        return int(db.ask("GET", f"/v1/history/{quoted(prefix)}?limit=1", read=document)["compacted_revision"])
+        return int(
+            db.ask("GET", f"/v1/history/{quoted(prefix or b'/')}?limit=1", read=document)["compacted_revision"]
+        )
 
     def ask_changes(after: int | None) -> Any:
         return db.ask("GET", f"/v1/changes{query(prefix=prefix, after=after, limit=PAGE)}", read=document)

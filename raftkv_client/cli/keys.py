@@ -18,6 +18,7 @@ import typer
 
 from raftkv_client import transactions
 from raftkv_client.cli.asking import AlwaysJson, Connect, Json, client_command, document
+from raftkv_client.cli.ls import print_keys
 from raftkv_client.cli.past import At, Revision, resolve_revision
 from raftkv_client.cli.printing import print_result, shown, write
 from raftkv_client.errors import ClientError, InvalidRequest
@@ -63,6 +64,10 @@ def get(
     connect: Connect,
     key: Key,
     *,
+    prefix: Annotated[
+        bool,
+        typer.Option("--prefix", help="Print all keys that begin with this, and their values, as `ls --values`."),
+    ] = False,
     level: Annotated[str, typer.Option("--level", help="linearizable, lease or stale.")] = "linearizable",
     revision: Revision = None,
     at: At = None,
@@ -74,7 +79,13 @@ def get(
     expires also shows its lease and the time left.
     """
     with connect() as db:
-        entry = db.get(os.fsencode(key), level=cast("Level", level), revision=resolve_revision(db, revision, at))
+        as_of = resolve_revision(db, revision, at)
+        if prefix:
+            options = query(prefix=os.fsencode(key), level=level, revision=as_of)
+            if not print_keys(db, options, values=True, as_json=as_json):
+                raise ClientError(f"no key begins with {key!r}")
+            return
+        entry = db.get(os.fsencode(key), level=cast("Level", level), revision=as_of)
         if entry is None:
             raise ClientError(f"{key!r}: the key does not exist")
         left_s = None

@@ -9,14 +9,14 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from raftkv_client.cli.asking import Connect, JsonLines, client_command, document
+from raftkv_client.cli.asking import CliClient, Connect, JsonLines, client_command, document
 from raftkv_client.cli.past import At, Revision, resolve_revision
 from raftkv_client.cli.printing import escaped, one_line, write
 from raftkv_client.errors import InvalidRequest
 from raftkv_client.operations import query
 from raftkv_client.values import field_of
 
-__all__ = ["ls"]
+__all__ = ["ls", "print_keys"]
 
 _PAGE_ROWS: Final = 1_000
 
@@ -54,7 +54,6 @@ def ls(
         raise InvalidRequest("--json prints one line per key; it cannot be combined with --null")
     if values and null:
         raise InvalidRequest("values may contain NULs, so --values cannot be combined with --null; use --json")
-    left = limit
     with connect() as db:
         options = query(
             prefix=os.fsencode(prefix),
@@ -62,21 +61,28 @@ def ls(
             keys_only=None if values else "true",
             revision=resolve_revision(db, revision, at),
         )
-        target = f"/v1/kv{options}&limit={_PAGE_ROWS if limit is None else min(limit, _PAGE_ROWS)}"
-        while True:
-            page = db.ask("GET", target, read=document)
-            rows = sorted((*page["rows"], *page.get("folders", ())), key=lambda row: field_of(row, "key"))[:left]
-            write(
-                b"".join(
-                    (field_of(row, "key") + b"\0" if null else _line(row, values=values, as_json=as_json))
-                    for row in rows
-                )
+        print_keys(db, options, limit=limit, values=values, null=null, as_json=as_json)
+
+
+def print_keys(
+    db: CliClient, options: str, *, limit: int | None = None, values: bool, null: bool = False, as_json: bool
+) -> int:
+    """Print a line for each key or folder that the query `options` selects. Returns their number."""
+    count = 0
+    target = f"/v1/kv{options}&limit={_PAGE_ROWS if limit is None else min(limit, _PAGE_ROWS)}"
+    while True:
+        page = db.ask("GET", target, read=document)
+        rows = sorted((*page["rows"], *page.get("folders", ())), key=lambda row: field_of(row, "key"))
+        rows = rows[: None if limit is None else limit - count]
+        write(
+            b"".join(
+                (field_of(row, "key") + b"\0" if null else _line(row, values=values, as_json=as_json)) for row in rows
             )
-            if left is not None:
-                left -= len(rows)
-            if not page["more"] or left == 0:
-                return
-            target = page["next"]
+        )
+        count += len(rows)
+        if not page["more"] or count == limit:
+            return count
+        target = page["next"]
 
 
 def _line(row: dict[str, Any], *, values: bool, as_json: bool) -> bytes:

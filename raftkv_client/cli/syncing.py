@@ -1,4 +1,4 @@
-"""Brings the keys of a file into the store: finds what differs, and writes only that.
+"""Brings many keys into the store, from a file or another folder: finds what differs, and writes only that.
 
 plan = compare(db, place(contents, b"app/", prune=False, allow_empty=False), prune_prefix=None)
 revision, transactions = apply(db, plan, is_guarded=False, report=print)
@@ -7,7 +7,7 @@ revision, transactions = apply(db, plan, is_guarded=False, report=print)
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftkv_client import transactions
@@ -16,10 +16,10 @@ from raftkv_client.cli.asking import CliClient
 from raftkv_client.cli.difference import Difference
 from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, check_prefix, key_name
 from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, RequestError
-from raftkv_client.transactions import Operation
+from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Entry, octets
 
-__all__ = ["Plan", "apply", "compare", "place"]
+__all__ = ["LONG_KEY_BYTES_MAX", "Plan", "Write", "apply", "compare", "place", "read_keys"]
 
 # The store's limits. With them, a file is refused before its first part is written.
 LONG_KEY_BYTES_MAX: Final = 4 << 10
@@ -28,26 +28,45 @@ TXN_OPERATIONS_MAX: Final = 1_024
 COMMAND_BYTES_MAX: Final = 2 << 20
 
 
-class _Write(NamedTuple):
+class Write(NamedTuple):
     """The change of one key. `revision`: of its last change when it was compared; 0 if it did not exist."""
 
     difference: Difference
     revision: int
     options: Mapping[str, Any] = {}
+    source: Entry | None = None
+    """For a move: the key to remove in the same transaction."""
 
-    def operation(self) -> Operation:
-        key, _before, value = self.difference
-        if value is None:
-            return transactions.delete(key)
-        # As text, control characters would take six bytes each, and a valid value could be too large to send.
-        encoded = {"key_base64": b64encode(key).decode(), "value_base64": b64encode(value).decode()}
-        return {"op": "put", **encoded, **self.options}
+    @property
+    def differences(self) -> list[Difference]:
+        source = self.source
+        return [self.difference, Difference(octets(source.key), source.value, None)] if source else [self.difference]
+
+    def guards(self) -> list[Compare]:
+        """Return the conditions that hold as long as nobody has changed its keys."""
+        seen = [(self.difference.key, self.revision)]
+        if self.source:
+            seen.append((octets(self.source.key), self.source.revision))
+        return [transactions.compare(key, "mod_revision", "=", revision) for key, revision in seen]
+
+    def operations(self) -> list[Operation]:
+        # As text, control characters would take six bytes each, and valid values could be too large to send.
+        return [
+            transactions.delete(key)
+            if value is None
+            else {"op": "put", "key_base64": _base64(key), "value_base64": _base64(value), **self.options}
+            for key, _before, value in self.differences
+        ]
+
+
+def _base64(data: bytes) -> str:
+    return b64encode(data).decode()
 
 
 class Plan(NamedTuple):
-    """What an import will do. Removals come last, so a failure between parts loses no key."""
+    """What an import, a copy or a move will do. Pruned keys come last, so a failure between parts loses no key."""
 
-    writes: list[_Write]
+    writes: list[Write]
     unchanged: int
     leased: int
     """Keys that are left alone, because they have a lease in the file, or in the store if the import prunes."""
@@ -55,7 +74,7 @@ class Plan(NamedTuple):
 
     @property
     def differences(self) -> list[Difference]:
-        return [write.difference for write in self.writes]
+        return [each for write in self.writes for each in write.differences]
 
     @property
     def fits_one_transaction(self) -> bool:
@@ -116,12 +135,12 @@ def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | N
             unchanged += 1
         else:
             before, changed = (entry.value, entry.revision) if entry else (None, 0)
-            writes.append(_Write(Difference(key, before, row.value), changed, options))
+            writes.append(Write(Difference(key, before, row.value), changed, options))
     for key, entry in stored.items():
         if entry.lease:
             leased += 1
         else:
-            writes.append(_Write(Difference(key, entry.value, None), entry.revision))
+            writes.append(Write(Difference(key, entry.value, None), entry.revision))
     return Plan(writes, unchanged, leased, revision)
 
 
@@ -130,8 +149,13 @@ def _read(db: CliClient, rows: Mapping[bytes, Row], prefix: bytes | None) -> tup
     if prefix is not None:
         entries = db.range(prefix)
         return {octets(entry.key): entry for entry in entries}, entries.revision
+    return read_keys(db, rows)
+
+
+def read_keys(db: CliClient, keys: Iterable[bytes]) -> tuple[dict[bytes, Entry], int]:
+    """Return those of the keys that exist, and the revision at which the last was read."""
     found: list[list[Entry]] = []
-    revision = db.execute(map(transactions.get, rows), found) or db.txn().revision
+    revision = db.execute(map(transactions.get, keys), found) or db.txn().revision
     return {octets(entry.key): entry for each in found for entry in each}, revision
 
 
@@ -144,12 +168,12 @@ def apply(db: CliClient, plan: Plan, *, is_guarded: bool, report: Callable[[str]
     maximum = TXN_OPERATIONS_MAX if plan.fits_one_transaction else PART
     while done < len(plan.writes):
         part = plan.writes[done : done + _fitting(plan.writes, done, maximum)]
-        guards = [transactions.compare(each.difference.key, "mod_revision", "=", each.revision) for each in part]
+        guards = [guard for each in part for guard in each.guards()] if is_guarded else []
         try:
-            result = db.txn(guards if is_guarded else (), [each.operation() for each in part])
+            result = db.txn(guards, [operation for each in part for operation in each.operations()])
         except RequestError as error:
             if isinstance(error, InvalidRequest) and error.code in TOO_LARGE and len(part) > 1:
-                maximum = len(part) // 2
+                maximum = sum(len(each.differences) for each in part) // 2
                 continue
             if not done:
                 raise
@@ -164,14 +188,15 @@ def apply(db: CliClient, plan: Plan, *, is_guarded: bool, report: Callable[[str]
 
 def _stopped(done: int, plan: Plan) -> str:
     state = f"{done:,} of {len(plan.writes):,} changes were written before" if done else "nothing was changed"
-    return f"{state}. Run the import again"
+    return f"{state}. Run the command again"
 
 
-def _fitting(writes: Sequence[_Write], start: int, maximum: int) -> int:
-    """Return how many writes from `start` on go into one transaction."""
-    size, candidates = 0, writes[start : start + maximum]
-    for count, (difference, _revision, _options) in enumerate(candidates):
-        size += len(difference.key) + len(difference.after or b"")
-        if size > COMMAND_BYTES_MAX:
+def _fitting(writes: Sequence[Write], start: int, maximum: int) -> int:
+    """Return how many writes from `start` on go into one transaction of at most `maximum` operations."""
+    size, operations, candidates = 0, 0, writes[start : start + maximum]
+    for count, write in enumerate(candidates):
+        size += sum(len(key) + len(value or b"") for key, _before, value in write.differences)
+        operations += len(write.differences)
+        if count and (size > COMMAND_BYTES_MAX or operations > maximum):
             return count
     return len(candidates)

@@ -13,7 +13,7 @@ the codes).
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
@@ -40,6 +40,9 @@ directly: discovering all plugins takes longer than a request to a node."""
 _DISABLED: Final = "RAFTKV_PLUGINS__DISABLED"
 _SYNONYMS = {"set": "put", "rm": "delete", "del": "delete", "remove": "delete", "list": "ls", "start": "serve"}
 """Maps commands of other stores to ours, for which suggestions by spelling would be wrong."""
+
+_HEADINGS: Final = ("Keys", "History and files", "Locks and leases", "Nodes", "Cluster", "Backup and repair")
+"""The order of groups in the help, everyday ones first. Those that plugins add come after them."""
 
 _COMPLETION_OPTIONS = {"install_completion", "show_completion"}
 
@@ -68,33 +71,46 @@ def find_client_command(name: str) -> Any:
     """
     if os.environ.get(_DISABLED):
         return None
-    try:
-        listed = import_module(CLIENT_COMMANDS).COMMANDS
-    except ModuleNotFoundError:
-        return None
-    for known, load, _help in listed:
+    for known, load, _help in _client_commands():
         if known == name:
             module, _, attribute = load.partition(":")
-            return as_command(getattr(import_module(module), attribute))
+            return _with_plain_help(as_command(getattr(import_module(module), attribute)))
     return None
+
+
+def _client_commands() -> Sequence[tuple[str, str, str]]:
+    try:
+        listed: Sequence[tuple[str, str, str]] = import_module(CLIENT_COMMANDS).COMMANDS
+    except ModuleNotFoundError:
+        return ()
+    return listed
+
+
+def _with_plain_help(command: Any) -> Any:
+    """Turn off typer's boxes: at 80 columns, they leave an option's description a third of the line."""
+    command.rich_markup_mode = None
+    for each in getattr(command, "commands", {}).values():
+        each.short_help = each.short_help or (each.help or "").partition("\n\n")[0]  # wrapped instead of cut off
+        _with_plain_help(each)
+    return command
 
 
 class LazyCommand(TyperCommand):
     """Knows a command's name and help; imports the command when it is invoked."""
 
     def __init__(self, plugin: CommandPlugin, distribution: str) -> None:
-        from raftkv_core.registry.loading import CORE  # noqa: PLC0415
-
-        panel = None if distribution == CORE else f"Commands of {distribution}"
-        super().__init__(name=plugin.name, help=plugin.help, rich_help_panel=panel)
+        super().__init__(name=plugin.name, help=plugin.help)
+        self.heading = plugin.group or f"Commands of {distribution}"
         self._plugin = plugin
         self._distribution = distribution
 
     def make_context(self, info_name: str | None, args: list[str], parent: Any = None, **extra: Any) -> Any:
-        from raftkv_core.registry.loading import load_object  # noqa: PLC0415
+        from raftkv_core.registry.loading import CORE, load_object  # noqa: PLC0415
 
         command = as_command(load_object(self._plugin, self._distribution))
         command.name = self.name
+        if self._distribution == CORE:  # the help of other plugins may have rich's markup
+            _with_plain_help(command)
         if not isinstance(command, TyperCommand.__mro__[1] | TyperGroup):  # from another copy of click
             info_name, parent = f"{parent.command_path} {info_name}" if parent else info_name, None
         return command.make_context(info_name, args, parent=parent, **extra)
@@ -127,6 +143,19 @@ class LazyGroup(TyperGroup):
     def list_commands(self, ctx: Any) -> list[str]:  # noqa: ARG002
         self._discover()
         return list(self.commands)
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """List the commands by group; within one, RaftKV's come first, in the order of their lists."""
+        groups: dict[str, list[tuple[str, str]]] = {heading: [] for heading in _HEADINGS}
+        names = self.list_commands(ctx)
+        width = max(map(len, names))
+        for name in dict.fromkeys([*(name for name, _load, _help in _client_commands()), *names]):
+            if isinstance(command := self.commands.get(name), LazyCommand):
+                groups.setdefault(command.heading, []).append((name.ljust(width), command.help or ""))
+        for heading, rows in groups.items():
+            if rows:
+                with formatter.section(heading):
+                    formatter.write_dl(rows)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         if cmd_name not in self.commands:

@@ -17,7 +17,7 @@ from msgspec import Meta
 
 from raftkv_core.hookspecs import CommandPlugin, Listener, Register, TransportPlugin, hookimpl
 from raftkv_server.frontend import EXIT_TIMEOUT_S, ListenerSettings, Seconds
-from raftkv_transport_http_falcon.commands import COMMANDS
+from raftkv_transport_http_falcon.commands import COMMANDS, GROUPS
 
 __all__ = ["HttpSettings", "raftkv_register_commands", "raftkv_register_transport"]
 
@@ -148,4 +148,4 @@ def raftkv_register_transport(register: Register) -> None:
 @hookimpl
 def raftkv_register_commands(register: Register) -> None:
     for name, load, summary in COMMANDS:
-        register(CommandPlugin(name=name, load=load, help=summary))
+        register(CommandPlugin(name=name, load=load, help=summary, group=GROUPS.get(name, "")))

@@ -35,7 +35,6 @@ _OPTIONS: Final = {
 """The things that `init` does, each with the options that apply to it besides those of the authority."""
 _PORT_MIN: Final = HTTP_PORT - min(Ports()) + 1024
 _PORT_MAX: Final = HTTP_PORT - max(Ports()) + 65_535
-_KUBERNETES: Final = "Kubernetes"
 
 
 def init(
@@ -61,16 +60,12 @@ def init(
         typer.Option(help="Sign with your own authority: its certificate, then any others up to the root."),
     ] = None,
     ca_key: Annotated[Path | None, typer.Option(help="The authority's key. Default: in the file of --ca.")] = None,
-    kubernetes: Annotated[
-        bool, typer.Option("--kubernetes", help="Begin a cluster as a StatefulSet.", rich_help_panel=_KUBERNETES)
-    ] = False,
-    nodes: Annotated[int, typer.Option(help="Number of pods.", min=1, max=9, rich_help_panel=_KUBERNETES)] = 3,
-    namespace: Annotated[
-        str, typer.Option(help="Namespace of all objects.", rich_help_panel=_KUBERNETES)
-    ] = "default",
+    kubernetes: Annotated[bool, typer.Option("--kubernetes", help="Begin a cluster as a StatefulSet.")] = False,
+    nodes: Annotated[int, typer.Option(help="With --kubernetes: the number of pods.", min=1, max=9)] = 3,
+    namespace: Annotated[str, typer.Option(help="With --kubernetes: the namespace of all objects.")] = "default",
     image: Annotated[
         str,
-        typer.Option(help="Image, built from the Dockerfile. Default: raftkv:VERSION.", rich_help_panel=_KUBERNETES),
+        typer.Option(help="With --kubernetes: the image, built from the Dockerfile. Default: raftkv:VERSION."),
     ] = "",
 ) -> None:
     """Write everything that the machines of a secure cluster need.

@@ -18,6 +18,8 @@ ARGUMENTS = {
     "get": ["a"],
     "put": ["a", "1"],
     "delete": ["a"],
+    "cp": ["a", "b"],
+    "mv": ["a", "b"],
     "incr": ["a"],
     "history": ["a"],
     "revert": ["a", "--to", "1"],

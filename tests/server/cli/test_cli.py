@@ -34,7 +34,7 @@ def raftkv_register_storage(register):
 @hookimpl
 def raftkv_register_commands(register):
     register(CommandPlugin("greet", "outside_cli:greet", "Greet somebody."))
-    register(CommandPlugin("group", "outside_cli:group", "Several commands."))
+    register(CommandPlugin("group", "outside_cli:group", "Several commands.", group="Keys"))
     register(CommandPlugin("gone", "outside_gone:command", "Cannot be imported."))
     register(CommandPlugin("foreign", "outside_cli:foreign", "Of another click."))
     register(CommandPlugin("fail", "outside_cli:fail", "Fails in many ways."))
@@ -165,6 +165,26 @@ def test_help_lists_every_command_without_importing_it(outside: Outside) -> None
     assert "Cannot be imported." in result.stdout
     assert "Exit codes: 0 done" in result.stdout
     assert outside.run().stdout == result.stdout
+
+
+@pytest.mark.http
+def test_help_groups_commands_by_job(outside: Outside) -> None:
+    """Everyday commands come first, and a plugin's command can join a group."""
+    text = outside.run("--help").stdout
+    assert re.findall(r"(?m)^(\w.*):$", text)[1:] == [
+        *("Keys", "History and files", "Locks and leases", "Nodes", "Cluster", "Backup and repair"),
+        "Commands of raftkv-outside",
+    ]
+    assert re.search(r"Keys:\n  get .*\n  put .*\n(  .*\n)+  group +Several commands.\n\n", text)
+
+
+@pytest.mark.http
+@pytest.mark.parametrize("words", [(), ("import",), ("token",), ("token", "add"), ("init",), ("config", "new")])
+def test_help_fills_80_columns(words: tuple[str, ...]) -> None:
+    """No line is longer, no summary is cut off, and no box takes the room of descriptions."""
+    text = run_here(*words, "--help", environ={"COLUMNS": "80"}).stdout.decode()
+    assert 70 < max(map(len, text.splitlines())) <= 80
+    assert not re.search(r"(?m)│|\w\.\.\.$", text)
 
 
 @pytest.mark.parametrize("args", [("--help",), ("plugins",), ("plugins", "--json"), ("version",), ("config", "show")])

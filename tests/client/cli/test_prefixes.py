@@ -1,0 +1,44 @@
+"""Commands for one key that also look at many: `get --prefix`, `history --prefix` and `delete --dry-run`."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from plugins.transport_http_falcon.tests.conftest import Run
+from raftkv_client import Client
+
+pytestmark = pytest.mark.http
+
+
+@pytest.fixture(autouse=True)
+def _keys(db: Client) -> None:
+    db.put_many({"app": "0", "app/a": "1\n", "b": "2"})
+    db.put("app", "3")
+
+
+def test_get_prints_all_keys_with_a_prefix(run: Run) -> None:
+    """The option may stand on either side, and finding nothing is an error, as for one key."""
+    assert run("get", "--prefix", "app").stdout == b"app\t3\napp/a\t1\\n\n"
+    older = run("get", "app", "--prefix", "--revision", "1", "--json").stdout
+    assert [json.loads(line)["value"] for line in older.splitlines()] == ["0", "1\n"]
+    assert run("get", "--prefix", "c").returncode == 1
+
+
+@pytest.mark.parametrize(("prefix", "keys"), [("app", ["app", "app/a", "app"]), ("", ["app", "b", "app/a", "app"])])
+def test_history_lists_the_changes_of_a_prefix(run: Run, prefix: str, keys: list[str]) -> None:
+    """The newest come first, also if the prefix is itself a key."""
+    lines = run("history", "--prefix", prefix, "--json").stdout.splitlines()
+    assert [json.loads(line)["key"] for line in lines] == keys
+
+
+def test_a_dry_run_of_delete_lists_keys_and_removes_none(run: Run, db: Client) -> None:
+    """It works for a prefix, all keys and one key, whose condition it checks."""
+    lines = run("delete", "--prefix", "app", "--dry-run").stdout.decode().splitlines()
+    assert lines == ["- app", "- app/a", "2 keys would be removed; dry run, nothing was changed"]
+    assert json.loads(run("delete", "--all", "--dry-run", "--json").stdout)["deleted"] == 3
+    assert run("delete", "b", "--dry-run").stdout.startswith(b"- b\n1 key ")
+    assert run("delete", "c", "--dry-run").stdout.startswith(b"0 keys ")
+    assert run("delete", "app", "--dry-run", "--if-revision", "1").returncode == 1
+    assert db.range().revision == 2
