@@ -63,4 +63,6 @@ def test_a_list_has_what_each_name_shows(served: Any, monkeypatch: pytest.Monkey
     assert served.get(f"/v1/{kind}?prefix=red/").json()["names"] == whole["names"][2:4]
     assert [each for page in pages(served, f"/v1/{kind}?limit=1") for each in page["names"]] == whole["names"]
     monkeypatch.setattr(lock_lists, "_CLAIMS_MAX", 2)
-    assert [page["names"] for page in pages(served, f"/v1/{kind}")] == [whole["names"][:3], whole["names"][3:]]
+    assert [page["names"] for page in pages(served, f"/v1/{kind}")] == [
+        whole["names"][at : at + 2] for at in (0, 2, 4)
+    ]

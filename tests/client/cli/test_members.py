@@ -320,7 +320,7 @@ def test_the_wrong_listener(served: Any) -> None:
 
 
 def test_nothing_answers() -> None:
-    """Nothing was applied, and the error contains a command with --url."""
+    """Nothing was applied, and the error proposes no address in place of the chosen one."""
     result = run_at(1, "list")
     assert result.returncode == ExitCode.NOT_APPLIED
-    assert "raftkv members list --url" in result.stderr
+    assert result.stderr.endswith("check that it runs, and that the address is right\n")
