@@ -45,14 +45,14 @@ def read_text(path: Path) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def read_tokens(path: Path) -> list[bytes]:
-    """Return the tokens, one per line and at least one; ignore blank lines and those that start with #. Raises
-    ConfigError."""
+def read_tokens(path: Path, *, may_be_empty: bool = False) -> list[bytes]:
+    """Return the tokens, one per line; ignore blank lines and those that start with #. Raises ConfigError, also if
+    there is none, unless the file `may_be_empty`."""
     try:
         lines = [line.strip() for line in read_text(path).split("\n")]
     except ConfigError as error:
         raise ConfigError(f"{error}; expected one token per line") from error
     tokens = [line.encode() for line in lines if line and not line.startswith("#")]
-    if not tokens:
+    if not (tokens or may_be_empty):
         raise ConfigError(f"{path} contains no token; write one per line")
     return tokens

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import hmac
 import logging
+from functools import partial
 from pathlib import Path
 from time import monotonic
-from typing import Final
+from typing import ClassVar, Final
 
 from raftkv_core._util.text_files import read_tokens
 from raftkv_core.errors import ConfigError
@@ -22,12 +23,21 @@ class TokenFile:
 
     CHECK_INTERVAL_S: Final = 1.0
 
-    def __init__(self, path: Path) -> None:
-        """Raises ConfigError if the file has no usable token."""
+    checked: ClassVar[set[Path]] = set()
+    """Files that were usable when the transport started. A worker that starts later finds them as they are."""
+
+    def __init__(self, path: Path, *, may_be_empty: bool = False) -> None:
+        """Raises ConfigError if the file is unusable, or has no token and must have one."""
         self._path = path
+        self._read = partial(read_tokens, path, may_be_empty=may_be_empty)
         self._checked_at = monotonic()
         self._seen = self._stamp()
-        self._tokens = read_tokens(path)
+        try:
+            self._tokens = self._read()
+        except ConfigError:
+            if path not in self.checked:
+                raise
+            self._tokens, self._seen = [], None
 
     def allows(self, token: bytes) -> bool:
         now = monotonic()
@@ -46,7 +56,7 @@ class TokenFile:
         if stamp is not None and stamp == self._seen:
             return
         try:
-            self._tokens, self._seen = read_tokens(self._path), stamp
+            self._tokens, self._seen = self._read(), stamp
             _logger.info("token file %s was read again: %d tokens", self._path, len(self._tokens))
         except ConfigError as error:
             if self._tokens:

@@ -173,7 +173,7 @@ class UserCache:
         try:
             await self._store.audit(event)
         except RequestError:
-            _logger.warning("the node did not take a line for the audit log: %r", event)
+            _logger.warning("the node did not take a line for the audit log: %r", event, extra={"check": "audit_log"})
 
     async def reported(self) -> None:
         """Wait until all pending reports are sent."""

@@ -17,6 +17,7 @@ from raftkv_core._util.schema import convert_table
 from raftkv_core.errors import RaftkvError
 from raftkv_core.registry import Registry
 from raftkv_server._util.gc_tuning import tune_gc
+from raftkv_server.frontend.held_files import hold_files
 from raftkv_server.frontend.listener_settings import EXIT_TIMEOUT_S
 from raftkv_server.frontend.processes import run
 from raftkv_server.frontend.settings import ServingSettings
@@ -36,7 +37,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
     table = next(selected.settings for selected in config.transports if selected.name == name)
     settings: ServingSettings = convert_table(schema, table, f"transport.{name}")
     count = settings.worker_count
-    settings.check_files()  # fail here once, instead of in every worker
+    refresh = hold_files(settings, [settings.token_file])  # fail here once, instead of in every worker
     wait_for_node()
     sockets = listen(f"transport.{name}.bind", settings.bind, count)
     logging.getLogger("raftkv.transport").info("listening at %s", settings.bind)
@@ -67,7 +68,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
         for each in sockets:
             each.close()
 
-    return run(count, work, stopping=close, stop_s=settings.graceful_timeout_s + EXIT_TIMEOUT_S / 2)
+    return run(count, work, refresh=refresh, stopping=close, stop_s=settings.graceful_timeout_s + EXIT_TIMEOUT_S / 2)
 
 
 def _end(error: RaftkvError) -> None:

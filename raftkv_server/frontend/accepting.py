@@ -13,15 +13,15 @@ import sys
 from collections.abc import Callable, Sequence, Sized
 from contextlib import suppress
 from functools import partial
-from ssl import SSLContext, SSLError
+from ssl import SSLError
 from typing import Any, Final
 
 from raftkv_server._util.pause_detector import PAUSE_MIN_S
+from raftkv_server.frontend.held_files import follow_certificate
 from raftkv_server.frontend.listener_settings import ListenerSettings
 from raftkv_server.frontend.sockets import allow_files
 from raftkv_server.frontend.tcp import silent_s
 from raftkv_server.frontend.tls_failures import FailureLog, ReportingContext
-from raftkv_server.tls import Reloading
 
 __all__ = ["DISCONNECT_DELAY_S", "Acceptor"]
 
@@ -38,14 +38,6 @@ _PROBES: Final = {socket.TCP_KEEPIDLE: 60, socket.TCP_KEEPINTVL: 10, socket.TCP_
 """Find a client whose machine is gone: its quiet watch or waiting lock would otherwise stay for ever."""
 
 _logger = logging.getLogger("raftkv.transport")
-
-
-def _load(settings: ListenerSettings, alpn: Sequence[str]) -> SSLContext:
-    context = settings.tls()
-    assert context is not None
-    if alpn:
-        context.set_alpn_protocols(alpn)
-    return context
 
 
 class Acceptor:
@@ -78,7 +70,8 @@ class Acceptor:
         self._handshake_timeout_s = handshake_timeout_s
         self._listening: list[asyncio.Task[None]] = []
         self._failures = FailureLog()
-        self._tls = Reloading(settings.tls_files, partial(_load, settings, alpn)) if settings.tls_cert_file else None
+        self._tls = follow_certificate(settings) if settings.tls_cert_file else None
+        self._alpn = alpn
         self._open_max = self.connections_max
         if protocol_refuses:
             self._open_max = sys.maxsize if self._tls is None else self.connections_max + SPARE_HANDSHAKES
@@ -117,7 +110,7 @@ class Acceptor:
             except (BlockingIOError, ConnectionError):  # nobody else waits, or a client has given up
                 continue
             except OSError as error:
-                _logger.warning("cannot accept a connection: %s", error)
+                _logger.warning("cannot accept a connection: %s", error, extra={"check": "open_files"})
                 await asyncio.sleep(RETRY_INTERVAL_S)
 
     def _room(self) -> int:
@@ -136,7 +129,11 @@ class Acceptor:
         if self._tls is None:
             await self._loop.connect_accepted_socket(partial(self._connect, silent_s(client) > PAUSE_MIN_S), client)
             return
-        context = ReportingContext(self._tls.current(), partial(self._report, client, client.getpeername()))
+        current = self._tls.current()
+        assert current is not None
+        if self._alpn:
+            current.set_alpn_protocols(self._alpn)
+        context = ReportingContext(current, partial(self._report, client, client.getpeername()))
         try:
             await self._loop.connect_accepted_socket(
                 partial(self._connect, False),  # no request can precede our part of the handshake

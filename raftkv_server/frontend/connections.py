@@ -2,13 +2,15 @@
 
 `listen` binds the sockets and an `Acceptor` admits clients. Each connection has an `Input` and an `Output` for flow
 control; one `UnreadBudget` limits the memory of them all. `state_of` and a `PauseDetector` find requests whose client
-may have given up. `StreamTransport` is easier if the protocol answers one request after the other.
+may have given up. The first process calls `hold_files` before it forks workers.
+`StreamTransport` is easier if the protocol answers one request after the other.
 """
 
 from raftkv_core.errors import node_stopping
 from raftkv_server._util.pause_detector import DISTRUST_S, PAUSE_MIN_S, PauseDetector
 from raftkv_server.frontend.accepting import DISCONNECT_DELAY_S, Acceptor
 from raftkv_server.frontend.flow import STEP_BYTES, TIME_SLICE_S, Input, Output
+from raftkv_server.frontend.held_files import hold_files
 from raftkv_server.frontend.sockets import allow_files, listen, listen_again
 from raftkv_server.frontend.tcp import ESTABLISHED, RESET, STATE_CACHE_S, state_of
 from raftkv_server.frontend.unread import Backlog, UnreadBudget
@@ -31,6 +33,7 @@ __all__ = [
     "UnreadBudget",
     "allow_files",
     "head_without_upgrade",
+    "hold_files",
     "listen",
     "listen_again",
     "node_stopping",

@@ -104,7 +104,7 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
     def _check_tokens(self, field: str) -> None:
         if path := getattr(self, field):
             try:
-                read_tokens(Path(path))
+                read_tokens(Path(path), may_be_empty=self.access == "names")
             except ConfigError as error:
                 raise ConfigError(f"{field}: {error}") from error
 

@@ -8,6 +8,7 @@ process exits with the same status; the supervisor of the node then decides how 
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import time
@@ -24,11 +25,22 @@ __all__ = ["run"]
 STOP_SIGNALS: Final = {signal.SIGTERM, signal.SIGINT}
 RESTART_DELAY_S: Final = 0.1
 """Pause before a killed worker is replaced, because its successor may fail in the same way."""
+REFRESH_S: Final = 10.0
+
+_logger = logging.getLogger("raftkv.transport")
 
 
-def run(count: int, work: Callable[[int], None], *, stopping: Callable[[], None], stop_s: float) -> int:
+def run(
+    count: int,
+    work: Callable[[int], None],
+    *,
+    refresh: Callable[[], object],
+    stopping: Callable[[], None],
+    stop_s: float,
+) -> int:
     """Run `work(number)` in `count` processes; return the exit status after all have ended. To stop, call `stopping`,
-    send SIGTERM to the workers, and kill those that are still running after `stop_s`."""
+    send SIGTERM to the workers, and kill those that are still running after `stop_s`. Call `refresh` now and then,
+    and before a worker is replaced."""
     with Signals() as signals:
 
         def start(number: int) -> BaseProcess:
@@ -41,10 +53,12 @@ def run(count: int, work: Callable[[int], None], *, stopping: Callable[[], None]
         workers = [start(number) for number in range(count)]
         status = 0
         while not (signals.stops or status):
-            signals.wait([worker.sentinel for worker in workers])
+            signals.wait([worker.sentinel for worker in workers], until=time.monotonic() + REFRESH_S)
+            refresh()
             for number, worker in enumerate(workers):
                 status = max(status, worker.exitcode or 0)
                 if worker.exitcode is not None and not (status or signals.stops):
+                    _logger.error("a worker ended with status %d", worker.exitcode, extra={"check": "crashes"})
                     time.sleep(RESTART_DELAY_S)
                     workers[number] = start(number)
         stopping()

@@ -9,7 +9,14 @@ from __future__ import annotations
 import mmap
 from collections.abc import Sequence
 
-__all__ = ["SharedMetrics", "SharedRows"]
+from raftkv_server.process.incidents import report
+
+__all__ = ["SharedMetrics", "SharedRows", "report_refused"]
+
+
+def report_refused() -> None:
+    """Tell the doctor of a connection that was refused because there were too many."""
+    report("overload", "connections were refused, as a worker had reached connections_max")
 
 
 class SharedRows:
@@ -50,6 +57,7 @@ class SharedMetrics:
     def count_refused(self) -> None:
         """Count a connection that was refused because there were too many."""
         self["connections_refused_total"] += 1
+        report_refused()
 
     def highest(self, name: str) -> int:
         """Return the highest value that any worker has."""

@@ -22,7 +22,7 @@ from raftkv_core.commands.principal import split_principal, user_of
 from raftkv_core.commands.rules import TOKEN_ID_BYTES, Rules, check_rules
 from raftkv_core.config import SecuritySettings
 from raftkv_core.errors import ConfigError, InvalidRequest
-from raftkv_core.values import Outcome
+from raftkv_core.values import Finding, Outcome
 from raftkv_server.fsm.apply import FormatRaise
 from raftkv_server.fsm.keys.wide import Steps
 from raftkv_server.fsm.state import StateMachine
@@ -75,8 +75,10 @@ class AuditLog:
         self._machine = machine
         self._node_id = node_id
         self._logger = logger
-        self._is_failing = False
-        self.lines_lost = 0
+        self._failure = ""
+        """Why the last write failed."""
+        self.lines_lost = self._lines_admitted = 0
+        """Lines that could not be written, and how many of them the file mentions."""
         rules = [prefix.removesuffix("*") + "*" for prefix in settings.audit_prefixes]
         try:
             check_rules(rules)
@@ -96,19 +98,32 @@ class AuditLog:
     def write(self, *events: Event) -> None:
         """Append events. The file is opened each time, so that it can be rotated. If it cannot be written, the node
         logs that and goes on."""
-        if not self._path or not events:
-            return
+        if self._path and events and not self._append(events):
+            self.lines_lost += len(events)
+
+    def poll(self) -> None:
+        """After a failure, write how many lines are missing, as soon as that is possible."""
+        lines = self.lines_lost - self._lines_admitted
+        if lines and self._append([{"event": "lines_lost", "lines": lines}]):
+            self._lines_admitted = self.lines_lost
+
+    def findings(self) -> Iterator[Finding]:
+        if self._failure:
+            summary = f"the audit log cannot be written, so its lines are lost ({self._failure})"
+            yield Finding("audit_log", "critical", summary, "Make security.audit_file writable, or make room for it")
+
+    def _append(self, events: Sequence[Event]) -> bool:
         now = timestamp()
         lines = "".join(json.dumps({"time": now, "node": self._node_id, **event}) + "\n" for event in events)
         try:
             _append(self._path, lines.encode())
         except OSError as error:
-            self.lines_lost += len(events)
-            if not self._is_failing:
+            if not self._failure:
                 self._logger.error("the audit log cannot be written; its lines are lost", error=str(error))
-            self._is_failing = True
+            self._failure = str(error)
         else:
-            self._is_failing = False
+            self._failure = ""
+        return not self._failure
 
     def executed(self, index: int, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Steps[None]:
         """Implement `StateMachine.on_executed`. It writes a large entry in parts, and pauses between them."""

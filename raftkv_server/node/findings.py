@@ -10,14 +10,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final
 
 from raftkv_core.values import Finding
+from raftkv_server.process.incidents import LASTING, WINDOW_S, IncidentPipe
 
-__all__ = ["EVENT_S", "Findings"]
-
-EVENT_S: Final = 600.0
-"""How long an event stays a finding: long enough for an alert to fire, and for its reader to run the doctor."""
+__all__ = ["Findings"]
 
 
 class Findings:
@@ -27,7 +24,7 @@ class Findings:
         self._now = now
         self._finders: list[Callable[[], Iterable[Finding]]] = []
         self._told: dict[str, Sequence[Finding]] = {}
-        self._events: dict[str, tuple[float, Finding]] = {}
+        self._events: dict[tuple[str, str], tuple[float, Finding]] = {}
 
     def watch(self, *finders: Callable[[], Iterable[Finding]]) -> None:
         """Call these for every status, so also for each probe of readiness: they must be quick, and never block."""
@@ -38,8 +35,18 @@ class Findings:
         self._told[source] = findings
 
     def note(self, finding: Finding) -> None:
-        """Show a finding for `EVENT_S`, in place of an earlier event of its check."""
-        self._events[finding.check] = (self._now() + EVENT_S, finding)
+        """Show a finding for `WINDOW_S`, in place of an earlier event of its check and severity."""
+        self._events[finding.check, finding.severity] = (self._now() + WINDOW_S, finding)
+        if finding.severity != "note":
+            self._events.pop((finding.check, "note"), None)
+
+    def take_incidents(self, pipe: IncidentPipe) -> None:
+        """Show what the node's processes have reported."""
+        for finding in pipe.read():
+            if finding.check in LASTING:
+                self.tell(finding.summary, [finding])
+            else:
+                self.note(finding)
 
     def __call__(self) -> list[Finding]:
         now = self._now()

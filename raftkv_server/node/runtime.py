@@ -32,13 +32,14 @@ from raftkv_core.errors import (
     RaftkvError,
     StreamNeeded,
 )
-from raftkv_core.interfaces.transport import InProcessTransport, Store
+from raftkv_core.interfaces.transport import Finding, InProcessTransport, Store
 from raftkv_core.registry import Registry
 from raftkv_server.node.assembly import Assembly, EngineFactory, NodeEnvironment
 from raftkv_server.node.faults import Blame
 from raftkv_server.node.join import Joiner
 from raftkv_server.node.storage.read_only import DiskFullEngine
 from raftkv_server.process.datadir import DataDirectory
+from raftkv_server.process.incidents import inherited_pipe
 from raftkv_server.process.observability import get_logger
 
 __all__ = ["NodeFailed", "NodeRuntime"]
@@ -65,6 +66,13 @@ event loop, and the event loop would delay the log's thread."""
 RESTORE_HERE: Final = (
     "Members of a new cluster must start with the same data: run `raftkv restore` here too, with the backup that the "
     "others were restored from, and start this node again"
+)
+
+HIDDEN_LOG: Final = Finding(
+    "engine",
+    "note",
+    "the consensus engine does not show its log: if it is lost, nobody will notice",
+    "Replace a node whose disk was damaged, even if it starts",
 )
 
 FINAL: Final = (ConfigError, IdentityMismatch, LogDamaged, MachineFault)
@@ -159,11 +167,13 @@ class NodeRuntime:
         parts = self._parts = Assembly(self._env, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine)
         parts.status.tls.poll(self._logger)  # now, as a bootstrap waits for members that may refuse the certificate
         await self._listen(parts, socket)
+        parts.status.findings.watch(parts.audit.findings)
         self._spawn(parts.status.restart_check.run(self._on_waiting), "check for a restart")
         with parts.consensus_blame.refusing("start"):
             await parts.bootstrap_if_configured()
             if make_engine is None and await parts.surviving_log() is None:
-                self._logger.warning("the consensus engine does not show its log: if it is lost, nobody will notice")
+                self._logger.warning(HIDDEN_LOG.summary)
+                parts.status.findings.tell("engine", [HIDDEN_LOG])
             await parts.engine.start(parts.node_machine)
             parts.digest_check.begin()
         await self._wait_for_replay_commit(parts)
@@ -384,7 +394,10 @@ class NodeRuntime:
             parts.users.poll()
             parts.status.recent_syncs.poll()
             parts.token_expirer.poll()
+            parts.audit.poll()
             parts.status.tls.poll(self._logger)
+            if (incidents := inherited_pipe()) is not None:
+                parts.status.findings.take_incidents(incidents)
             if self._read_only and self._has_room(parts):
                 self._fatal("there is space again: starting anew to replay the log")
             if parts.maintenance_due or self._env.clock.monotonic() - maintained >= MAINTAIN_S:

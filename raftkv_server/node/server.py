@@ -157,7 +157,9 @@ class NodeServer:
                 path = prepare()
                 await self._listen(path)
             except (OSError, RaftkvError) as error:
-                self._services.logger.warning("the node socket is gone and cannot be made anew", error=str(error))
+                self._services.logger.warning(
+                    "the node socket is gone and cannot be made anew", error=str(error), check="node_socket"
+                )
             else:
                 self._services.logger.warning("the node socket was removed: made anew", path=str(path))
 

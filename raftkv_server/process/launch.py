@@ -19,6 +19,7 @@ from raftkv_core.registry import Registry
 from raftkv_core.registry.files import FILES
 from raftkv_server._util.resolved import RESOLVED
 from raftkv_server.process.datadir import LOCK_FD, DirectoryLock, Layout
+from raftkv_server.process.incidents import IncidentPipe
 from raftkv_server.process.join_credentials import check_join_files
 
 __all__ = [
@@ -66,6 +67,12 @@ class Launch:
     """The lock of the data directory, which the node inherits."""
     output: IO[bytes] | None = None
     """Receives the children's output; None means the output of this process."""
+    incidents: IncidentPipe | None = None
+    """All children inherit it."""
+
+    @property
+    def fds(self) -> tuple[int, ...]:
+        return () if self.incidents is None else self.incidents.ends
 
     @property
     def node_environ(self) -> dict[str, str]:
@@ -74,12 +81,14 @@ class Launch:
 
     @property
     def node_fds(self) -> tuple[int, ...]:
-        return () if self.lock is None else (self.lock.descriptor,)
+        return self.fds if self.lock is None else (*self.fds, self.lock.descriptor)
 
     def close(self) -> None:
         """Release the data directory. Call this after all children have ended."""
         if self.lock is not None:
             self.lock.close()
+        if self.incidents is not None:
+            self.incidents.close()
 
 
 def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = None) -> Launch:
@@ -108,12 +117,18 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
     lock = DirectoryLock.acquire(layout)
     layout.run.mkdir(mode=0o700, exist_ok=True)
     layout.write_running(layout.resolved_file, config.to_json())
+    incidents = IncidentPipe()
     return Launch(
         node=without_current_folder(
             (sys.executable, "-m", "raftkv_server.node", str(layout.resolved_file), NODE_LABEL)
         ),
         transports=transports,
-        environ={**os.environ, RESOLVED: str(layout.resolved_file), FILES: ",".join(config.plugin_files)},
+        environ={
+            **os.environ,
+            **incidents.environ,
+            RESOLVED: str(layout.resolved_file),
+            FILES: ",".join(config.plugin_files),
+        },
         waiting=waiting,
         services=[
             (name, without_current_folder((sys.executable, "-m", "raftkv_server.services", name)))
@@ -122,6 +137,7 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
         transport_stop_s=max(stops_s),
         stall_s=config.log.stall_s,
         lock=lock,
+        incidents=incidents,
         output=output,
     )
 

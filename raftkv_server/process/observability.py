@@ -17,10 +17,13 @@ from collections.abc import Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from raftkv_core._util.schema import MASK, is_secret
+from raftkv_server.process.incidents import REMEDIES, report
 from raftkv_server.process.log_format import quoted, timestamp
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
 
 if TYPE_CHECKING:
+    import logging
+
     from raftkv_core.config import LoggingSettings
 
 __all__ = ["configure_logging", "get_logger", "keep_logging"]
@@ -28,6 +31,8 @@ __all__ = ["configure_logging", "get_logger", "keep_logging"]
 Event = MutableMapping[str, Any]
 
 _COLOURS: Final = {"debug": "2", "info": "32", "warning": "33", "error": "31", "critical": "31;1"}
+_SELF_REPORTING: Final = frozenset({"raftkv.service", "raftkv.sign_in"})
+"""Loggers for plugins' failures, which are findings for as long as they last."""
 _SECRET_HEADERS: Final = frozenset({"authorization", "cookie", "set-cookie", "proxy-authorization"})
 
 
@@ -62,7 +67,9 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
         )
     )
     root = logging.getLogger()
-    root.handlers[:] = [handler]
+    root.handlers[:] = [handler, _incident_handler(str(bound.get("process", "node")))]
+    handler.setLevel(level)
+    level = min(level, logging.WARNING)  # incidents count even if they are not shown
     root.setLevel(level)
     logging.captureWarnings(True)
     structlog.configure(
@@ -72,9 +79,27 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
     )
 
 
+def _incident_handler(process: str) -> logging.Handler:
+    """Return the handler that reports lines with a `check`, and tracebacks; see `incidents`."""
+    import logging  # noqa: PLC0415
+
+    class Incidents(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            fields = record.msg if isinstance(record.msg, dict) else vars(record)  # structlog's, or a library's
+            is_fault = (
+                record.levelno >= logging.ERROR and fields.get("exc_info") and record.name not in _SELF_REPORTING
+            )
+            if (check := str(fields.get("check", "errors" if is_fault else ""))) in REMEDIES:
+                text = fields.get("event") or record.getMessage()
+                why = fields.get("reason") or fields.get("error")
+                report(check, f"its {process} process logged: {text}{f' ({why})' if why else ''}")
+
+    return Incidents(logging.WARNING)
+
+
 def keep_logging() -> None:
     """Keep this process running when nobody reads its logs. Call it before `configure_logging`."""
-    make_nonblocking(lambda event, **fields: get_logger("raftkv.log").warning(event, **fields))
+    make_nonblocking(lambda event, **fields: get_logger("raftkv.log").warning(event, **fields, check="log_lost"))
 
 
 def get_logger(name: str, **bound: object) -> Any:

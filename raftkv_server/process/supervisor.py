@@ -239,6 +239,11 @@ class NodeSupervisor:
         self._wake_at = self.clock() + self._restart_delay
         self.state = Phase.RESTARTING
         self.log("error", "node ended, starting it again", ended=ended, delay_s=self._restart_delay)
+        self._report_crash(f"its node process ended ({ended})")
+
+    def _report_crash(self, summary: str) -> None:
+        if self.launch.incidents is not None:
+            self.launch.incidents.report("crashes", summary)
 
     def _restart_node(self) -> None:
         try:
@@ -267,7 +272,10 @@ class NodeSupervisor:
             if transport.kind == "transport" and transport.name in self.launch.waiting:
                 with suppress(OSError):
                     transport.child = Child(
-                        transport.command, environ=environ, pass_fds=(pipe,), output=self.launch.output
+                        transport.command,
+                        environ=environ,
+                        pass_fds=(*self.launch.fds, pipe),
+                        output=self.launch.output,
                     )
         os.close(pipe)
 
@@ -286,7 +294,10 @@ class NodeSupervisor:
         transport.start_at = self.clock()
         try:
             transport.child = transport.child or Child(
-                [*transport.command, *transport.unreported], environ=self.launch.environ, output=self.launch.output
+                [*transport.command, *transport.unreported],
+                environ=self.launch.environ,
+                pass_fds=self.launch.fds,
+                output=self.launch.output,
             )
         except OSError as error:
             self._lose_transport(transport, EXIT_FAILED, str(error))
@@ -324,6 +335,8 @@ class NodeSupervisor:
             status = code if code in REFUSALS else EXIT_FAILED
             self._fail_with(status, "transport ended, so everything ends", transport=transport.name, ended=ended)
             return
+        else:
+            self._report_crash(f"its transport {transport.name} ended ({ended})")
         transport.delay = self.timeouts.next_delay(0.0 if self._lived_long(transport) else transport.delay)
         transport.start_at = self.clock() + transport.delay
         self.log(

@@ -227,7 +227,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
     def _tick(self) -> None:
         raft = self.raft
         if raft.leads and self.log.waiting_s > DISK_STALL_TIMEOUTS * self.settings.election_max_ms / 1_000:
-            self.context.logger.warning("the log's disk does not answer, so this node leads no more")
+            self.context.logger.warning("the log's disk does not answer, so this node leads no more", check="stalls")
             raft.election.step_down(raft.term)
         self.replicator.tick()
 

@@ -201,7 +201,7 @@ class SidecarConsensus(Consensus):
                 and self.supervisor.serving is session
                 and not self.supervisor.stopping
             ):
-                self.context.logger.warning("the sidecar is silent", pid=session.child.pid)
+                self.context.logger.warning("the sidecar is silent", pid=session.child.pid, check="stalls")
                 self._lost()
 
     def _is_silent(self) -> bool:
@@ -380,4 +380,6 @@ class SidecarConsensus(Consensus):
             await session.ask(session.stub.Trim, pb.TrimRequest(index=index), None)
         except CallFailed as error:
             if not session.is_over:
-                self.context.logger.warning("the sidecar's log was not trimmed", index=index, reason=str(error))
+                self.context.logger.warning(
+                    "the sidecar's log was not trimmed", index=index, reason=str(error), check="log_growth"
+                )

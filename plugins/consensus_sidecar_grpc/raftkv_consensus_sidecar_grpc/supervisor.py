@@ -219,7 +219,9 @@ class Supervisor:
         if ending.is_final:
             self._fatal(str(ending))
         else:
-            self._context.logger.error("the sidecar ended", status=ending.status, reason=ending.reason)
+            self._context.logger.error(
+                "the sidecar ended", status=ending.status, reason=ending.reason, check="crashes"
+            )
 
     async def _restart(self) -> bool:
         """Start another sidecar; False if the node stops or no sidecar can run."""
@@ -231,7 +233,7 @@ class Supervisor:
                 session, _hello = await self._new_session()
                 await self.start(session)
             except NotStarted as error:
-                self._context.logger.error("there is no sidecar", reason=str(error))
+                self._context.logger.error("there is no sidecar", reason=str(error), check="crashes")
                 continue
             except SidecarEnded:
                 pass  # `_supervise` handles it

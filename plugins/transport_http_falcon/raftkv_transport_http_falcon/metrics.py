@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from raftkv_server.frontend.prometheus import encode_metrics, node_metrics
-from raftkv_server.frontend.shared_metrics import SharedRows
+from raftkv_server.frontend.shared_metrics import SharedRows, report_refused
 
 __all__ = ["BUCKETS_S", "Counters", "WorkerMetrics", "exposition"]
 
@@ -82,6 +82,7 @@ class WorkerMetrics:
     def count_refused(self) -> None:
         """Count a connection that was refused because there were too many."""
         self._numbers[_REFUSED] += 1
+        report_refused()
 
 
 def _requests(counters: Counters) -> Iterator[Any]:

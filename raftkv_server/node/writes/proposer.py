@@ -57,6 +57,7 @@ from raftkv_core.interfaces.consensus import Consensus, Position
 from raftkv_server.fsm.state import AppliedEntry
 from raftkv_server.node.writes.batches import Batch, FutureSink, Proposal, take_entry
 from raftkv_server.node.writes.costly import CostlyQueue
+from raftkv_server.process.incidents import report
 
 __all__ = ["Proposer"]
 
@@ -182,6 +183,7 @@ class Proposer:
         room_bytes = self._bytes_max - self._waiting_bytes
         if not always and (len(batch.commands) > room_commands or batch.bytes > room_bytes):
             batch, others = batch.cut(batch.fitting(room_commands, room_bytes, len(batch.commands)))
+            report("overload", "writes were refused, as limits.queue_commands or queue_bytes was reached")
             self._refuse(
                 others,
                 Overloaded(

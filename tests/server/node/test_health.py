@@ -22,13 +22,13 @@ from raftkv_core.registry import Registry
 from raftkv_core.values import Finding
 from raftkv_server.auth import Administration
 from raftkv_server.frontend.prometheus import encode_metrics, node_metrics
-from raftkv_server.node.findings import EVENT_S
 from raftkv_server.node.findings import Findings as NodeFindings
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.status import exposed_listeners
 from raftkv_server.node.storage.sync_times import POLLS_KEPT, RecentSyncs
 from raftkv_server.node.survey import describe
 from raftkv_server.process.datadir import DataDirectory
+from raftkv_server.process.incidents import WINDOW_S
 from raftkv_server.tls.monitor import TlsMonitor
 from tests.support.certificates import Authority
 
@@ -165,6 +165,20 @@ def test_the_end_of_the_last_admins_token(examine: Examine, tmp_path: Path, has_
     assert list(examine(lines, add_tokens)) == ([] if has_file else [("admin_token", "warning")])
 
 
+def test_an_emptied_token_file_lets_no_admin_in(examine: Examine, tmp_path: Path) -> None:
+    """With names it does not stop a start, and from then on the end of the last admin's token counts."""
+    (tmp_path / "tokens").write_text("a-token-in-a-file-that-is-long-enough\n")
+
+    async def move_to_names(parts: Any) -> None:
+        await Administration(parts.store).add("boss", admin=True, ttl_s=2 * 86_400)
+        (tmp_path / "tokens").write_text("# moved to names\n")
+        while (await parts.store.statuses())["node1"]["restart_check"] == "running":
+            pass
+
+    lines = f'transport.http.access = "names"\ntransport.http.token_file = "{tmp_path}/tokens"'
+    assert list(examine(lines, move_to_names)) == [("admin_token", "warning")]
+
+
 def test_other_warnings_and_alarms_are_passed_on(examine: Examine) -> None:
     """A log that is not synced, and a sealed store."""
     found = examine("log.sync = false", lambda parts: parts.sealing.seal(60))
@@ -192,7 +206,7 @@ def test_an_event_is_a_finding_for_a_while() -> None:
     for summary in ("once", "twice"):
         findings.note(Finding("restarts", "warning", summary, "Look"))
     assert [each.summary for each in findings()] == ["twice"]
-    now += EVENT_S
+    now += WINDOW_S
     assert findings() == []
 
 

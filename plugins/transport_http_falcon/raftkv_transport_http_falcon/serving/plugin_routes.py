@@ -66,4 +66,9 @@ def add_routes(router: Router, service: Service) -> None:
 
 
 def _log_failure(entry: PluginEntryPoint, error: Any) -> None:
-    _logger.error("a route of %s is not served: %s", entry.label, reason_of(error, entry.distribution))
+    _logger.error(
+        "a route of %s is not served: %s",
+        entry.label,
+        reason_of(error, entry.distribution),
+        extra={"check": "routes"},
+    )

@@ -10,7 +10,7 @@ import logging
 import math
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,7 +20,7 @@ from gunicorn.arbiter import Arbiter  # type: ignore[import-untyped]
 from gunicorn.glogging import Logger  # type: ignore[import-untyped]
 
 from raftkv_core.config import Config
-from raftkv_server.frontend.connections import allow_files
+from raftkv_server.frontend.connections import allow_files, hold_files
 from raftkv_server.frontend.worker import (
     configure_logging,
     die_with_parent,
@@ -120,8 +120,23 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
         clients, management = self._split(arbiter.LISTENERS)
         worker.sockets = [choose(clients, _taken(arbiter, arbiter.num_workers - 1)), *management]
 
-    def _after_exit(self, _arbiter: Arbiter, worker: HttpWorker) -> None:
+    def _after_exit(self, arbiter: Arbiter, worker: HttpWorker) -> None:
         self.counters.release(worker.slot)
+        if arbiter.LISTENERS and len(arbiter.WORKERS) < arbiter.num_workers:  # neither a stop nor a reload
+            _logger.error("a worker ended", extra={"check": "crashes"})
+
+
+class _Master(Arbiter):  # type: ignore[misc]  # gunicorn is not typed
+    """Keeps the files fresh that new workers inherit."""
+
+    def __init__(self, server: HttpServer, refresh: Callable[[], object]) -> None:
+        self._refresh = refresh
+        super().__init__(server)
+
+    def manage_workers(self) -> None:
+        """Replace missing workers. gunicorn calls this every second."""
+        self._refresh()
+        super().manage_workers()
 
 
 def _taken(arbiter: Arbiter, count: int) -> list[Any]:
@@ -160,13 +175,13 @@ def serve(config: Config, connect: Connect) -> int:
     configure_logging(config.logging, node=config.node.id, process="http")
     table = next(selected.settings for selected in config.transports if selected.name == "http")
     settings = msgspec.convert(table, HttpSettings)
-    settings.check_files()  # report errors now that would make every worker fail
+    refresh = hold_files(settings, [settings.token_file, settings.join_token_file])
     wait_for_node()
     sockets = listen(settings)
     settings.connections_max = allow_files(settings.connections_max)
     server = HttpServer(config, settings, connect, sockets)
     try:
-        server.run()
+        _Master(server, refresh).run()
     except SystemExit as end:
         code = end.code if isinstance(end.code, int) else 1
         return 1 if code in _BOOT_FAILURES else code  # for the supervisor, 3 means a refused data directory

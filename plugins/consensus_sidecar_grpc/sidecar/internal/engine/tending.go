@@ -120,7 +120,7 @@ func (e *Engine) watchNode(ctx context.Context, running *running) {
 			triedAt = 0
 		case busy > triedAt+patience && running.raft.State() == raft.Leader && len(voters(running.raft)) > 1:
 			triedAt = busy
-			e.logger.Warn("the node takes no entries, so this member leads no more", "for", busy.String())
+			e.logger.Warn("the node takes no entries, so this member leads no more", "for", busy.String(), "check", "stalls")
 			go e.handOver(ctx, running.raft, patience)
 		}
 	}

@@ -155,7 +155,7 @@ func (e *Engine) keepShort(ctx context.Context, running *running) {
 		}
 		if index := e.unmissed(e.store.Behind(e.config.KeepEntries, e.config.KeepBytes)); index > 0 {
 			if err := e.trimTo(ctx, running, index); err != nil && ctx.Err() == nil {
-				e.logger.Warn("the log has grown long and cannot be let go yet", "reason", err.Error())
+				e.logger.Warn("the log has grown long and cannot be let go yet", "reason", err.Error(), "check", "log_growth")
 			}
 		}
 		select {

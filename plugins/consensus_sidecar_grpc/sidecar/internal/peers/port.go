@@ -131,7 +131,7 @@ func (p *Port) accept() {
 			return
 		}
 		if err != nil { // for example too many open files, which may pass
-			p.logger.Error("a peer's connection could not be accepted", "reason", err.Error())
+			p.logger.Error("a peer's connection could not be accepted", "reason", err.Error(), "check", "open_files")
 			time.Sleep(100 * time.Millisecond)
 			continue
 		}

@@ -1,0 +1,39 @@
+"""Lets a new worker start although the listener's files are unusable just now, for example half replaced.
+
+The transport's first process holds the last usable certificate, and its workers inherit it with the fork:
+
+    refresh = hold_files(settings, [settings.token_file])    # before the first fork
+    refresh()                                                # every few seconds
+
+So a new worker behaves like the one that it replaces: it serves with that certificate, and accepts no token of an
+unusable token file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from ssl import SSLContext
+
+from raftkv_server.auth.token_files import TokenFile
+from raftkv_server.frontend.listener_settings import ListenerSettings
+from raftkv_server.tls import Reloading
+from raftkv_server.tls.files import TlsFiles
+
+__all__ = ["follow_certificate", "hold_files"]
+
+_held: dict[TlsFiles, Reloading[SSLContext | None]] = {}
+
+
+def follow_certificate(settings: ListenerSettings) -> Reloading[SSLContext | None]:
+    """Return the listener's TLS context, which follows its files. Raises ConfigError if these are unusable, and no
+    earlier ones are held."""
+    return _held.get(settings.tls_files) or Reloading(settings.tls_files, settings.tls)
+
+
+def hold_files(settings: ListenerSettings, token_files: Iterable[str]) -> Callable[[], object]:
+    """Check the files, and return the function that follows their changes. Raises ConfigError."""
+    settings.check_files()
+    TokenFile.checked.update(Path(file) for file in token_files if file)
+    _held[settings.tls_files] = followed = follow_certificate(settings)
+    return followed.current

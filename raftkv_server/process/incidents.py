@@ -1,0 +1,113 @@
+"""Carries trouble that any process of a node logs to the node's status, where the doctor and its alert find it.
+
+    logger.error("the sidecar ended", check="crashes")              # with `logging`: extra={"check": "crashes"}
+    report("overload", "clients were refused")                      # without a line in the log
+
+Every logged traceback counts too, as the check `errors`. The first incidents of a check are notes, because the node
+has coped with them; the third in ten minutes is a warning.
+
+The way is a pipe that the supervisor makes and all processes inherit. Unlike the node's socket, it also serves the
+supervisor and a transport's first process, and it keeps what they write while the node is down. Unlike a file, it
+never waits for a disk.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import cache
+from typing import Final
+
+import msgspec
+
+from raftkv_core.values import Finding
+
+__all__ = ["INCIDENTS_FD", "LASTING", "REMEDIES", "WINDOW_S", "IncidentPipe", "inherited_pipe", "report"]
+
+INCIDENTS_FD: Final = "RAFTKV_INCIDENTS_FD"
+"""Environment variable of a child: both ends of the pipe, and its inode."""
+
+WINDOW_S: Final = 600.0
+"""How long an incident counts, and stays a finding: time for an alert to fire, and for its reader to look."""
+REPEATS: Final = 3
+BURST_S: Final = 1.0
+"""Incidents that follow another this closely are the same one."""
+SUMMARY_LETTERS_MAX: Final = 400
+"""Keeps a line below the 4 KiB that a pipe takes whole."""
+READ_BYTES: Final = 1 << 20
+
+REMEDIES: Final = {
+    "audit_log": "The node was down or too busy; its log has the lines that the audit log lacks",
+    "crashes": "It was started again. The log says why it ended; after SIGKILL, look for a lack of memory in `dmesg`",
+    "errors": "That is a fault in RaftKV or a plugin. Report it with the traceback from the log",
+    "log_growth": "The log grows until storage has made its entries durable. Check the space and speed of the disk",
+    "log_lost": "Check the program that reads the node's standard error, such as journald",
+    "node_socket": "Make the data directory and XDG_RUNTIME_DIR writable: new workers cannot reach the node",
+    "open_files": "Raise the limit of open files (`ulimit -n`, LimitNOFILE), and restart the node",
+    "overload": "Slow the clients down. Or raise that limit, with `ulimit -n` for connections, and restart the node",
+    "routes": "Repair or remove that plugin, and restart the node",
+    "stalls": "Find what else uses that machine's disk and processors, or give the node a faster one",
+}
+LASTING: Final = frozenset({"routes"})
+"""Checks whose trouble is logged once, and lasts until a restart."""
+
+
+class IncidentPipe:
+    """Both ends of the pipe, and the recent incidents of this process. Nothing blocks."""
+
+    def __init__(self, ends: tuple[int, int] | None = None, now: Callable[[], float] = time.monotonic) -> None:
+        self.ends = ends or os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        self._now = now
+        self._times: dict[str, deque[float]] = {}
+
+    @property
+    def environ(self) -> Mapping[str, str]:
+        """For a child that inherits `ends`."""
+        return {INCIDENTS_FD: f"{self.ends[0]},{self.ends[1]},{os.fstat(self.ends[1]).st_ino}"}
+
+    def report(self, check: str, summary: str) -> None:
+        """Send an incident of a check in `REMEDIES`."""
+        now, times = self._now(), self._times.setdefault(check, deque(maxlen=REPEATS))
+        if check not in LASTING and times and now - times[-1] < BURST_S:
+            return
+        times.append(now)
+        summary, remedy = summary[:SUMMARY_LETTERS_MAX].encode(errors="replace").decode(), REMEDIES[check]
+        if check in LASTING:
+            finding = Finding(check, "warning", summary, remedy)
+        elif len(times) == REPEATS and now - times[0] < WINDOW_S:
+            remedy += ". This finding ends ten minutes after the last time, or with a restart"
+            finding = Finding(check, "warning", f"again and again, {summary}", remedy)
+        else:
+            finding = Finding(check, "note", f"in the last ten minutes, {summary}", remedy)
+        with suppress(OSError):  # it is full, as the node has been down for long
+            os.write(self.ends[1], msgspec.json.encode(finding) + b"\n")
+
+    def read(self) -> Iterator[Finding]:
+        """Yield what has arrived. Only the node reads."""
+        with suppress(BlockingIOError):
+            for line in os.read(self.ends[0], READ_BYTES).splitlines():
+                with suppress(msgspec.DecodeError):  # a transport's program wrote to a descriptor that is not its own
+                    yield msgspec.json.decode(line, type=Finding)
+
+    def close(self) -> None:
+        for end in self.ends:
+            os.close(end)
+
+
+@cache
+def inherited_pipe() -> IncidentPipe | None:
+    """Return the supervisor's pipe; None without one, or in a grandchild that got only the variable."""
+    with suppress(KeyError, ValueError, OSError):
+        read, write, inode = map(int, os.environ[INCIDENTS_FD].split(","))
+        if os.fstat(write).st_ino == inode:
+            return IncidentPipe((read, write))
+    return None
+
+
+def report(check: str, summary: str) -> None:
+    """Report an incident of this process, if a supervisor started it."""
+    if (pipe := inherited_pipe()) is not None:
+        pipe.report(check, summary)
