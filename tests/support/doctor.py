@@ -14,7 +14,9 @@ INTERVAL_S = 0.2
 """Between two runs, which would otherwise take the processor from the nodes."""
 
 
-def findings_of(checks: Collection[str], *words: str, environ: Mapping[str, str]) -> dict[str, Any]:
+def findings_of(
+    checks: Collection[str], *words: str, environ: Mapping[str, str], with_notes: bool = True
+) -> dict[str, Any]:
     """Run the doctor until exactly these checks report something, and return a finding of each. The exit code must
     match them."""
     last: list[Any] = []
@@ -24,7 +26,9 @@ def findings_of(checks: Collection[str], *words: str, environ: Mapping[str, str]
         last[:] = [ended := run_here("doctor", "--json", *words, environ=environ)]
         if not ended.stdout:
             return False
-        last[:] = findings = json.loads(ended.stdout)["findings"]
+        last[:] = findings = [
+            each for each in json.loads(ended.stdout)["findings"] if with_notes or each["severity"] != "note"
+        ]
         assert ended.returncode == any(each["severity"] != "note" for each in findings)
         return {each["check"] for each in findings} == set(checks)
 

@@ -61,6 +61,16 @@ class Authority:
         )
         return cls._root(name, _parse_key(key_pem, "the authority's key", None))
 
+    @property
+    def is_known_to_go(self) -> bool:
+        """Whether Go can verify the whole chain. It knows fewer kinds of keys than OpenSSL."""
+        return all(
+            isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1)
+            if isinstance(key := certificate.public_key(), ec.EllipticCurvePublicKey)
+            else isinstance(key, rsa.RSAPublicKey | ed25519.Ed25519PublicKey)
+            for certificate in self.chain
+        )
+
     def extended(self) -> Authority:
         """Return a root with a new end. It keeps name and key, so each vouches for the other's certificates."""
         return self._root(self.chain[0].subject, self.key)

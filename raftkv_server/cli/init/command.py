@@ -175,6 +175,11 @@ def _renew(cluster: Cluster, ca: Path | None, ca_key: Path | None) -> None:
 
 
 def _target(cluster: Cluster, authority: Authority, image: str = "") -> Machines | Kubernetes:
+    if not authority.is_known_to_go:
+        fault = "programs in Go cannot use the keys of this authority; they need RSA, Ed25519, P-256, P-384 or P-521"
+        if cluster.choices.consensus == "sidecar":
+            raise ConfigError(f"{fault}. The sidecar is one of them: choose another authority")
+        _warn(f"{fault}. So etcdctl and Kubernetes will not connect")
     return Kubernetes(cluster, authority, image) if cluster.choices.namespace else Machines(cluster, authority)
 
 
