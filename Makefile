@@ -11,7 +11,7 @@ TOX := $(VENV)/.tox-installed
 DEV := $(VENV)/.dev-installed
 RUN_TOX = $(VENV)/bin/python -m tox run --quiet --skip-missing-interpreters false -e
 
-.PHONY: help up test matrix soak sidecar dist bench lint types docs dev constraints clean
+.PHONY: help up test matrix soak fuzz sidecar dist bench lint types docs dev constraints clean
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 
@@ -36,6 +36,9 @@ matrix: $(TOX) ## run every test with every installed Python, before a release; 
 
 soak: $(TOX) ## test for long under faults: make soak ARGS="--minutes 60 --engine sidecar", or --seeds, or --rounds
 	@exec $(VENV)/bin/python -m tools.testing.soak $(ARGS)
+
+fuzz: $(TOX) ## fuzz the parsers, ten minutes each; make fuzz ARGS="etcd log --minutes 2" chooses
+	@exec $(RUN_TOX) fuzz -- $(ARGS)
 
 bench: $(INSTALLED) ## compare speed with etcd, on one node and three, then measure the cost of a growing store
 	@$(VENV)/bin/python -m benchmarks.versus_etcd
