@@ -4,6 +4,9 @@ The principal is the version of the user's rights (8 bytes), then the user's nam
 the user loses a right or a credential. A worker checks a command against the rules that it knows, and apply refuses
 the command if their version is outdated. So no write is applied after the entry that withdrew its right, and apply
 need not check keys again.
+
+From format 6 on, a principal with version 0 is a label: it names the admin of a token file for the audit log, and the
+command is otherwise one without a user.
 """
 
 from __future__ import annotations
@@ -13,12 +16,15 @@ from typing import Final
 from raftkv_core.commands.operations import Op
 
 __all__ = [
+    "LABELS_FORMAT",
     "PRINCIPAL_HEAD",
     "PRINCIPAL_OFFSET",
     "as_principal",
     "encode_principal",
+    "is_label",
     "principal_head",
     "split_principal",
+    "split_user",
     "user_of",
 ]
 
@@ -27,6 +33,8 @@ PRINCIPAL_HEAD: Final = bytes((0x93, Op.BY, 0xC4))
 PRINCIPAL_OFFSET: Final = len(PRINCIPAL_HEAD) + 1
 """Offset at which the principal begins."""
 _VERSION_BYTES: Final = 8
+_NO_VERSION: Final = bytes(_VERSION_BYTES)
+LABELS_FORMAT: Final = 6
 
 
 def encode_principal(name: str, rights_version: int) -> bytes:
@@ -54,3 +62,13 @@ def split_principal(data: bytes) -> tuple[bytes, bytes]:
         return b"", data
     inner = PRINCIPAL_OFFSET + data[3]
     return data[PRINCIPAL_OFFSET:inner], data[inner:]
+
+
+def is_label(principal: bytes) -> bool:
+    return principal.startswith(_NO_VERSION)
+
+
+def split_user(data: bytes) -> tuple[bytes, bytes]:
+    """Like `split_principal`, but a label counts as no principal."""
+    principal, command = split_principal(data)
+    return b"" if is_label(principal) else principal, command

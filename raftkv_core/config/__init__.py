@@ -260,6 +260,12 @@ class SecuritySettings(Struct, forbid_unknown_fields=True, kw_only=True):
     audit_prefixes: Annotated[
         list[str], Meta(description="Changes of keys with these prefixes also go to audit_file; values never do.")
     ] = msgspec.field(default_factory=list)
+    audit_admin_name: Annotated[
+        str,
+        Meta(
+            description="Name in the audit log for the admins of token files. Empty: none.", pattern=r"^[!-~]{0,64}$"
+        ),
+    ] = ""
     certificate_notice_s: Annotated[
         float, Meta(description="Seconds before the end of this node's certificates at which the alarm begins.", ge=0)
     ] = 14 * 86_400.0

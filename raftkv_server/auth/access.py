@@ -14,6 +14,7 @@ from raftkv_core.interfaces.extensions import SignIn
 from raftkv_core.interfaces.transport import Store
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server._util.renamed import renamed_arguments
+from raftkv_server._util.resolved import own_config
 from raftkv_server.auth.callers import Caller, Unauthorized, Validity
 from raftkv_server.auth.limited import LimitedStore
 from raftkv_server.auth.sign_ins import SignIns, selected_sign_ins
@@ -73,7 +74,8 @@ class Access:
         limit = partial(LimitedStore, self._store, self._users, self._claims)
         file = TokenFile(Path(token_file)) if token_file else None
         self._files += [file] if file else []
-        return Authenticator(self._users, limit, file, names=names, find=self._find)
+        label = config.security.audit_admin_name if (config := own_config()) else ""
+        return Authenticator(self._users, limit, file, names=names, find=self._find, label=label)
 
     def _find(self, token: bytes, subject: str) -> Caller:
         """Look up a credential that is not in its listener's file. No sign-in sees a token of ours, also if it is
@@ -97,7 +99,9 @@ class Authenticator:
         *,
         names: bool,
         find: Callable[[bytes, str], Caller] | None = None,
+        label: str = "",
     ) -> None:
+        self._label = label
         self._find = find or users.caller
         self._users = users
         self._limit = limit
@@ -136,7 +140,7 @@ class Authenticator:
     def _caller(self, token: bytes, subject: str) -> Caller:
         file = self._file
         if token and file is not None and file.allows(token):
-            return Caller(Validity(boottime() + file.unchanged_s()))
+            return Caller(Validity(boottime() + file.unchanged_s()), label=self._label)
         if not token and not subject:
             raise Unauthorized("this listener requires a token")
         return self._find(token, subject)

@@ -62,6 +62,7 @@ class Caller:
         "_expires_s",
         "_known",
         "_rules",
+        "audit_name",
         "head",
         "is_admin",
         "name",
@@ -72,19 +73,28 @@ class Caller:
     )
 
     def __init__(
-        self, trust: Validity, name: str = "", known: User | None = None, expires_s: float = 0, *, keep_s: float = inf
+        self,
+        trust: Validity,
+        name: str = "",
+        known: User | None = None,
+        expires_s: float = 0,
+        *,
+        keep_s: float = inf,
+        label: str = "",
     ) -> None:
-        """A caller whose credential expires is looked up again after `keep_s` at the latest."""
+        """A caller whose credential expires is looked up again after `keep_s` at the latest. `label` stands
+        in the audit log for an admin without a name."""
         self._known = known = known or User(0, admin=True)
         self._expires_s = int(expires_s)
         self.trust = _DatedValidity(trust, min(expires_s, time() + keep_s)) if expires_s else trust
         self.name = name
+        self.audit_name = sender = name or label
         self.is_admin = known.admin
         self.sees_metrics = known.admin or known.metrics
         write = ("*",) if known.admin else known.write
         self._rules = {"read": sorted({*known.read, *write}), "write": sorted(write)}
         self.readable, self.writable = Rules(self._rules["read"]), Rules(write)
-        self.head = principal_head(encode_principal(name, known.rights_version)) if name else b""
+        self.head = principal_head(encode_principal(sender, known.rights_version)) if sender else b""
         """The bytes that precede each of this caller's commands."""
 
     def describe(self) -> dict[str, Any]:

@@ -362,7 +362,7 @@ class LimitedStore:
             outcome = "done"
             return result
         finally:
-            self._users.report({**event, "name": self.name, "outcome": outcome})
+            self._users.report({**event, "name": self._caller.audit_name, "outcome": outcome})
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
         self.require("admin")
@@ -374,7 +374,7 @@ class LimitedStore:
 
     async def audit(self, event: Mapping[str, Any]) -> None:
         self.require("admin")
-        await self._store.audit({**event, "name": self.name})
+        await self._store.audit({**event, "name": self._caller.audit_name})
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
         self.require("admin")

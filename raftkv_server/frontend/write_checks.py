@@ -18,7 +18,7 @@ import msgpack
 
 from raftkv_core import commands
 from raftkv_core.commands import Op, Outcome, Status
-from raftkv_core.commands.principal import PRINCIPAL_HEAD, PRINCIPAL_OFFSET, as_principal, split_principal, user_of
+from raftkv_core.commands.principal import PRINCIPAL_HEAD, PRINCIPAL_OFFSET, as_principal, split_user, user_of
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Refused, RequestError, Unavailable
 from raftkv_core.interfaces.extensions import WriteCheck
@@ -76,7 +76,7 @@ class WriteChecks:
 
     async def _check_and_propose(self, command: bytes, timeout_s: float) -> Outcome:
         began = boottime()
-        principal, inner = split_principal(command)
+        principal, inner = split_user(command)
         try:
             decoded = msgpack.unpackb(inner.removeprefix(SEQUENCED_HEAD), use_list=False)
             operations = operations_of(decoded)
@@ -112,7 +112,7 @@ class WriteChecks:
         was applied. An empty transaction uses the key up, so an attempt that is still under way is never applied."""
         if key is None:
             raise refusal
-        empty = as_principal(split_principal(command)[0], commands.txn([], [], idempotency_key=key))
+        empty = as_principal(split_user(command)[0], commands.txn([], [], idempotency_key=key))
         outcome = await self._propose(empty, timeout_s=timeout_s)
         if outcome.status == Status.OK:
             raise refusal

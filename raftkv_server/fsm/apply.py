@@ -18,7 +18,7 @@ from raftkv_core.commands.arguments import plain_puts
 from raftkv_core.commands.decode import BadCommand, decode_sequenced
 from raftkv_core.commands.entries import FORMAT as NEWEST_FORMAT
 from raftkv_core.commands.operations import NO_BASE, Base, Op, count_parts, format_of
-from raftkv_core.commands.principal import split_principal, user_of
+from raftkv_core.commands.principal import LABELS_FORMAT, split_principal, split_user, user_of
 from raftkv_core.commands.records import (
     CHANGE_DELETE,
     CHANGE_KEY,
@@ -209,7 +209,8 @@ class Applier:
         state = self.state
         self.idempotency.write_sequences()
         self._sub = self._touched = self._touched_bytes = self._compared_bytes = 0
-        principal_id, data = split_principal(data) if self._form >= _USERS_FORMAT else (b"", data)
+        split = split_user if state.form >= LABELS_FORMAT else split_principal
+        principal_id, data = split(data) if self._form >= _USERS_FORMAT else (b"", data)
         try:
             command, data, sequence, form = decode_sequenced(data, self._upgrade if self._is_format_1 else None)
             check_taken(command, len(data), state.sizes)

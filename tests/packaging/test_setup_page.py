@@ -169,8 +169,8 @@ def test_unusable_certificates_replace_no_good_ones(followed: dict[str, Machine]
 
 
 def test_each_host_keeps_an_audit_log(followed: dict[str, Machine]) -> None:
-    """It lies where the unit may write."""
-    assert '"target": "red"' in followed[HOSTS[0]].run("grep name_add /var/log/raftkv/audit.jsonl")
+    """It lies where the unit may write, and names the admin."""
+    assert '"name": "admin", "target": "red"' in followed[HOSTS[0]].run("grep name_add /var/log/raftkv/audit.jsonl")
 
 
 @pytest.mark.needs("systemd")

@@ -163,7 +163,10 @@ class Cluster:
         tables: dict[str, Mapping[str, Any]] = {
             "cluster": {"name": self.choices.name, "id": self.choices.id, **first, "secret_file": at + SECRET_FILE},
             "node": {"id": node_id, "data_dir": data_dir, **begins, **listens("raft_", ports.raft)},
-            "security": {"audit_file": f"{data_dir}.audit.jsonl" if at else "audit.jsonl"},
+            "security": {
+                "audit_file": f"{data_dir}.audit.jsonl" if at else "audit.jsonl",
+                "audit_admin_name": "admin",
+            },
             "consensus": {"use": engine},
             f"consensus.{engine}": {
                 "tls_certificate_file": at + CHAIN,

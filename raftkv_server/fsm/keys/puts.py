@@ -13,7 +13,7 @@ from typing import Final
 import xxhash
 
 from raftkv_core.commands.arguments import decode_put
-from raftkv_core.commands.principal import PRINCIPAL_HEAD, PRINCIPAL_OFFSET
+from raftkv_core.commands.principal import LABELS_FORMAT, PRINCIPAL_HEAD, PRINCIPAL_OFFSET, is_label
 from raftkv_core.commands.records import (
     CHANGE_HEAD,
     CHANGE_KEY,
@@ -71,9 +71,10 @@ def apply_put_run(  # noqa: PLR0917 - a single call for a run
     for place in range(start, len(commands)):
         data = commands[place]
         principal = None
-        if principals and data[:3] == PRINCIPAL_HEAD and len(data) > PRINCIPAL_OFFSET:
+        if data[:3] == PRINCIPAL_HEAD and len(data) > PRINCIPAL_OFFSET:
             inner = PRINCIPAL_OFFSET + data[3]
-            if (principal := principals.get(data[PRINCIPAL_OFFSET:inner])) is None:
+            principal = principals.get(sender := data[PRINCIPAL_OFFSET:inner])
+            if principal is None and not (state.form >= LABELS_FORMAT and is_label(sender)):
                 break
             data = data[inner:]
         if data[:INNER_OFFSET] == SEQUENCED_HEAD and idempotency is not None:

@@ -18,7 +18,7 @@ from raftkv_core import limits
 from raftkv_core.commands.decode import BadCommand, decode_sequenced
 from raftkv_core.commands.entries import command_weight, operation_of
 from raftkv_core.commands.operations import Op, count_parts, format_of
-from raftkv_core.commands.principal import split_principal
+from raftkv_core.commands.principal import LABELS_FORMAT, as_principal, split_user
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError
 from raftkv_server.fsm.apply import SEALED
@@ -111,6 +111,9 @@ class Admission:
             return
         try:
             operations = [command[1] for command in commands]
+            if self._machine.state.form < LABELS_FORMAT and _AS_USER in operations:  # older members refuse labels
+                commands = [as_principal(*split_user(command)) for command in commands]
+                operations = [command[1] for command in commands]
             if _AS_USER in operations and self._machine.state.form >= _USERS_FORMAT:
                 operations = [*map(operation_of, commands)]
             elif _SEQUENCED in operations:
@@ -205,7 +208,7 @@ class Admission:
     def _check(self, command: bytes) -> tuple[bytes, list[Any], int]:
         """Return the principal and the decoded form of a command that may be proposed, and the sizes that the store
         must take first; raise the client's error otherwise."""
-        principal_id, command = split_principal(command)
+        principal_id, command = split_user(command)
         if len(command) > limits.COMMAND_BYTES_MAX:
             raise InvalidRequest(
                 f"the command has {len(command)} bytes; the largest allowed has {limits.COMMAND_BYTES_MAX}",

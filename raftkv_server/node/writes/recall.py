@@ -5,7 +5,7 @@ unchecked."""
 from __future__ import annotations
 
 from raftkv_core.commands.decode import BadCommand, decode_sequenced
-from raftkv_core.commands.principal import split_principal
+from raftkv_core.commands.principal import split_user
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.values import Outcome
 from raftkv_server.fsm.state import StateMachine
@@ -15,7 +15,7 @@ __all__ = ["recall"]
 
 def recall(machine: StateMachine, command: bytes) -> Outcome | None:
     """Return what apply would answer; None unless the command's idempotency key is remembered."""
-    principal_id, command = split_principal(command)
+    principal_id, command = split_user(command)
     try:
         decoded, command, sequence, _form = decode_sequenced(command)
     except BadCommand as error:

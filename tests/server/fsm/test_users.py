@@ -89,6 +89,21 @@ def test_a_full_list_of_names_can_still_shrink(begun, monkeypatch):
     assert statuses == [Status.TOO_LARGE, Status.OK]
 
 
+@pytest.mark.parametrize("command", [c.put(b"a", b"1"), c.add(b"a", 1, idempotency_key=b"x")], ids=["put", "add"])
+def test_a_label_changes_nothing_from_format_6_on(begun, storages, command):
+    """The data is that of a command without a name, even if a user has the label's name. Format 5 refuses it."""
+    label = principal_head(encode_principal("red", 0))
+    with Node(storages) as plain:
+        plain.begin()
+        for node in (begun, plain):
+            node.do(*TEAMS, c.format_5())
+        assert begun.do(label + command)[0].status == Status.RIGHTS_CHANGED
+        for node in (begun, plain):
+            node.do(c.format_6())
+        assert begun.do(label + command, command) == plain.do(command, command)
+        assert begun.machine.state.kv_digest == plain.machine.state.kv_digest
+
+
 @pytest.mark.parametrize(
     "command", [PRINCIPAL_HEAD, PRINCIPAL_HEAD + b"\0" + c.put(b"a", b""), RED, RED + RED + c.put(b"a", b"")]
 )

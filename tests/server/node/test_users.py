@@ -3,6 +3,7 @@
 import asyncio
 import json
 from math import inf
+from types import SimpleNamespace
 
 import pytest
 
@@ -239,6 +240,33 @@ def test_the_audit_log_says_who_changed_what(run, start_node, tmp_path):
     assert (events[1]["target"], events[1]["write"], events[1]["token_id"]) == ("red", ["red/*"], added["id"])
     assert not any(word in text for word in ("secret", added["token"], "\x1b"))
     assert file.stat().st_mode & 0o777 == 0o600
+
+
+def test_the_admin_of_a_token_file_can_have_a_name_in_the_audit_log(
+    run, start_node, eventually, tmp_path, monkeypatch
+):
+    """It is still no user. Before format 6 it works too, but only its requests carry the name."""
+    file, tokens = tmp_path / "audit", tmp_path / "tokens"
+    tokens.write_text("secret")
+    security = SecuritySettings(audit_file=str(file), audit_prefixes=["a"], audit_admin_name="admin")
+    monkeypatch.setattr("raftkv_server.auth.access.own_config", lambda: SimpleNamespace(security=security))
+
+    async def work():
+        async with start_node(security=security) as node:
+            access = Access(node.store)
+            await eventually(lambda: node.parts.machine.members)
+            admin = access.door(token_file=str(tokens)).enter(b"secret")
+            for step in (commands.format_5(), commands.format_6()):
+                await node.store.propose(step)
+                for command in (commands.put(b"a", b""), commands.settings({"tick_ms": 500})):
+                    assert not (await admin.propose(command)).status
+                await admin.audit({"event": "upgrade_request"})
+            assert admin.whoami()["name"] == (await admin.get(b"a"))[0].writer == ""
+            await access.close()
+
+    run(work())
+    events = [json.loads(line) for line in file.read_text().splitlines()]
+    assert [each["name"] for each in events if each["event"] != "format_raise"] == ["", ""] + ["admin"] * 4
 
 
 def test_an_audit_log_that_cannot_be_written(run, start_node, tmp_path, logger):
