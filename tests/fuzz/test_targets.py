@@ -47,7 +47,7 @@ def test_a_planted_defect_is_found(name: str, parser: str, monkeypatch: pytest.M
     target = load_target(name)
     seeds = [*target.seeds()]
 
-    def fail(*_arguments: Any) -> None:
+    def fail(*_arguments: Any, **_options: Any) -> None:
         raise Planted
 
     monkeypatch.setattr(parser, fail)
