@@ -185,7 +185,7 @@ def test_records_arrive_whole_however_they_are_cut_and_changed_ones_do_not(tmp_p
             received, sent = received + called.decrypt(sent[:cut]), sent[cut:]
         assert received == data + b"next"
     sent = caller.encrypt(b"value")
-    with pytest.raises(TlsError, match="bad record mac"):
+    with pytest.raises(TlsError, match=r"bad record mac|record layer failure"):  # by the release of OpenSSL
         called.decrypt(sent[:-1] + bytes([sent[-1] ^ 1]))
 
 
