@@ -72,7 +72,7 @@ class Access:
         """Make the authenticator of one listener. It is open to everybody unless it has a `token_file`, or `names` is
         set. Raises ConfigError for an unusable file."""
         limit = partial(LimitedStore, self._store, self._users, self._claims)
-        file = TokenFile(Path(token_file)) if token_file else None
+        file = TokenFile(Path(token_file), may_be_empty=names) if token_file else None
         self._files += [file] if file else []
         label = config.security.audit_admin_name if (config := own_config()) else ""
         return Authenticator(self._users, limit, file, names=names, find=self._find, label=label)

@@ -583,7 +583,8 @@ class Applier:
         differing = ", ".join(name for name in Base._fields if getattr(stated, name) != getattr(mine, name))
         raise MachineFault(
             f"genesis begins on {stated}, but this store holds {mine} (different: {differing}): it was restored from "
-            "another backup, or with another --min-revision; restore the same one on every member"
+            "another backup, or with another --min-revision. If the others have a leader, replace this node. "
+            "Otherwise stop all members, empty every data directory, and restore the same backup on each"
         )
 
     def _seal(self, next_history_id: bytes) -> None:
