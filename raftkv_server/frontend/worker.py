@@ -239,11 +239,6 @@ class WorkerStore:
     async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
         return await self._call("client_urls", TransportCall(transport), _URLS)
 
-    async def history(
-        self, key: bytes, *, before: int | None = None, limit: int = 100, timeout_s: float | None = None
-    ) -> History:
-        return await self._call("history", HistoryCall(key, before, limit), _HISTORY, timeout_s)
-
     async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
         return await self._call("revision_at", TimeCall(time_ms), _REVISION, timeout_s)
 
@@ -393,6 +388,11 @@ class SocketStore(WorkerStore):
             start, end, level, revision, min_revision, max_lag_s, limit, keys_only, count, reverse, bytes_max
         )
         return await self._call("range", call, _RANGE, timeout_s)
+
+    async def history(
+        self, key: bytes, *, before: int | None = None, limit: int = 100, timeout_s: float | None = None
+    ) -> History:
+        return await self._call("history", HistoryCall(key, before, limit), _HISTORY, timeout_s)
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         return await self._call("query", QueryCall(command), _OUTCOME, timeout_s)

@@ -6,15 +6,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftkv_core.commands import Outcome, check_key
 from raftkv_core.interfaces.consensus import Consensus, Level, Member, MemberStatus, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, Storage
-from raftkv_core.interfaces.transport import Finding, History, ReadInfo, Standing
+from raftkv_core.interfaces.transport import Finding, ReadInfo, Standing
 from raftkv_server._util.pause_detector import PauseDetector
 from raftkv_server.fsm.storage import reads
-from raftkv_server.fsm.storage.history import history_room, read_history, revision_at
+from raftkv_server.fsm.storage.history import history_room, revision_at
 from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.watch_registry import WatchRegistry
@@ -37,8 +37,6 @@ MEMBERS_S: Final = 1.0
 
 ROWS_BYTES: Final = 1 << 20
 """Size limit for records read for several readers at once."""
-
-ResultT = TypeVar("ResultT")
 
 
 class StorageViews:
@@ -114,24 +112,12 @@ class LocalStore(ReadingStore):
         )
         return info, rows
 
-    async def history(
-        self, key: bytes, *, before: int | None = None, limit: int = 100, timeout_s: float | None = None
-    ) -> History:
-        check_key(key)
-        return await self._read_slowly(lambda txn: read_history(txn, key, before, limit), timeout_s)
-
     async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
         now_ms = int(self._now_s() * 1_000)
         return await self._read_slowly(lambda txn: revision_at(txn, time_ms, now_ms), timeout_s)
 
     async def history_room(self, revision: int, *, timeout_s: float | None = None) -> tuple[int, int]:
         return await self._read_slowly(lambda txn: history_room(txn, revision), timeout_s)
-
-    async def _read_slowly(self, function: Callable[[ReadTransaction], ResultT], timeout_s: float | None) -> ResultT:
-        result, _info = await self._reading.run(
-            function, level="linearizable", min_revision=None, timeout_s=self._resolve_timeout(timeout_s), slow=True
-        )
-        return result
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         now = self._pause_detector.check()

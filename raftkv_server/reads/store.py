@@ -1,4 +1,4 @@
-"""The reading half of a `Store`: keys, ranges, transactions without writes, leases, changes and watches.
+"""The reading half of a `Store`: keys, ranges, transactions without writes, leases, history and watches.
 
 Subclasses add commands and everything else that the node must do: the node's own store (`raftkv_server.node.store`),
 and that of a worker that reads storage itself (`raftkv_server.frontend.worker`).
@@ -7,19 +7,20 @@ and that of a worker that reads storage itself (`raftkv_server.frontend.worker`)
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from raftkv_core.commands.arguments import check_bound, check_key
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo, Record
-from raftkv_core.values import Outcome
+from raftkv_core.values import History, Outcome, Standing
 from raftkv_server.fsm.keys.query import Query
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.counts import RangeCounter
+from raftkv_server.fsm.storage.history import read_history
 from raftkv_server.reads.feed import Feed
 from raftkv_server.reads.scheduler import ReadScheduler
 
@@ -28,13 +29,18 @@ __all__ = ["ReadingStore"]
 QUICK_ROWS: Final = 128
 """Pages with more rows, or with more changes to search, are read in a thread."""
 
+ResultT = TypeVar("ResultT")
+
 
 class ReadingStore:
     """Implements the reading half of a `Store` with `ReadScheduler`."""
 
+    standing: Callable[[], Standing]
+
     def __init__(self, reading: ReadScheduler, feed: Feed, *, timeout_s: float) -> None:
         """`timeout_s` applies to requests without their own timeout."""
         self._reading = reading
+        reading.epoch = lambda: self.standing().history_id
         self._feed = feed
         feed.changes = partial(self.changes, is_early=True)
         self.progress = feed.progress
@@ -181,6 +187,18 @@ class ReadingStore:
             slow=keys or limit > QUICK_ROWS or owner is not None,
             whole_range=owner is not None and not keys,
         )
+
+    async def history(
+        self, key: bytes, *, before: int | None = None, limit: int = 100, timeout_s: float | None = None
+    ) -> History:
+        check_key(key)
+        return await self._read_slowly(lambda txn: read_history(txn, key, before, limit), timeout_s)
+
+    async def _read_slowly(self, function: Callable[[ReadTransaction], ResultT], timeout_s: float | None) -> ResultT:
+        result, _info = await self._reading.run(
+            function, level="linearizable", min_revision=None, timeout_s=self._resolve_timeout(timeout_s), slow=True
+        )
+        return result
 
     async def changes(
         self,

@@ -63,6 +63,15 @@ def test_a_node_without_a_quorum_is_live_but_not_ready(server):
     assert server.grpc()("Health/Check").status == SERVING
 
 
+def test_a_node_without_data_is_live_and_sends_readers_on(serve):
+    """It waits to be added, and a restart would not help. Clients retry code 14 at their next endpoint."""
+    server = serve()
+    server.store.error = Unavailable("no data; ask another node", code="no_data")
+    assert (get(server, "/livez")[0], get(server, "/readyz")[0]) == (200, 503)
+    with pytest.raises(Failed, match=r"14: .*ask another node"):
+        server.grpc()("KV/Range", key=b"a", serializable=True)
+
+
 @pytest.mark.parametrize(
     ("facts", "check"),
     [({"role": "learner"}, "non_learner"), ({"figures": {"digests": {"faulty": 1}}}, "data_corruption")],

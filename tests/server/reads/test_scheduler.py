@@ -15,18 +15,22 @@ import pytest
 from raftkv_storage_memory.memory_storage import MemoryStorage
 
 from raftkv_core import commands
+from raftkv_core.config import LimitSettings
 from raftkv_core.errors import NotApplied, Overloaded, StorageError, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
+from raftkv_core.registry import Registry
 from raftkv_server.frontend.worker import SharedReader, SharedStore, SocketStore
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.ipc.calls import Calls
+from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.writes.admission import Admission
-from raftkv_server.process.datadir import Layout
+from raftkv_server.process.datadir import DataDirectory, Layout
 from raftkv_server.reads import scheduler, slow_reads
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_server.reads.scheduler import ReadScheduler
+from tests.integration.recovering import make_config, recorded_logger
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -357,6 +361,7 @@ def test_a_worker_reads_shared_storage_itself(
                 record, info = await store.get(b"a")
                 assert (record.value, info.revision) == (b"%d" % number, number + 1)
             assert len(opened) == 1
+            assert len((await store.history(b"a")).versions) == 20
             monkeypatch.setattr(type(storage), "generation", storage.generation + 1)
             node.parts.server.show(*node.parts.machine.visible, storage.generation)
             await store.propose(commands.put(b"a", b"19"))
@@ -590,6 +595,50 @@ def test_a_small_range_does_not_wait_for_a_large_one(
         assert (await second)[0] == 2 * slow_reads.TRIAL_ROWS_MAX
         assert starts == ["raftkv-read", "raftkv-range"]
         await bench.reading.close()
+
+    run(work())
+
+
+@pytest.mark.pysyncobj
+def test_a_node_without_the_clusters_data_answers_no_stale_read(run: Run, tmp_path: Path, eventually: Any) -> None:
+    """It waits to be added. "No such key" would be wrong, and "a future revision" would keep the client there."""
+
+    async def work() -> None:
+        config = make_config(tmp_path, "pysyncobj", node_id="node2")
+        with DataDirectory.open(config, environ={}) as data:
+            node = NodeRuntime(config, Registry.discover(), data, logger=recorded_logger([]))
+            await node.start()
+            shared = SharedStore(config, data, lambda: Opened(node.parts.storage))
+            remote = SocketStore(config, data)
+            try:
+                await asyncio.gather(shared.start(), remote.start())
+                await eventually(lambda: shared._client.connected and remote._client.connected)
+                for store in (node.store, shared, remote):
+                    for read in (
+                        store.get(b"a", level="stale"),
+                        store.get(b"a", level="stale", revision=5),
+                        store.range(b"", None, level="stale"),
+                        store.get_many([b"a"], level="stale"),
+                        store.leases(level="stale"),
+                        store.changes(0),
+                    ):
+                        with pytest.raises(Unavailable, match="ask another node") as failed:
+                            await read
+                        assert (failed.value.code, failed.value.retryable) == ("no_data", True)
+            finally:
+                await asyncio.gather(shared.close(), remote.close())
+                await node.stop()
+
+    run(work())
+
+
+def test_a_new_cluster_answers_stale_reads_at_once(run: Run, start_node: Any, eventually: Any) -> None:
+    """Its storage may not show the first entry yet."""
+
+    async def work() -> None:
+        async with start_node(limits=LimitSettings(commit_delay_ms=10_000, request_timeout_s=60.0)) as node:
+            await eventually(lambda: node.ready)
+            assert (await node.store.get(b"a", level="stale"))[0] is None
 
     run(work())
 

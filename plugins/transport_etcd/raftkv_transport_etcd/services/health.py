@@ -37,7 +37,8 @@ class Health:
                 case _:
                     await store.get(b"health", level="linearizable" if check == "linearizable_read" else "stale")
         except RaftkvError as error:
-            return str(error)
+            is_waiting = check == "serializable_read" and getattr(error, "code", "") == "no_data"
+            return "" if is_waiting else str(error)  # a restart would not help a node that waits to be added
         return ""
 
     async def check(self, request: HealthCheckRequest, _address: str) -> HealthCheckResponse:

@@ -202,6 +202,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "[an old one](consistency.md#writes-that-arrive-late); "
         "`faulty`: [its data is damaged](clustering.md#damaged-data), so use another node; "
         "`no_leader`: the node is [cut off](consistency.md#watches), so wait at another node; "
+        "`no_data`: the node is new or has lost its disk, so read at another; "
         "`names_unconfirmed`: the node has no leader to confirm [names](#names-and-rights); "
         "`read_too_long`: read less at once, or allow more time; `too_far_behind`: the node cannot confirm "
         "that it is within `max_lag_ms`; `too_many_connections`, `overloaded`: retry after `Retry-After`",

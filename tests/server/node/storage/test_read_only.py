@@ -101,6 +101,8 @@ def test_without_any_room_a_node_starts_read_only(
     """The node reports the problem, serves stale reads, refuses writes, and exits to restart once there is space."""
 
     async def work() -> None:
+        async with start_node() as node:
+            await node.store.propose(commands.put(b"stored", b"0"))
         await failed_write(start_node, disk)
         config = config_of(tmp_path / "data")
         with DataDirectory.open(config, environ={}) as data:
@@ -109,7 +111,7 @@ def test_without_any_room_a_node_starts_read_only(
             status = await node.store.status()
             assert (status["ready"], status["role"]) == (False, "stopped")
             assert any("no space is left" in reason for reason in status["reasons"])
-            await node.store.get(b"a", level="stale")
+            assert (await node.store.get(b"stored", level="stale"))[0].value == b"0"
             with pytest.raises(Unavailable, match="stale reads"):
                 await node.store.get(b"a", timeout_s=1.0)
             with pytest.raises(NoSpace):
