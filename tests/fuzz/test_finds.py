@@ -55,3 +55,13 @@ def test_a_malformed_frame_with_valid_checksums_is_damage(flags: int, entries: i
     log = next(target.seeds())
     frame = struct.pack("<4sIIIQQIBB2x", b"RKLF", 1, 1, len(payload), 3, 3, entries, flags, 1) + payload
     assert (try_input(target, log), try_input(target, log + frame)) == ("opened", "refused")
+
+
+def test_a_backup_of_the_first_release_without_a_setting_is_refused() -> None:
+    """Its state is computed from its settings."""
+    target = load_target("backup")
+    backup = next(target.seeds())
+    assert [try_input(target, backup.replace(b"tick_ms", name)) for name in (b"tick_ms", b"tock_ms")] == [
+        "restored",
+        "refused",
+    ]

@@ -390,7 +390,7 @@ class _RowWriter:
     def _read_meta(self) -> Meta:
         try:
             meta = read_meta(self._txn)
-        except (StorageError, StructError, ValueError, TypeError, IndexError) as error:
+        except (StorageError, StructError, ValueError, TypeError, LookupError) as error:
             raise _unreadable("meta") from error
         check_held(meta.state.sizes, self._held_sizes)
         return meta

@@ -60,7 +60,7 @@ def _repair(data: bytes) -> bytes:
         number, key_bytes, row_bytes = ROW.unpack_from(content, at)
         key_at, row_at = at + ROW.size, at + ROW.size + key_bytes
         table, key, row = _TABLES[number], data[key_at:row_at], data[row_at : row_at + row_bytes]
-        if table != "changes":
+        if key and table != "changes":
             recount.add(table, [(key, row)])
         at = row_at + row_bytes
         if (table, key) == ("meta", STATE_KEY) and at <= len(content) and row and row[0] in _ROWS:

@@ -59,6 +59,7 @@ async def _serve(manner: int, data: bytes) -> bytes:
     await peer.play(manner, data)
     held = manager.connections, manager.tasks, manager.bodies_bytes, manager.unread.held_bytes
     assert not any(held), held
+    _STORE._store = None  # garbage now, while the collector still looks at it
     return bytes(peer.received)
 
 
