@@ -12,6 +12,7 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, islice
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -27,6 +28,7 @@ from raftkv_server.fsm.apply import FormatRaise
 from raftkv_server.fsm.keys.wide import Steps
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.process.log_format import timestamp
+from raftkv_server.process.owners import other_owner
 
 __all__ = ["AuditLog"]
 
@@ -221,7 +223,10 @@ def _private(path: str, flags: int) -> int:
 
 def _last_entry(path: str) -> _Logged:
     """Create the file if it is missing. Returns the last entry in it."""
+    owner = other_owner(Path(path))  # `raftkv recover` may run as root
     with open(path, "a+b", opener=_private) as file:
+        if owner is not None:
+            owner.give_back()
         file.seek(max(0, file.tell() - TAIL_BYTES))
         tail = file.read(TAIL_BYTES)
         if tail and not tail.endswith(b"\n"):  # a crash tore the last line

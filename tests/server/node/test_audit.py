@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import resource
+import shutil
 from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
@@ -106,3 +107,12 @@ def test_a_full_disk_leaves_no_half_line(tmp_path: Path) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     audit.write({"event": "put", "key": "after"})
     assert (logged(file), audit.lines_lost) == ([("put", "before"), ("put", "after")], 1)
+
+
+@pytest.mark.needs("root")
+def test_root_leaves_a_new_file_to_the_folders_owner(tmp_path: Path, logger: Any) -> None:
+    """The node's user could otherwise not start after `sudo raftkv recover`."""
+    (folder := tmp_path / "logs").mkdir(mode=0o700)
+    shutil.chown(folder, 65_534)
+    audited(folder / "audit", logger)
+    assert (folder / "audit").stat().st_uid == 65_534
