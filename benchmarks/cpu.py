@@ -9,6 +9,7 @@ by a quarter from one second to the next. Their rates are therefore lower than t
     python -m benchmarks.cpu --before ../before
 
 With `--turns`, one cluster gets plain puts, and the other gets the Python client's, which can be repeated safely.
+With `--schemas`, one cluster has a hundred schemas, none of which concerns the puts.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from rich.table import Table
 
 from benchmarks.peers import answer, need, raftkv, wrk
 from benchmarks.processes import cpu_seconds, members
+from raftkv_client import Client
 from raftkv_server.process.python_build import this_python
 
 KINDS: Final = ("leader", "a follower", "workers", "all")
@@ -94,6 +96,9 @@ def main() -> None:
     other.add_argument(
         "--turns", action="store_true", help="compare puts that can be repeated safely with plain ones"
     )
+    other.add_argument(
+        "--schemas", action="store_true", help="compare a cluster that checks schemas with one that does not"
+    )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=5.0, help="duration of each measurement")
     parser.add_argument("--connections", type=int, default=64)
@@ -101,16 +106,25 @@ def main() -> None:
     arguments = parser.parse_args()
     print(this_python(), flush=True)
     need("wrk")
-    operations = {"before": "put"} if arguments.before else {}
+    operations = {"before": "put"} if arguments.before or arguments.schemas else {}
     operations |= {"plain": "plain", "in turn": "turn"} if arguments.turns else {"now": "put"}
     threads = arguments.connections if arguments.turns else 1  # each is a client with its own series of puts
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name, ExitStack() as stack:
         clusters: dict[str, Cluster] = {}
         for when in operations:
-            source = arguments.before.resolve() if when == "before" else Path(__file__).parents[1]
+            source = (
+                arguments.before.resolve() if when == "before" and arguments.before else Path(__file__).parents[1]
+            )
+            is_checked = when == "now" and arguments.schemas
+            settings = {"RAFTKV_WRITE_CHECK__USE": "schema"} if is_checked else {}
             folder = Path(name) / when
             folder.mkdir()
-            urls, process = stack.enter_context(raftkv(folder, "lmdb", 3, arguments.engine, source))
+            urls, process = stack.enter_context(
+                raftkv(folder, "lmdb", 3, arguments.engine, source, settings=settings)
+            )
+            if is_checked:
+                with Client(urls[0]) as db:
+                    db.put_many({f"raftkv/schemas/team{number}/": "{}" for number in range(100)})
             clusters[when] = Cluster(urls, process.pid)
             clusters[when].measure(WARM_UP_S, arguments.connections)
         results: dict[str, list[dict[str, float]]] = {when: [] for when in clusters}

@@ -20,7 +20,10 @@ from raftkv_server._util.pause_detector import boottime
 
 __all__ = ["CheckRules"]
 
-TRUST_S: Final = 1.0
+TRUST_S: Final = 2.0
+"""Each read hurries a storage commit; with a shorter time, those would slow all puts."""
+RENEW_AFTER: Final = 0.9
+"""The share of that time after which a put starts the next read."""
 DRIFT: Final = 1.05
 """Allows for clocks that run at different rates."""
 _PAGE_KEYS: Final = 1_000
@@ -88,7 +91,7 @@ class CheckRules:
                 message = f"the check {name!r} cannot use its rules, so nothing was written; see the node's log"
                 raise Refused(message, code="check_failed") from None
             self._known[name] = _versions(rows)
-        self._read_at, self.renew_at = began, began + TRUST_S / 2
+        self._read_at, self.renew_at = began, began + TRUST_S * RENEW_AFTER
 
     async def _rows(self, prefix: bytes, *, keys_only: bool) -> list[tuple[bytes, Record]]:
         end = prefix[:-1] + b"0"  # the byte after the slash

@@ -38,7 +38,7 @@ def case(page: Path) -> Any:
     marks += [pytest.mark.needs("etcdctl")] if "$ etcdctl " in page.read_text("utf-8") else []
     whose = [name for name, plugin in PLUGINS.items() if ROOT / plugin.directory in page.parents]
     marks += [getattr(pytest.mark, name) for name in whose]
-    if page.name in LONG:
+    if page.name in LONG or "schema" in whose:
         marks.append(pytest.mark.long)
     return pytest.param(page, marks=marks, id=str(page.relative_to(ROOT)))
 

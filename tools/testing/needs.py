@@ -119,6 +119,7 @@ PLUGINS: Mapping[str, PluginUnderTest] = {
     "solo": PluginUnderTest("plugins/consensus_solo", ("raftkv_consensus_solo",)),
     "console": PluginUnderTest("plugins/console", ("raftkv_console",)),
     "jwt": PluginUnderTest("plugins/auth_jwt", ("raftkv_auth_jwt", "jwt")),
+    "schema": PluginUnderTest("plugins/check_schema", ("raftkv_check_schema", "jsonschema_rs")),
 }
 
 EXAMPLES: Mapping[str, PluginUnderTest] = {

@@ -154,7 +154,8 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`empty_range`, `bad_precondition`, `whole_store`, `bad_content_type`, `bad_lease`, `bad_name`, "
         "`malformed_body`, `partial_body`, `bad_last_event_id`, `bad_percent_encoding`, "
         "`future_revision`, …: the request itself is wrong; `malformed_request`, `bad_host`, "
-        "`bad_target`: it is not valid HTTP",
+        "`bad_target`: it is not valid HTTP; `check_refused`: a [write check](plugins.md#a-write-check) refuses a "
+        "value, and the idempotency key is used up",
     ),
     ((401,), "`unauthorized`: the token is missing, unknown or expired, or no name has the certificate's subject"),
     (
@@ -172,6 +173,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`sealed`: the store refuses writes until its [engine is changed](clustering.md#change-the-engine); retries "
         "of writes applied before, with their idempotency key, still get their answer. `held`: another client holds "
         "it; `not_a_number`; `lease_exists`; `foreign_key`: a key stored among the claims is not a claim; "
+        "`check_failed`: a write check raised or was late; `check_missing`: some members lack the check for a rule; "
         "`not_granted`: the name does not have the right or token to remove; "
         "`turn_passed`: the client's [next write](#trying-again) came first; `upgrade_first`: some nodes run a "
         "release without this request; `no_times`: the cluster [does not record times](#history) yet",

@@ -45,7 +45,7 @@ else
     [ -f "$1" ] || fail "$1 does not exist; give the wheel that \`make dist\` builds"
     [ -x /opt/raftkv/bin/pip ] || "${PYTHON:-python3}" -m venv /opt/raftkv ||
         fail "this needs Python 3.10 or newer with venv (Debian: python3-venv); PYTHON chooses another"
-    /opt/raftkv/bin/pip install --quiet --disable-pip-version-check "${1}[jwt]"
+    /opt/raftkv/bin/pip install --quiet --disable-pip-version-check "${1}[jwt,schema]"
 fi
 
 /opt/raftkv/bin/raftkv config check "$here/raftkv.toml" >/dev/null ||

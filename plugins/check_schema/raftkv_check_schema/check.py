@@ -1,0 +1,38 @@
+"""The check: a value must fit the schema of every prefix of its key, and a schema must be usable."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from raftkv_check_schema.plugin import SCHEMAS
+from raftkv_check_schema.validator import Validator
+from raftkv_core import Store, WriteCheck
+
+__all__ = ["SchemaCheck"]
+
+_SCHEMAS: Final = SCHEMAS.encode()
+
+
+class SchemaCheck(WriteCheck):
+    prefixes: tuple[bytes, ...] = ()
+    rules_prefix = _SCHEMAS
+
+    def __init__(self, store: Store, settings: Any) -> None:
+        super().__init__(store, settings)
+        self._schemas: Mapping[bytes, bytes] = {}
+        self._validator = Validator()
+
+    def use_rules(self, rules: Mapping[bytes, bytes]) -> None:
+        self._schemas, self.prefixes = rules, tuple(rules)
+
+    async def check(self, _caller: str, key: bytes, value: bytes, /) -> str:
+        if key.startswith(_SCHEMAS):
+            return await self._validator.fault(value)
+        for prefix, schema in self._schemas.items():
+            if key.startswith(prefix) and (fault := await self._validator.fault(schema, value)):
+                return f"{fault} (schema for {prefix.decode(errors='backslashreplace')!r})"
+        return ""
+
+    async def close(self) -> None:
+        await self._validator.close()

@@ -1,0 +1,132 @@
+"""`raftkv schema`: set, get, list and remove schemas. They are ordinary keys, which the nodes' checks guard."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from importlib.util import find_spec
+from itertools import islice
+from typing import Annotated, Final
+
+import typer
+
+from raftkv_check_schema.plugin import SCHEMA, SCHEMAS
+from raftkv_check_schema.validator import Validator
+from raftkv_client import ClientError, Entry, InvalidRequest
+from raftkv_client.cli.plugins import Connect, Json, ask_node, client_command, print_result, print_table, printable
+from raftkv_client.health import Survey
+
+__all__ = ["app"]
+
+_BATCH_KEYS: Final = 64
+
+app = typer.Typer(
+    help="Hold the values of a prefix to a JSON Schema. Every node must select the write check `schema`.",
+    no_args_is_help=True,
+)
+
+Prefix = Annotated[str, typer.Argument(help="The start of the keys, such as flags/.", show_default=False)]
+
+
+@app.command("set")
+@client_command
+def set_schema(
+    connect: Connect,
+    prefix: Prefix,
+    file: Annotated[typer.FileBinaryRead, typer.Argument(help="The JSON Schema; - for standard input.")],
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only list the keys that break it.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Set a schema, and list the keys that already break it. They keep their values. Needs an admin."""
+    for module, extra in SCHEMA.requires.items():
+        if find_spec(module) is None:
+            raise InvalidRequest(f"module {module!r} is missing; install it with: pip install '{extra}'")
+    if prefix.endswith("*"):
+        raise InvalidRequest(f"a prefix has no *; use {prefix.rstrip('*')!r}")
+    schema, revision = file.read(), None
+    asyncio.run(_require_usable(schema))
+    with connect() as db:
+        if not dry_run:
+            _require_checks(ask_node(db))
+            revision = db.put(SCHEMAS + prefix, schema, content_type="application/json")
+            if not as_json:
+                typer.echo(f"revision {revision}: puts under {printable(repr(prefix))} must fit the schema")
+        broken = asyncio.run(_broken(schema, db.range(prefix)))
+    lines = [printable(f"{each['key']}: {each['fault']}") for each in broken]
+    lines.append(f"{len(broken) or 'no'} {'key breaks' if len(broken) < 2 else 'keys break'} it")
+    print_result({"prefix": prefix, "revision": revision, "broken": broken}, "\n".join(lines), as_json=as_json)
+
+
+@app.command("get")
+@client_command
+def get_schema(connect: Connect, prefix: Prefix) -> None:
+    """Print the schema of a prefix."""
+    with connect() as db:
+        entry = db.get(SCHEMAS + prefix)
+    if entry is None:
+        raise _missing(prefix)
+    typer.echo("\n".join(map(printable, entry.value.decode(errors="replace").expandtabs().splitlines())))
+
+
+@app.command("list")
+@client_command
+def list_schemas(connect: Connect, as_json: Json = False) -> None:
+    """List the prefixes that have a schema."""
+    with connect() as db:
+        found = [(each.key.removeprefix(SCHEMAS), each.revision) for each in db.range(SCHEMAS, keys_only=True)]
+    if as_json or not found:
+        rows = [{"prefix": prefix, "revision": revision} for prefix, revision in found]
+        print_result(rows, "no schemas; `raftkv schema set PREFIX FILE` sets one", as_json=as_json)
+    else:
+        print_table([(prefix or "''", str(revision)) for prefix, revision in found], ("prefix", "revision"))
+
+
+@app.command("remove")
+@client_command
+def remove_schema(connect: Connect, prefix: Prefix) -> None:
+    """Remove the schema of a prefix. Needs an admin."""
+    with connect() as db:
+        if not db.delete(SCHEMAS + prefix):
+            raise _missing(prefix)
+    typer.echo(f"removed the schema for {printable(repr(prefix))}")
+
+
+def _missing(prefix: str) -> ClientError:
+    return ClientError(f"there is no schema for {prefix!r}; `raftkv schema list` shows the prefixes")
+
+
+def _require_checks(survey: Survey) -> None:
+    """A member without the check would store the schema like any value, so the command must look too."""
+    if lacking := [
+        each for each, status in survey.statuses.items() if SCHEMA.name not in status.get("write_checks", ())
+    ]:
+        raise ClientError(
+            f"nothing was changed, because these members do not check schemas: {', '.join(sorted(lacking))}. Add "
+            f"{SCHEMA.name!r} to [write_check] use there, and restart them"
+        )
+
+
+async def _require_usable(schema: bytes) -> None:
+    validator = Validator()
+    try:
+        if fault := await validator.fault(schema):
+            raise InvalidRequest(fault)
+    finally:
+        await validator.close()
+
+
+async def _broken(schema: bytes, entries: Iterable[Entry]) -> list[dict[str, str]]:
+    """Return key and fault of each entry that breaks the schema. Schemas and the claims of locks are not checked."""
+    checked = (each for each in entries if not (each.key.startswith(SCHEMAS) or _is_claim(each)))
+    validator, broken = Validator(), []
+    try:
+        while batch := [*islice(checked, _BATCH_KEYS)]:
+            faults = await asyncio.gather(*(validator.fault(schema, each.value) for each in batch))
+            broken += [{"key": each.key, "fault": fault} for each, fault in zip(batch, faults, strict=True) if fault]
+    finally:
+        await validator.close()
+    return broken
+
+
+def _is_claim(entry: Entry) -> bool:
+    return entry.lease is not None and entry.key.endswith(f"/{entry.lease}")

@@ -1,0 +1,36 @@
+"""Registers the write check `schema` and its command."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv_core.hookspecs import CommandPlugin, Register, WriteCheckPlugin, hookimpl
+
+__all__ = ["SCHEMA", "SCHEMAS", "raftkv_register_commands", "raftkv_register_write_check"]
+
+SCHEMAS: Final = "raftkv/schemas/"
+"""The schema for the keys that begin with a prefix is the value of this key followed by the prefix."""
+
+SCHEMA: Final = WriteCheckPlugin(
+    "schema",
+    "raftkv_check_schema.check:SchemaCheck",
+    summary="refuses values that break the JSON Schema of their prefix",
+    requires={"jsonschema_rs": "raftkv[schema]"},
+)
+
+
+@hookimpl
+def raftkv_register_write_check(register: Register) -> None:
+    register(SCHEMA)
+
+
+@hookimpl
+def raftkv_register_commands(register: Register) -> None:
+    register(
+        CommandPlugin(
+            "schema",
+            "raftkv_check_schema.command:app",
+            "Hold the values of a prefix to a JSON Schema.",
+            group="Cluster",
+        )
+    )

@@ -1,0 +1,112 @@
+"""The process that validates: it reads requests from standard input, and prints each one's fault as a line of JSON.
+
+The kernel ends it when a request takes too much processor time or memory. It imports nothing of RaftKV, so that it
+starts quickly.
+"""
+
+from __future__ import annotations
+
+import json
+import resource
+import signal
+import struct
+import sys
+from decimal import Decimal
+from functools import lru_cache
+from typing import Any, Final, NoReturn
+
+__all__ = ["LIMIT_S", "encode"]
+
+LIMIT_S: Final = 1.0
+"""Processor time for compiling a schema, and again for one value. A busy machine does not shorten it."""
+MEMORY_BYTES_MAX: Final = 1 << 30
+TEXT_CHARACTERS_MAX: Final = 300
+
+_HEAD: Final = struct.Struct("!Ii")
+"""The lengths of the schema and of the value; -1 without a value."""
+
+
+def encode(schema: bytes, value: bytes | None) -> bytes:
+    """Encode a request. Without a value, it asks whether the schema is usable."""
+    return _HEAD.pack(len(schema), -1 if value is None else len(value)) + schema + (value or b"")
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is no JSON number")
+
+
+def _parse(text: bytes) -> Any:
+    """Decimals keep numbers exact that a float would round, or turn into infinity."""
+    return json.loads(text.decode(), parse_float=Decimal, parse_constant=_refuse_constant)
+
+
+def _describe(error: Exception) -> str:
+    """Return an error's message, after its place as a JSON Pointer."""
+    steps = [str(step).replace("~", "~0").replace("/", "~1") for step in getattr(error, "instance_path", ())]
+    message = _shortened(str(getattr(error, "message", error)))
+    return f"at {_shortened('/' + '/'.join(steps))}: {message}" if steps else message
+
+
+def _shortened(text: str) -> str:
+    half = TEXT_CHARACTERS_MAX // 2
+    return text if len(text) <= TEXT_CHARACTERS_MAX else f"{text[:half]} … {text[-half:]}"
+
+
+@lru_cache(maxsize=256)
+def _compile(text: bytes) -> Any:
+    """Return the validator, or the schema's fault."""
+    import jsonschema_rs  # noqa: PLC0415 - the parent imports this module too, and does not need it
+
+    try:
+        schema = _parse(text)
+    except (ValueError, ArithmeticError, RecursionError) as error:
+        return f"the schema is not JSON: {_describe(error)}"
+    if not isinstance(schema, dict | bool):
+        return "a schema is a JSON object"
+    try:
+        linear = jsonschema_rs.RegexOptions()
+        return jsonschema_rs.validator_for(schema, offline=True, pattern_options=linear, validate_formats=True)
+    except (ValueError, jsonschema_rs.ReferencingError) as error:
+        return (
+            f"the schema is not usable: {_describe(error)}. A schema cannot refer to other files, and its patterns "
+            "cannot look around or refer back"
+        )
+
+
+def _fault(schema: bytes, text: bytes | None) -> str:
+    signal.setitimer(signal.ITIMER_PROF, LIMIT_S)
+    validator = _compile(schema)
+    if isinstance(validator, str) or text is None:
+        return validator if isinstance(validator, str) else ""
+    signal.setitimer(signal.ITIMER_PROF, LIMIT_S)
+    try:
+        value = _parse(text)
+    except (ValueError, ArithmeticError, RecursionError) as error:
+        return f"the value is not JSON: {_describe(error)}"
+    try:
+        validator.validate(value)
+    except ValueError as error:
+        return _describe(error)
+    return ""
+
+
+def main() -> None:
+    """Serve until the parent closes standard input. It may still need answers after a signal to the whole group."""
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
+    for number in (signal.SIGPROF, signal.SIGPIPE):
+        signal.signal(number, signal.SIG_DFL)
+    for kind, limit in ((resource.RLIMIT_AS, MEMORY_BYTES_MAX), (resource.RLIMIT_CORE, 0)):
+        hard = resource.getrlimit(kind)[1]
+        resource.setrlimit(kind, (limit if hard == resource.RLIM_INFINITY else min(limit, hard), hard))
+    read = sys.stdin.buffer.read
+    while len(head := read(_HEAD.size)) == _HEAD.size:
+        schema_bytes, value_bytes = _HEAD.unpack(head)
+        fault = _fault(read(schema_bytes), None if value_bytes < 0 else read(value_bytes))
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        sys.stdout.write(json.dumps(fault) + "\n")
+        sys.stdout.flush()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,100 @@
+"""Validates in a child process (`validation.py`), which starts at the first use. README.md says why."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import sys
+from collections import deque
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from raftkv_check_schema import validation
+
+__all__ = ["Validator"]
+
+_BATCH_BYTES: Final = 1 << 20
+_ENDINGS: Final = {
+    -signal.SIGPROF: f"checking it takes more than {validation.LIMIT_S:g} s; make the value or the schema simpler",
+    -signal.SIGABRT: "checking it takes too much memory; make the value or the schema simpler",
+    -signal.SIGSEGV: "checking it recurses too deeply; make the value or the schema simpler",
+}
+"""The fault by the exit status of the process."""
+
+
+class _Request(NamedTuple):
+    schema: bytes
+    value: bytes | None
+    answer: asyncio.Future[str]
+
+
+class Validator:
+    """Sends requests to its process in order. Use it only on one event loop."""
+
+    def __init__(self) -> None:
+        self._waiting: deque[_Request] = deque()
+        self._sending: asyncio.Task[None] | None = None
+        self._process: asyncio.subprocess.Process | None = None
+
+    async def fault(self, schema: bytes, value: bytes | None = None) -> str:
+        """Return what is wrong with the schema or the value; "" if nothing is. Raises OSError if the process cannot
+        start or ends for another reason than its limits."""
+        request = _Request(schema, value, asyncio.get_running_loop().create_future())
+        self._waiting.append(request)
+        if self._sending is None or self._sending.done():
+            self._sending = asyncio.ensure_future(self._send_all())
+        return await request.answer
+
+    async def close(self) -> None:
+        if self._sending is not None:
+            self._sending.cancel()
+            await asyncio.wait([self._sending])
+        if self._process is not None:
+            with suppress(ProcessLookupError):
+                self._process.kill()
+            await self._process.wait()
+
+    async def _send_all(self) -> None:
+        while batch := self._next_batch():
+            try:
+                await self._exchange(batch)
+            except OSError as error:
+                if not (answer := batch.popleft().answer).done():
+                    answer.set_exception(error)
+            self._waiting.extendleft(reversed(batch))
+
+    def _next_batch(self) -> deque[_Request]:
+        batch: deque[_Request] = deque()
+        size = 0
+        while self._waiting and size < _BATCH_BYTES:
+            request = self._waiting.popleft()
+            if not request.answer.done():  # otherwise its caller has given up
+                batch.append(request)
+                size += len(request.schema) + len(request.value or b"")
+        return batch
+
+    async def _exchange(self, batch: deque[_Request]) -> None:
+        """Answer requests and take them from the batch. If the process ends, the first one without an answer ended
+        it, and the others stay."""
+        if self._process is None or self._process.returncode is not None:
+            pipe = asyncio.subprocess.PIPE
+            self._process = await asyncio.create_subprocess_exec(
+                sys.executable, validation.__file__, stdin=pipe, stdout=pipe
+            )
+        process = self._process
+        assert process.stdin is not None
+        assert process.stdout is not None
+        if not process.stdin.is_closing():
+            process.stdin.write(b"".join(validation.encode(each.schema, each.value) for each in batch))
+        while batch and (line := await process.stdout.readline()):
+            _answer(batch.popleft(), json.loads(line))
+        if batch:
+            if (status := await process.wait()) not in _ENDINGS:
+                raise OSError(f"the process that validates values ended with status {status}")
+            _answer(batch.popleft(), _ENDINGS[status])
+
+
+def _answer(request: _Request, fault: str) -> None:
+    if not request.answer.done():
+        request.answer.set_result(fault)
