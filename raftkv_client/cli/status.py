@@ -13,7 +13,6 @@ from raftkv_client.cli.printing import print_table, printable
 from raftkv_client.cli.progress_bar import copy_text
 from raftkv_client.cli.surveying import ask_locally, ask_node, suggesting_config
 from raftkv_client.health import report, size
-from raftkv_client.health.copies import copy_to
 
 __all__ = ["status"]
 
@@ -44,7 +43,7 @@ def status(
         rows = [_row(member, member["node_id"] in survey.away) for member in found["members"]]
         print_table(rows, ("member", "address", "role", "state", "lag", "release", "used", "free"))
     for member in found["members"]:
-        if copy := copy_to(survey, member["node_id"]):
+        if copy := member["copy"]:
             typer.echo(printable(f"{member['node_id']}: {copy_text(copy)}"))
     if found["state"] != "ok":
         typer.echo()

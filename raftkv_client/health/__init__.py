@@ -13,7 +13,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from raftkv_client.health import cluster_checks, node_checks, reported
-from raftkv_client.health.survey import SEVERITIES, Finding, Member, Status, Survey, figure, log_syncs, size
+from raftkv_client.health.copies import copy_to
+from raftkv_client.health.survey import SEVERITIES, Finding, Member, Survey, figure, log_syncs, size
 
 __all__ = ["Finding", "Survey", "report", "size"]
 
@@ -38,13 +39,14 @@ def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = Fa
         "revision": newest.get("revision"),
         "keys": figure(newest, "state", "keys"),
         "state": next((finding.severity for finding in findings if finding.severity != "note"), "ok"),
-        "members": [_member(member, survey.statuses.get(member["node_id"], {})) for member in survey.members],
+        "members": [_member(member, survey) for member in survey.members],
         "findings": [finding._asdict() for finding in findings],
     }
 
 
-def _member(member: Member, status: Status) -> dict[str, Any]:
+def _member(member: Member, survey: Survey) -> dict[str, Any]:
     """Join the leader's view of a member with its own status, which is empty if it sent none."""
+    status = survey.statuses.get(member["node_id"], {})
     space = status.get("space", {})
     syncs, sync_s = log_syncs(status)
     return {
@@ -53,6 +55,7 @@ def _member(member: Member, status: Status) -> dict[str, Any]:
         "role": member["role"] or status.get("role"),
         "reachable": member["reachable"],
         "lag": 0 if member["role"] == "leader" else member["lag"],  # its own disk may trail its log
+        "copy": copy_to(survey, member["node_id"]),
         "answered": bool(status),
         "ready": status.get("ready"),
         "release": status.get("version"),

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
-__all__ = ["free_bytes", "saving", "sync", "write_file"]
+__all__ = ["free_bytes", "saving", "sync", "used_bytes", "write_file"]
 
 FREE_INODES_MIN: Final = 32
 """Number of free inodes below which a disk counts as full: a node needs a few new files, and so do other programs."""
@@ -23,6 +23,16 @@ def free_bytes(directory: Path) -> int:
     if found.f_files and found.f_favail < FREE_INODES_MIN:  # file systems without a limit report 0 of 0
         return 0
     return found.f_bavail * found.f_frsize
+
+
+def used_bytes(directory: Path) -> int:
+    """Return the disk space that the files under `directory` take; 0 if it does not exist."""
+    total = 0
+    for folder, _folders, names in os.walk(directory):
+        for name in names:
+            with suppress(FileNotFoundError):
+                total += Path(folder, name).lstat().st_blocks * 512
+    return total
 
 
 def write_file(path: Path, data: bytes) -> None:

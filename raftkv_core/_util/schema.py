@@ -43,7 +43,7 @@ __all__ = [
 MASK: Final = "********"
 
 _SECRET = re.compile(r"(^|_)(token|secret|password|passphrase|credential|private_key|api_key)s?$")
-_SIZE = re.compile(r"(?P<number>\d+)\s*((?P<unit>[KMGTP]i?)?B)?", re.IGNORECASE)
+_SIZE = re.compile(r"(?P<number>-?\d+)\s*((?P<unit>[KMGTP]i?)?B)?", re.IGNORECASE)
 _SIZED = re.compile(r"(^|_)(bytes|size)(_max|_min)?$")
 _POWER: Final = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
 

@@ -173,16 +173,20 @@ class LogSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     ] = 64 << 20
     keep_entries: Annotated[
         int,
-        Meta(description="Entries to keep after they are stored, so that a slow follower needs no full copy.", ge=0),
-    ] = 10_000
+        Meta(
+            description="Entries to keep after they are stored, so that a slow follower needs no full copy. -1: "
+            "10,000, and more with the store's size while a member is away.",
+            ge=-1,
+        ),
+    ] = -1
     keep_bytes: Annotated[
         int,
         Meta(
             description="Limits the bytes of log that keep_entries retains, rounded up to whole segments, so that "
-            "large entries do not fill the disk.",
-            ge=0,
+            "large entries do not fill the disk. -1: 256 MiB, and up to half of the store while a member is away.",
+            ge=-1,
         ),
-    ] = 256 << 20
+    ] = -1
     stall_s: Annotated[
         float, Meta(description="Seconds. If a sync takes longer, the disk has stalled and the node stops.", gt=0)
     ] = 30.0
@@ -235,7 +239,11 @@ class LimitSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     ] = 256 << 20
     pin_max_s: Annotated[
         float,
-        Meta(description="Seconds. Longest read transaction of a backup, or of a full copy to a follower.", gt=0),
+        Meta(
+            description="Seconds after which the rest of a backup, or of a full copy to a follower, is spooled to a "
+            "file, if there is room.",
+            gt=0,
+        ),
     ] = 300.0
 
 

@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_core.interfaces.log import Log
@@ -31,6 +31,7 @@ __all__ = [
     "Finding",
     "Identity",
     "Level",
+    "LogBudget",
     "Machine",
     "Member",
     "MemberStatus",
@@ -103,6 +104,16 @@ class ConsensusStatus:
     """What an operator must act on, for `raftkv doctor` and its alert."""
 
 
+class LogBudget(NamedTuple):
+    """How long the log may grow for members that need it. The defaults hold until `Consensus.set_log_budget`."""
+
+    away_entries: int = 0
+    away_bytes: int = 0
+    """For a member that is away or behind, so that it needs no snapshot; whichever of the two is reached first."""
+    copy_bytes: int = 1 << 30
+    """For a member that receives a snapshot, until it has caught up."""
+
+
 class Snapshot(Protocol):
     """The machine's state as a stream of bytes: its position (`label`), exact length and chunks. Close it when
     done."""
@@ -170,7 +181,8 @@ class Machine(Protocol):
         below the new position end with OutcomeUnknown.
 
         Returns the durable position of storage: the snapshot's, or a later one. The engine may apply entries
-        meanwhile.
+        meanwhile. Raises StorageFull, usually after the first chunk, if the disk has no room: end the transfer then,
+        and wait some seconds before the next.
         """
 
     @property
@@ -450,6 +462,10 @@ class Consensus(ABC):
         `keep_bytes`. It measures those bytes in its own log (`ConsensusContext.open_log`); an engine that keeps its
         own log must limit its size itself.
         """
+
+    def set_log_budget(self, budget: LogBudget) -> None:  # noqa: B027
+        """Optional. Keep entries that `trim` would drop but other members need, within `budget`, and drop them once
+        nobody does. Called about once a second, between `start` and `stop`."""
 
     def _no_membership(self) -> None:
         raise InvalidRequest(

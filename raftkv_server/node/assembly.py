@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from raftkv_core._util.files import free_bytes
+from raftkv_core._util.files import free_bytes, used_bytes
 from raftkv_core.config import Config
 from raftkv_core.config.checks import capabilities, config_warnings, insecure_listeners
 from raftkv_core.config.cluster_secret import read_secret
@@ -43,9 +43,10 @@ from raftkv_server.fsm.leases import LEASE_RULES_FORM
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.ipc.calls import Calls
 from raftkv_server.node.audit import AuditLog
+from raftkv_server.node.catch_up import CatchUpMonitor
 from raftkv_server.node.environment import SystemClock, SystemNetwork, one_thread
 from raftkv_server.node.faults import Blame, Fatal
-from raftkv_server.node.machine import NodeMachine
+from raftkv_server.node.machine import BeginSnapshot, NodeMachine
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.reads.watch_registry import WatchRegistry
@@ -62,8 +63,10 @@ from raftkv_server.node.storage.checks import (
 )
 from raftkv_server.node.storage.committer import Committer
 from raftkv_server.node.storage.digest_check import DigestCheck
+from raftkv_server.node.storage.incoming_copy import IncomingCopy
+from raftkv_server.node.storage.log_retention import log_budget, tail
 from raftkv_server.node.storage.snapshot_file import SnapshotFile, make_storage
-from raftkv_server.node.storage.snapshot_sender import SnapshotSender
+from raftkv_server.node.storage.snapshot_sender import SenderLimits, SnapshotSender
 from raftkv_server.node.storage.space import Reserves, SpaceMonitor, commit_bytes_max, low_bytes_of, queue_bytes_max
 from raftkv_server.node.store import LocalStore
 from raftkv_server.node.survey import describe
@@ -89,9 +92,8 @@ __all__ = ["Assembly", "NodeEnvironment"]
 TRIM_EVERY_ENTRIES: Final = 1_000
 LOG_RESERVE_BYTES: Final = 16 << 20
 
-SpoolSnapshot = Callable[[Callable[[], ReadTransaction], Path, float, int], Awaitable[Snapshot]]
-"""Like `SnapshotSender.begin`: read transaction to pin, spool directory, longest pin in seconds, bytes to leave
-free."""
+SpoolSnapshot = Callable[[Callable[[], ReadTransaction], SenderLimits], Awaitable[Snapshot]]
+"""Like `SnapshotSender.begin`."""
 
 EngineFactory = Callable[[ConsensusContext, Any], Consensus]
 
@@ -121,6 +123,7 @@ class NodeEnvironment:
     log_reserve_bytes: int = LOG_RESERVE_BYTES
     begin_snapshot: SpoolSnapshot = SnapshotSender.begin
     free_bytes: Callable[[Path], int] = free_bytes
+    used_bytes: Callable[[Path], int] = used_bytes
 
 
 class Assembly:
@@ -220,20 +223,7 @@ class Assembly:
             queue_commands=config.limits.queue_commands,
             queue_bytes=queue_bytes_max(config.limits, low_bytes, len(self.configured_members())),
         )
-        self.node_machine = NodeMachine(
-            machine,
-            self.storage,
-            self.committer,
-            self.proposer,
-            self.watched,
-            begin_snapshot=self._begin_snapshot,
-            thread=self.env.thread,
-            on_epoch=self._on_epoch,
-            on_role=self._on_role,
-            fatal=self._fatal,
-            blame=self.storage_blame,
-        )
-        self._reserves = Reserves(self.storage, snapshot_file, self.env.free_bytes)
+        self._build_node_machine(snapshot_file, low_bytes)
         self.engine = self.proposer.engine = self._make_engine(make_engine)
         self.space = SpaceMonitor(
             machine,
@@ -317,6 +307,7 @@ class Assembly:
         self._lease_reads = "lease_reads" in offered
         has_read_index = {"replicated", "linearizable_reads"} <= offered
         self.lag_monitor = LagMonitor(machine, self.engine, self.env.clock, alone=not has_read_index)
+        self.catch_up = CatchUpMonitor(self.engine, self.env.clock, lambda: self.committer.logged_bytes)
         self._replays = make_engine is None
         self.users = UserPublisher(
             machine,
@@ -349,6 +340,8 @@ class Assembly:
             },
             replaying=lambda: not self.started,
             lag_monitor=self.lag_monitor,
+            incoming=self.incoming,
+            catch_up=self.catch_up,
             tls=TlsMonitor(config, self.env.registry, self.env.now_s),
             restart_check=RestartCheck(
                 config,
@@ -397,6 +390,35 @@ class Assembly:
         self.node_machine.on_acknowledged = self.server.acknowledged
         self.server.show(*machine.visible, self.storage.generation)
         self._publish_standing()
+
+    def _build_node_machine(self, snapshot_file: SnapshotFile | None, low_bytes: int) -> None:
+        """Build the engine's view of the store, with its copies and the space that it holds back."""
+        config, data = self.env.config, self.env.data
+        self._reserves = Reserves(self.storage, snapshot_file, self.env.free_bytes)
+        copies_go_to = data.storage if snapshot_file is None else data.streams
+        self.incoming = IncomingCopy(
+            config.node.id,
+            low_bytes=config.limits.space_low_bytes,
+            free=partial(self.env.free_bytes, copies_go_to),
+            used=partial(self.env.used_bytes, copies_go_to),
+            now=self.env.clock.monotonic,
+            logger=self.env.logger,
+        )
+        self._begin_for_backup = self._make_senders(low_bytes)
+        self.node_machine = NodeMachine(
+            self.machine,
+            self.storage,
+            self.committer,
+            self.proposer,
+            self.watched,
+            begin_snapshot=self._make_senders(low_bytes),
+            incoming=self.incoming,
+            thread=self.env.thread,
+            on_epoch=self._on_epoch,
+            on_role=self._on_role,
+            fatal=self._fatal,
+            blame=self.storage_blame,
+        )
 
     def _make_engine(self, make_engine: EngineFactory | None) -> Consensus:
         config, registry = self.env.config, self.env.registry
@@ -476,9 +498,18 @@ class Assembly:
                 "put back the storage folder that belongs here, or replace this node"
             )
 
-    def _begin_snapshot(self, read: Callable[[], ReadTransaction]) -> Awaitable[Snapshot]:
-        env, limits = self.env, self.env.config.limits
-        return env.begin_snapshot(read, env.data.streams, limits.pin_max_s, limits.space_low_bytes)
+    def _make_senders(self, store_low_bytes: int) -> BeginSnapshot:
+        """Backups and members each get their own number of senders, so that backups never keep a member waiting."""
+        env, limits, limit_bytes = self.env, self.env.config.limits, self.storage.space().limit_bytes
+        allowed = SenderLimits(
+            spool_directory=env.data.streams,
+            store_directory=env.data.storage,
+            pin_max_s=limits.pin_max_s,
+            keep_free_bytes=2 * limits.space_low_bytes,
+            store_bytes_max=limit_bytes and limit_bytes - store_low_bytes,
+            revision=lambda: self.machine.revision,
+        )
+        return lambda read: env.begin_snapshot(read, allowed)
 
     @property
     def log(self) -> DurableLog:
@@ -503,7 +534,7 @@ class Assembly:
     async def _begin_backup(self) -> Snapshot:
         self.digest_check.refuse()
         self.audit.write({"event": "backup"})
-        return await self.node_machine.snapshot()
+        return await self.node_machine.snapshot(self._begin_for_backup)
 
     def _users_confirmed_at(self) -> float | None:
         """A node that has not applied its own log, or whose data is faulty, cannot vouch for its users."""
@@ -547,9 +578,9 @@ class Assembly:
         slow followers, which is limited in entries and in bytes."""
         if not self._replicated:
             return durable_index
-        keep = self.env.config.log
-        beyond_bytes = 0 if self._log is None else self._log.index_behind(keep.keep_bytes)
-        return min(durable_index, max(durable_index - keep.keep_entries, beyond_bytes))
+        keep_entries, keep_bytes = tail(self.env.config.log)
+        beyond_bytes = 0 if self._log is None else self._log.index_behind(keep_bytes)
+        return min(durable_index, max(durable_index - keep_entries, beyond_bytes))
 
     def _on_epoch(self, cluster_id: bytes, history_id: bytes) -> None:
         """Record an epoch that begins or is joined in the data directory and the log, before storage commits it."""
@@ -596,9 +627,14 @@ class Assembly:
         return self.committer.full or (self._log is not None and self._log.full)
 
     def note_space(self) -> None:
-        """Measure free space and adjust the reserves."""
+        """Measure free space and adjust the reserves and the log's budget."""
         self.space.poll()
         self._reserves.follow(low=self.space.low)
+        if self._replicated and self.started and not self.stopping:
+            env, config = self.env, self.env.config
+            directory = env.data.consensus if self._log is None else env.data.log
+            spare = env.used_bytes(directory) + env.free_bytes(directory) - 2 * config.limits.space_low_bytes
+            self.engine.set_log_budget(log_budget(config.log, store_bytes=self.space.used_bytes, spare_bytes=spare))
 
     async def surviving_log(self) -> SurvivingLog | None:
         """Return the log that the node will replay, before the engine starts; None if the engine does not show it.

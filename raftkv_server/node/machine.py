@@ -27,6 +27,7 @@ from raftkv_server.fsm.storage.meta import EpochIdentity, Meta
 from raftkv_server.node.faults import Blame, Fatal
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.committer import Committer
+from raftkv_server.node.storage.incoming_copy import IncomingCopy
 from raftkv_server.node.writes.proposer import Proposer
 
 __all__ = ["BeginSnapshot", "NodeMachine"]
@@ -47,6 +48,7 @@ class NodeMachine:
         watched: WatchRegistry,
         *,
         begin_snapshot: BeginSnapshot,
+        incoming: IncomingCopy,
         thread: Callable[[str], Executor],
         on_epoch: Callable[[bytes, bytes], None],
         on_role: Callable[[Role, int, str | None], None],
@@ -61,6 +63,7 @@ class NodeMachine:
         self._proposer = proposer
         self._watched = watched
         self._begin_snapshot = begin_snapshot
+        self._incoming = incoming
         self._thread = thread
         self._on_epoch = on_epoch
         self._on_role = on_role
@@ -235,11 +238,12 @@ class NodeMachine:
 
     # ---------------------------------------------------------------- snapshots
 
-    async def snapshot(self) -> Snapshot:
-        """Pin a snapshot. Its label is at least the index applied at the time of the call."""
+    async def snapshot(self, begin: BeginSnapshot | None = None) -> Snapshot:
+        """Pin a snapshot, by default for another member. Its label is at least the index applied at the time of the
+        call."""
         label = self.applied
         await self._committer.make_durable(label.index)
-        snapshot = await self._begin_snapshot(self._storage.read)
+        snapshot = await (begin or self._begin_snapshot)(self._storage.read)
         assert snapshot.label >= label
         return snapshot
 
@@ -247,10 +251,14 @@ class NodeMachine:
         """Install a snapshot. A snapshot at or below the applied index is read and checked, but not installed.
 
         The engine may go on applying entries meanwhile. Entries that arrive while the store is being switched are
-        applied to the old store, which gives their outcomes, and again to the new one.
+        applied to the old store, which gives their outcomes, and again to the new one. Raises StorageFull if the
+        disk has no room for it.
         """
         async with self._restoring:
-            return await self._restore(chunks)
+            try:
+                return await self._restore(self._incoming.follow(chunks))
+            finally:
+                self._incoming.end()
 
     async def restored(self) -> None:
         """Wait until no snapshot is being installed and no entry is in the backlog. After a cancelled `restore`,

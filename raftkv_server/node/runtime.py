@@ -140,6 +140,7 @@ class NodeRuntime:
             self._spawn(self._poll(), "poll")
             self._spawn(self._housekeeping(), "housekeeping")
             self._spawn(self.parts.lag_monitor.run(), "catching up")
+            self._spawn(self.parts.catch_up.run(), "members that are behind")
             await self._start_transports()
             await self._settle()
             self._check_failure()

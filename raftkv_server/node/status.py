@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import sha256
@@ -22,14 +22,17 @@ from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import Consensus
 from raftkv_core.registry import Registry
 from raftkv_core.registry.loading import CORE
+from raftkv_core.values import Finding
 from raftkv_server.fsm.apply import SEALED
 from raftkv_server.fsm.sizes import largest, reported
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.times import TIMES_FORM
+from raftkv_server.node.catch_up import CatchUpMonitor
 from raftkv_server.node.findings import Findings
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.storage.digest_check import DigestCheck
+from raftkv_server.node.storage.incoming_copy import IncomingCopy
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.storage.sync_times import RecentSyncs
 from raftkv_server.process.build_info import installed_commit
@@ -123,6 +126,8 @@ class NodeStatus:
     replaying: Callable[[], bool]
     """Whether the engine is still starting."""
     lag_monitor: LagMonitor
+    incoming: IncomingCopy
+    catch_up: CatchUpMonitor
     tls: TlsMonitor
     restart_check: RestartCheck
     needs_named_admin: Callable[[], bool]
@@ -137,6 +142,7 @@ class NodeStatus:
         self.findings = Findings()
         self.findings.watch(self.space.file_findings)
         self.findings.watch(self.restart_check.findings)
+        self.findings.watch(self.catch_up.findings, self._copy_findings)
         self._began = time.monotonic()
         self._commit = installed_commit()
         self._python = this_python()._asdict()
@@ -155,6 +161,8 @@ class NodeStatus:
             reasons.append(f"no leader is known (this node is {status.role}){': ' if why else ''}{why}")
         elif behind := self.lag_monitor.reason():
             reasons.append(behind)
+        if copying := self.incoming.reason():
+            reasons.append(copying)
         if not self.machine.history_id:
             reasons.append("the store has no history yet")
         if why := self.why_not_joined():
@@ -162,6 +170,9 @@ class NodeStatus:
         if self.digest_check.faulty:
             reasons.append(self.digest_check.faulty)
         return reasons
+
+    def _copy_findings(self) -> Iterable[Finding]:
+        return self.incoming.findings(self.space.used_bytes if len(self.engine.members()) > 1 else 0)
 
     def _why_no_member(self) -> str:
         """Return an explanation if this node is not a member any more, and thus hears of no leader; otherwise ""."""
@@ -252,6 +263,7 @@ class NodeStatus:
             "findings": [each._asdict() for each in (*status.findings, *self.findings())],
             "restart_check": self.restart_check.state,
             "members": msgspec.to_builtins(self.engine.member_statuses()),
+            "copies": [copy for copy in (self.incoming.status(), *self.catch_up.copies) if copy],
             "configured_members": [
                 {"node_id": node_id, "address": address} for node_id, address in config.cluster.members.items()
             ],

@@ -93,9 +93,7 @@ class MemoryStream:
         self.length_bytes = self._source.length_bytes
 
     @classmethod
-    async def begin(
-        cls, read: Callable[[], ReadTransaction], _directory: Path, _pin_max_s: float, _keep_free_bytes: int
-    ) -> MemoryStream:
+    async def begin(cls, read: Callable[[], ReadTransaction], _limits: object) -> MemoryStream:
         return cls(read())
 
     async def chunks(self) -> AsyncIterator[bytes]:
@@ -311,6 +309,7 @@ class Life:
             log_reserve_bytes=0,
             begin_snapshot=MemoryStream.begin,
             free_bytes=lambda _directory: 1 << 40,
+            used_bytes=lambda _directory: 0,
         )
 
     def _thread(self, _name: str) -> SimulatedThread:

@@ -31,6 +31,7 @@ from raftkv_core.interfaces.consensus import (
     Entry,
     EntryKind,
     Level,
+    LogBudget,
     Machine,
     Member,
     MemberStatus,
@@ -79,6 +80,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
         """Committed entries up to this index have been applied."""
         self._applies = False
         """Whether a task is applying the entries that one run did not cover."""
+        self._trim_to = 0
+        """The index of the last `trim`, unless the log has dropped all up to it."""
         self._leaving = False
         """Whether this node is handing over leadership because it may not lead."""
 
@@ -459,4 +462,11 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self._leaving = False
 
     def trim(self, index: int) -> None:
-        self.log.trim(self.snapshots.trimmable(index))
+        trimmable = self.snapshots.trimmable(index)
+        self._trim_to = index if trimmable < index else 0
+        self.log.trim(trimmable)
+
+    def set_log_budget(self, budget: LogBudget) -> None:
+        self.snapshots.budget = budget
+        if self._trim_to:
+            self.trim(self._trim_to)

@@ -12,12 +12,15 @@ import msgspec
 from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_consensus_pysyncobj.peer_connection import BROKEN, FRAME_BYTES_MAX, PeerConnection, WireError
 from raftkv_core.errors import DataDirectoryError, RaftkvError
-from raftkv_core.interfaces.consensus import Position
+from raftkv_core.interfaces.consensus import LogBudget, Position
 
 __all__ = ["SnapshotTransfer"]
 
 RETRY_INTERVAL_S: Final = 0.2
-"""Pause between two snapshots to one member."""
+"""Pause between two snapshots to one member. It doubles with each that was not installed, up to the next limit."""
+RETRY_INTERVAL_MAX_S: Final = 10.0
+FRAME_BYTES: Final = 256 << 10
+"""Largest part of a snapshot in one frame, which must arrive within `SILENCE_S`."""
 HEADER_BYTES_MAX: Final = 256
 KEEPALIVE_INTERVAL_S: Final = 1.0
 """Interval of the receiver's keepalives; installing the snapshot at the end may take long."""
@@ -26,12 +29,10 @@ SILENCE_S: Final = 10.0
 PREPARE_TIMEOUT_S: Final = 60.0
 """Limit for the leader to begin sending: it may have to write the snapshot to a file first."""
 THROTTLED_MAX_S: Final = 240.0
-"""Longest duration that the rate limit may impose on a snapshot: it reads from a pinned transaction, and the caller
-of `add_member` waits for it."""
+"""Longest duration that the rate limit may impose on a snapshot: the log grows meanwhile, and the caller of
+`add_member` waits for it."""
 CHECK_INTERVAL_S: Final = 0.1
 """Longest wait of a sender before it checks the rate limit again."""
-KEPT_BYTES_MAX: Final = 1 << 30
-"""Most bytes of the log that are kept for members that receive a snapshot."""
 
 
 class _Header(msgspec.Struct, array_like=True, frozen=True):
@@ -50,6 +51,9 @@ class SnapshotTransfer:
         self._sending: set[str] = set()
         self._labels: dict[str, int] = {}
         """Index of the snapshot last sent to each member that has not caught up yet."""
+        self._pauses_s: dict[str, float] = {}
+        """The last pause, for members that did not install their last snapshot."""
+        self.budget = LogBudget()
         self._source: tuple[str, PeerConnection] | None = None
         """The sender of the snapshot that is being received, and its connection."""
 
@@ -83,8 +87,23 @@ class SnapshotTransfer:
             engine.context.logger.warning("a stream to a peer failed", peer=peer, reason=str(error) or repr(error))
         finally:
             with suppress(asyncio.CancelledError):
-                await engine.context.clock.sleep(RETRY_INTERVAL_S)
+                await self._pause(peer)
             self._sending.discard(peer)
+
+    async def _pause(self, peer: str) -> None:
+        """Wait before the next snapshot, and longer if this one was not installed: the member may have no room. One
+        that is restarted or that reconnects gets the next one soon."""
+        engine = self._engine
+        await engine.context.clock.sleep(RETRY_INTERVAL_S)
+        pause_s = min(2 * self._pauses_s.pop(peer, RETRY_INTERVAL_S / 2), RETRY_INTERVAL_MAX_S)
+        label = self._labels.get(peer, 0)
+
+        def is_over() -> bool:
+            follower = engine.raft.followers.get(peer) if engine.leads else None
+            return follower is None or not follower.connected or follower.acknowledged >= max(1, label)
+
+        if not await engine.until(is_over, engine.deadline(pause_s - RETRY_INTERVAL_S)):
+            self._pauses_s[peer] = pause_s
 
     async def _send_snapshot(self, connection: PeerConnection, term: int, peer: str) -> None:
         """Send the snapshot. The receiver sends keepalives meanwhile, and closes the connection when it has installed
@@ -98,10 +117,12 @@ class SnapshotTransfer:
                 connection.send_bytes(msgspec.msgpack.encode(_Header(term, snapshot.length_bytes)))
                 counted = min(1.0, THROTTLED_MAX_S * engine.settings.catch_up_rate_bytes / snapshot.length_bytes)
                 async for chunk in snapshot.chunks():
-                    await self._wait_for_turn(peer)
-                    engine.replicator.throttle.sent(peer, round(counted * len(chunk)))
-                    connection.send_bytes(chunk)
-                    await connection.drain()
+                    for start in range(0, len(chunk), FRAME_BYTES):
+                        frame = chunk[start : start + FRAME_BYTES]
+                        await self._wait_for_turn(peer)
+                        engine.replicator.throttle.sent(peer, round(counted * len(frame)))
+                        connection.send_bytes(frame)
+                        await connection.drain()
                 connection.send_bytes(b"")
                 await connection.drain()
             finally:
@@ -123,7 +144,21 @@ class SnapshotTransfer:
                 trimmable = min(trimmable, max(label, engine.raft.match(peer)))
             else:
                 del self._labels[peer]
-        return min(index, max(trimmable, engine.log.index_behind(KEPT_BYTES_MAX)))
+        return min(self._unmissed(index), max(trimmable, engine.log.index_behind(self.budget.copy_bytes)))
+
+    def _unmissed(self, index: int) -> int:
+        """Reduce `index` within the budget, so that a member that is away or behind needs no snapshot. Followers do
+        that too, as one of them may lead when it returns."""
+        engine, log, budget, lowest = self._engine, self._engine.log, self.budget, index
+        if not (engine.started and budget.away_entries and budget.away_bytes):
+            return index
+        for peer in engine.others():
+            link, match = engine.wire.links.get(peer), engine.raft.match(peer) if engine.leads else 0
+            if match >= max(1, log.base.index):
+                lowest = min(lowest, match)
+            elif not match and (engine.leads or link is None or not link.connected):  # it may need any entry
+                lowest = 0
+        return min(index, max(lowest, log.last_index - budget.away_entries, log.index_behind(budget.away_bytes)))
 
     def _catches_up(self, peer: str) -> bool:
         raft = self._engine.raft

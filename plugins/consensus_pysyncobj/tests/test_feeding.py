@@ -33,7 +33,7 @@ from plugins.consensus_pysyncobj.tests.rig import (
     on_rig,
 )
 from raftkv_core.errors import OutcomeUnknown, StorageError, StorageFull, Unavailable
-from raftkv_core.interfaces.consensus import EntryKind, Member, Position
+from raftkv_core.interfaces.consensus import EntryKind, LogBudget, Member, Position
 from raftkv_server.node.storage.checks import check_core_log
 from raftkv_server.wal import DurableLog
 from raftkv_testing.consensus.cluster import ClusterUnderTest
@@ -496,6 +496,45 @@ async def test_the_log_waits_with_a_bound(rig: Rig) -> None:
     rig.engine.log.index_behind = lambda size_bytes: label.index + 5 if size_bytes == 1 << 30 else 0  # type: ignore[method-assign]
     assert rig.engine.snapshots.trimmable(label.index + 9) == label.index + 5
     assert rig.engine.snapshots.trimmable(label.index + 2) == label.index + 2
+
+
+@on_rig
+async def test_the_log_waits_for_who_is_away_within_its_budget(rig: Rig) -> None:
+    """The member then needs no stream. What was kept for it goes when it has caught up, without another `trim`."""
+    term = await rig.lead()
+    had = rig.engine.log.last_index
+    await rig.hear("node2", Ack(term, 1, True, had))
+    for _ in range(50):
+        rig.engine.append(EntryKind.COMMAND, b"x")
+    await node3_answers(rig, term, 0.1)
+    last, trimmed = rig.engine.log.last_index, list[int]()
+    rig.engine.log.trim = trimmed.append  # type: ignore[method-assign]
+    rig.engine.set_log_budget(LogBudget(100, 1 << 30))
+    rig.engine.trim(last)
+    rig.engine.set_log_budget(LogBudget(20, 1 << 30))
+    await rig.hear("node2", Ack(term, 1, True, last))
+    for _ in range(2):
+        rig.engine.set_log_budget(LogBudget(20, 1 << 30))
+    assert trimmed == [had, last - 20, last]
+
+
+@on_rig
+async def test_a_member_that_refuses_streams_is_asked_less_often(rig: Rig) -> None:
+    """Each attempt syncs and pins the store. It is still asked, as somebody may have made room."""
+    term, _label, taken = await begin_stream(rig)
+    began: list[float] = []
+
+    async def connect(_node_id: str, _address: str, kind: str) -> Taken:
+        if kind != "stream":
+            raise ConnectionRefusedError
+        began.append(asyncio.get_running_loop().time())
+        return taken
+
+    taken.close()
+    rig.engine.wire.connect = connect  # type: ignore[method-assign, assignment]
+    await node3_answers(rig, term, 35.0)
+    assert len(began) < 10
+    assert 9 < began[-1] - began[-2] < 11
 
 
 class Incoming:

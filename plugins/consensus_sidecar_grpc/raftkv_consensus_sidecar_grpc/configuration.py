@@ -16,6 +16,9 @@ PROTOCOL: Final = 1
 
 _NOT_PASSED_ON: Final = {"tcp", "node_bind", "sidecar_bind", "token_file", "program_file"}
 """Settings that only the node uses. The TLS files are passed as `tls`, all other settings under their own name."""
+_TAIL_ENTRIES: Final = 10_000
+_TAIL_BYTES: Final = 64 << 20
+"""What the log keeps by default while all members keep up."""
 
 
 class Configuration:
@@ -43,6 +46,8 @@ class Configuration:
                 for name, value in msgspec.structs.asdict(settings).items()
                 if name not in _NOT_PASSED_ON and not name.startswith("tls_")
             },
+            "keep_entries": _TAIL_ENTRIES if settings.keep_entries < 0 else settings.keep_entries,
+            "keep_bytes": _TAIL_BYTES if settings.keep_bytes < 0 else settings.keep_bytes,
             # Raft's heartbeats may be rarer than a short lease, which then lives on these messages alone.
             "commit_timeout_ms": settings.commit_timeout_ms or min(25, settings.leader_lease_timeout_ms // 10),
         }

@@ -106,12 +106,22 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
         ),
     ] = 3_000
     keep_entries: Annotated[
-        int, Meta(description="most entries that the log keeps for slow followers", ge=1, le=10**9)
-    ] = 10_000
+        int,
+        Meta(
+            description="most entries that the log keeps for slow followers; -1: 10,000, and more with the store's "
+            "size while a member is away",
+            ge=-1,
+            le=10**9,
+        ),
+    ] = -1
     keep_bytes: Annotated[
         int,
-        Meta(description="the same in bytes; entries not yet durable in storage are always kept", ge=0, le=1 << 40),
-    ] = 64 << 20
+        Meta(
+            description="the same in bytes, from 64 MiB for -1; entries not yet durable in storage are always kept",
+            ge=-1,
+            le=1 << 40,
+        ),
+    ] = -1
     log_segment_bytes: Annotated[int, Meta(description="size of one log file", ge=8 << 20, le=1 << 30)] = 16 << 20
     cache_bytes: Annotated[
         int,
@@ -141,6 +151,8 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     ] = "info"
 
     def __post_init__(self) -> None:
+        if self.keep_entries == 0:
+            raise ValueError("keep_entries must be at least 1, or -1")
         if self.election_timeout_ms < self.heartbeat_timeout_ms:
             raise ValueError("election_timeout_ms must be at least heartbeat_timeout_ms")
         if self.leader_lease_timeout_ms > self.heartbeat_timeout_ms:

@@ -54,6 +54,7 @@ from raftkv_core.interfaces.consensus import (
     Entry,
     EntryKind,
     Level,
+    LogBudget,
     Machine,
     Member,
     MemberStatus,
@@ -91,6 +92,9 @@ class SidecarConsensus(Consensus):
         """Number of statuses in a row that did not arrive."""
         self._members_at = 0
         """Index of the newest membership entry applied here."""
+        self._keep = settings.keep_entries, settings.keep_bytes
+        self._budget: tuple[Session, LogBudget] | None = None
+        """The budget that was last sent, and to which sidecar."""
         self._heard = asyncio.Event()
         self._reported: tuple[Role, int, str | None] | None = None
 
@@ -373,13 +377,27 @@ class SidecarConsensus(Consensus):
     def trim(self, index: int) -> None:
         session = self.supervisor.serving
         if session is not None:
-            self.context.spawn(self._trim(session, index), "trim")
+            self.context.spawn(self._trim(session, pb.TrimRequest(index=index)), "trim")
 
-    async def _trim(self, session: Session, index: int) -> None:
+    def set_log_budget(self, budget: LogBudget) -> None:
+        session = self.supervisor.serving
+        away = (given if own < 0 else min(own, given) for own, given in zip(self._keep, budget, strict=False))
+        budget = LogBudget(*map(_rounded, (*away, budget.copy_bytes)))
+        if session is not None and self._budget != (session, budget):
+            self._budget = session, budget
+            self.context.spawn(self._trim(session, pb.TrimRequest(budget=pb.LogBudget(**budget._asdict()))), "trim")
+
+    async def _trim(self, session: Session, request: pb.TrimRequest) -> None:
         try:
-            await session.ask(session.stub.Trim, pb.TrimRequest(index=index), None)
+            await session.ask(session.stub.Trim, request, None)
         except CallFailed as error:
             if not session.is_over:
                 self.context.logger.warning(
-                    "the sidecar's log was not trimmed", index=index, reason=str(error), check="log_growth"
+                    "the sidecar's log was not trimmed", index=request.index, reason=str(error), check="log_growth"
                 )
+
+
+def _rounded(number: int) -> int:
+    """Round down by at most an eighth, so that a budget seldom changes."""
+    shift = max(0, number.bit_length() - 4)
+    return number >> shift << shift

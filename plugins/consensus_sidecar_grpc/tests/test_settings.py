@@ -64,7 +64,7 @@ def line(context: ConsensusContext, settings: SidecarSettings, cluster_id: bytes
             {"election_timeout_ms": 5_000},
             "peer_timeout_ms must be at least election_timeout_ms: set it to 5000 or more",
         ),
-        ({"keep_entries": 0}, r">= 1 - at `\$.keep_entries`"),
+        ({"keep_entries": 0}, "keep_entries must be at least 1, or -1"),
         ({"tls_key_file": "a.pem"}, "go together: set all or none"),
         ({"tcp": True, "node_bind": "0.0.0.0:50051"}, "node_bind must be host:port on loopback"),
         ({"tcp": True, "sidecar_bind": "127.0.0.1"}, "expected host:port"),

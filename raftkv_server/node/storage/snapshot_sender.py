@@ -1,12 +1,13 @@
-"""Sends a snapshot: to a backup, to a new member, or into a snapshot file.
+"""Sends a snapshot: to a backup, or to another member.
 
-The snapshot is read from a pinned read transaction, which must stay on one thread and must be short. The receiver may
-be slow, though. So a separate thread reads a few chunks ahead. If the receiver has not finished after `pin_max_s`,
-the thread writes the rest to a spool file at full speed and releases the pin, and the receiver is served from the
-file.
+The snapshot is read from a pinned read transaction, which must stay on one thread and should be short: storage cannot
+reuse any page meanwhile, so its file grows with every commit. The receiver may be slow, though. So a separate thread
+reads a few chunks ahead. If it has to wait for the receiver, and the file has grown or `pin_max_s` has passed, it
+writes the rest to a spool file at full speed and releases the pin. The receiver is served from that file, also while
+it is being written. Without room for the file, the pin stays.
 
-If there is no room for the file, the snapshot fails, even one to a member: below the space threshold all members
-refuse growth, and the spool file could take the room needed by writes that were already admitted.
+A snapshot has no time limit. It fails if the receiver is slower than `RATE_BYTES_MIN`, or rather than take the space
+that writes need.
 """
 
 from __future__ import annotations
@@ -17,53 +18,81 @@ import tempfile
 import threading
 import time
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
-from raftkv_core._util.files import free_bytes
-from raftkv_core.errors import StorageError, StorageFull
+from raftkv_core._util.files import free_bytes, used_bytes
+from raftkv_core.errors import Overloaded, StorageError, StorageFull
 from raftkv_core.interfaces.consensus import Position
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 
-__all__ = ["SnapshotSender"]
+__all__ = ["SenderLimits", "SnapshotSender"]
 
 AHEAD_CHUNKS: Final = 8
-SPOOL_CHUNK_BYTES: Final = 256 << 10
+SPOOL_CHUNK_BYTES: Final = 1 << 20
+CHECK_INTERVAL_S: Final = 0.1
+GROWTH_BYTES_MIN: Final = 1 << 20
+GROWTH_SHARE: Final = 64
+"""The pin may grow the store's files by this fraction of the snapshot, or by `GROWTH_BYTES_MIN`."""
+RATE_BYTES_MIN: Final = 16 << 10
+RATE_WINDOW_S: Final = 300.0
+SENDERS_MAX: Final = 8
+
+_ALLOCATING: Final = threading.Lock()
+"""So that two snapshots never count on the same free space."""
+
+
+@dataclass(frozen=True)
+class SenderLimits:
+    """What the snapshots of one kind may use."""
+
+    spool_directory: Path
+    store_directory: Path
+    pin_max_s: float
+    keep_free_bytes: int = 0
+    store_bytes_max: int = 0
+    """Size of the store's files from which pinned pages could keep it from writing; 0 if it has no limit."""
+    revision: Callable[[], int] = int
+    """Returns the store's current revision, in any thread."""
+    senders: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(SENDERS_MAX))
+
+
+class _ClosedError(Exception):
+    """The receiver has gone."""
 
 
 class SnapshotSender:
     """A `Snapshot`. Iterate `chunks` once, and always call `close`."""
 
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, spool_directory: Path, pin_max_s: float, keep_free_bytes: int
-    ) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, limits: SenderLimits) -> None:
         self._loop = loop
-        self._spool_directory = spool_directory
-        self._pin_max_s = pin_max_s
-        self._keep_free_bytes = keep_free_bytes
+        self._limits = limits
         self._chunks: asyncio.Queue[bytes | None] = asyncio.Queue()
         self._slots = threading.Semaphore(AHEAD_CHUNKS)
         self._closing = threading.Event()
-        self._thread: threading.Thread | None = None
         self._begun: asyncio.Future[None] = loop.create_future()
         self._error: BaseException | None = None
         self._ended = asyncio.Event()
+        self._pin: _Pin | None = None
+        self._sent_bytes = 0
+        self._check_at = 0.0
+        self._window = (time.monotonic(), 0)
+        """Time and `_sent_bytes` from which the receiver's rate is measured."""
         self.label = Position(0, 0)
         self.length_bytes = 0
         self.spooled = False
-        """The receiver took longer than `pin_max_s`, so the rest went to the spool file."""
+        """The rest went to the spool file."""
 
     @classmethod
-    async def begin(
-        cls, read: Callable[[], ReadTransaction], spool_directory: Path, pin_max_s: float, keep_free_bytes: int = 0
-    ) -> SnapshotSender:
-        """Pin the transaction that `read` opens. If spooling would leave less than `keep_free_bytes` free, the
-        snapshot fails instead. Raises StorageError."""
-        loop = asyncio.get_running_loop()
-        sender = cls(loop, spool_directory, pin_max_s, keep_free_bytes)
-        sender._thread = threading.Thread(target=sender._run, args=(read,), name="raftkv-stream", daemon=True)
-        sender._thread.start()
+    async def begin(cls, read: Callable[[], ReadTransaction], limits: SenderLimits) -> SnapshotSender:
+        """Pin the transaction that `read` opens. Raises StorageError, or Overloaded if too many are being sent."""
+        if not limits.senders.acquire(blocking=False):
+            raise Overloaded(f"this node is sending its store {SENDERS_MAX} times already; retry when one has ended")
+        sender = cls(asyncio.get_running_loop(), limits)
+        threading.Thread(target=sender._run, args=(read,), name="raftkv-stream", daemon=True).start()
         try:
             await sender._begun
         except asyncio.CancelledError:  # the caller never gets the snapshot, so it cannot close it
@@ -90,52 +119,83 @@ class SnapshotSender:
 
     def _run(self, read: Callable[[], ReadTransaction]) -> None:
         try:
-            self._pump(read)
+            with suppress(_ClosedError), tempfile.TemporaryFile(dir=self._limits.spool_directory) as spool:
+                with read() as txn:
+                    self._read(txn, spool)
+                self._pin = None
+                while self._sent_bytes < self.length_bytes and self._send_spooled(spool, CHECK_INTERVAL_S):
+                    self._check()
         except BaseException as error:  # noqa: BLE001 - the caller on the event loop gets it
             self._error = error
+        self._limits.senders.release()
         self._call_on_loop(self._finish)
 
-    def _pump(self, read: Callable[[], ReadTransaction]) -> None:
-        with tempfile.TemporaryFile(dir=self._spool_directory) as spool:
-            with read() as txn:
-                unpin_at = time.monotonic() + self._pin_max_s
-                source = SnapshotSource(txn)
-                self.label, self.length_bytes = source.label, source.length_bytes
-                self._call_on_loop(self._begin)
-                left = self.length_bytes
-                for chunk in source.chunks():
-                    if not self.spooled and self._wait_for_slot(unpin_at - time.monotonic()):
-                        self._put(chunk)
-                    elif self._closing.is_set():
-                        return
-                    else:
-                        if not self.spooled:
-                            self._take_room(spool.fileno(), left)
-                        self.spooled = True
-                        spool.write(chunk)
-                    left -= len(chunk)
-            spool.seek(0)
-            while chunk := spool.read(SPOOL_CHUNK_BYTES):
-                if not self._wait_for_slot(None):
-                    return
-                self._put(chunk)
+    def _read(self, txn: ReadTransaction, spool: IO[bytes]) -> None:
+        pin = self._pin = _Pin(self._limits, source := SnapshotSource(txn))
+        self.label, self.length_bytes = source.label, source.length_bytes
+        self._call_on_loop(self._begin)
+        for chunk in source.chunks():
+            wait_s = 0.0
+            while not self.spooled and not self._take_slot(wait_s):
+                self.spooled = pin.is_costly and self._allocate(spool)
+                wait_s = CHECK_INTERVAL_S
+                self._check()
+            if self.spooled:
+                spool.write(chunk)
+                self._send_spooled(spool, 0.0)
+            else:
+                self._send(chunk)
+            self._check()
 
-    def _take_room(self, spool: int, left: int) -> None:
-        """Allocate the rest of the snapshot at once, so that no other snapshot counts on the same space. Raises
-        StorageFull if too little would be left."""
-        if free_bytes(self._spool_directory) < left + self._keep_free_bytes:
+    def _allocate(self, spool: IO[bytes]) -> bool:
+        """Take room for the rest of the snapshot at once; False if too little would be left. Each byte keeps its
+        offset, so the file begins with a hole."""
+        left = self.length_bytes - self._sent_bytes
+        with _ALLOCATING:
+            if free_bytes(self._limits.spool_directory) < left + self._limits.keep_free_bytes:
+                return False
+            os.posix_fallocate(spool.fileno(), self._sent_bytes, left)
+        spool.seek(self._sent_bytes)
+        return True
+
+    def _send_spooled(self, spool: IO[bytes], wait_s: float) -> bool:
+        """Send the next chunk of the file, if the receiver takes one in time. False if the file has no more."""
+        size = min(SPOOL_CHUNK_BYTES, spool.tell() - self._sent_bytes)
+        if size > 0 and self._take_slot(wait_s):
+            spool.flush()
+            self._send(os.pread(spool.fileno(), size, self._sent_bytes))
+        return size > 0
+
+    def _check(self) -> None:
+        """Raise if the snapshot must end."""
+        if (now := time.monotonic()) < self._check_at:
+            return
+        self._check_at, limits = now + CHECK_INTERVAL_S, self._limits
+        since, sent_bytes = self._window
+        if now - since >= RATE_WINDOW_S:
+            if self._sent_bytes - sent_bytes < RATE_BYTES_MIN * RATE_WINDOW_S:
+                raise StorageError(
+                    f"the receiver took less than {RATE_BYTES_MIN >> 10} KiB a second for {RATE_WINDOW_S:g} s; use a "
+                    "faster link or destination"
+                )
+            self._window = now, self._sent_bytes
+        if (self.spooled and free_bytes(limits.spool_directory) < limits.keep_free_bytes) or (
+            self._pin is not None and self._pin.endangers_writes(is_spooled=self.spooled)
+        ):
             raise StorageFull(
-                f"the receiver was too slow, and there is no room to spool the remaining {left} bytes; use a faster "
-                "destination, free some space, or raise limits.pin_max_s"
+                "it would take space that writes need (twice limits.space_low_bytes); give this node room for "
+                f"{self.length_bytes - self._sent_bytes} more bytes, or use a faster destination"
             )
-        os.posix_fallocate(spool, 0, left)
 
-    def _wait_for_slot(self, timeout_s: float | None) -> bool:
-        """Return False if the snapshot is closed or no slot becomes free in time."""
-        got = self._slots.acquire(timeout=None if timeout_s is None else max(0.0, timeout_s))
-        return got and not self._closing.is_set()
+    def _take_slot(self, wait_s: float) -> bool:
+        """Return whether the receiver takes another chunk within `wait_s`."""
+        is_taken = self._slots.acquire(timeout=wait_s)
+        if self._closing.is_set():
+            raise _ClosedError
+        return is_taken
 
-    def _put(self, chunk: bytes) -> None:
+    def _send(self, chunk: bytes) -> None:
+        self._sent_bytes += len(chunk)
         self._call_on_loop(self._chunks.put_nowait, chunk)
 
     def _call_on_loop(self, callback: Callable[..., None], *arguments: bytes) -> None:
@@ -155,3 +215,34 @@ class SnapshotSender:
             self._begun.set_exception(StorageError(f"the store cannot be read: {self._error}"))
         self._chunks.put_nowait(None)
         self._ended.set()
+
+
+class _Pin:
+    """Measures what a pinned transaction costs."""
+
+    def __init__(self, limits: SenderLimits, source: SnapshotSource) -> None:
+        self._limits = limits
+        self._due_at = time.monotonic() + limits.pin_max_s
+        self._revision = limits.revision()
+        self._began_bytes = self._store_bytes = used_bytes(limits.store_directory)
+        self._growth_bytes_max = max(GROWTH_BYTES_MIN, source.length_bytes // GROWTH_SHARE)
+
+    @property
+    def is_costly(self) -> bool:
+        """Whether a spool file is the lesser evil, as of the last measurement."""
+        has_grown = self._store_bytes - self._began_bytes > self._growth_bytes_max
+        return has_grown or self._is_near_limit or time.monotonic() >= self._due_at
+
+    @property
+    def _is_near_limit(self) -> bool:
+        return 0 < self._limits.store_bytes_max < self._store_bytes
+
+    def endangers_writes(self, *, is_spooled: bool) -> bool:
+        """Measure, and return whether room is short and the pin takes some. So a full store can still be copied while
+        little is written. Writes first use up the free pages of the file, which cannot be measured."""
+        limits = self._limits
+        self._store_bytes = used_bytes(limits.store_directory)
+        if not self._is_near_limit and free_bytes(limits.store_directory) >= limits.keep_free_bytes:
+            return False
+        is_overdue = not is_spooled and time.monotonic() >= self._due_at and limits.revision() != self._revision
+        return is_overdue or self._store_bytes - self._began_bytes > GROWTH_BYTES_MIN

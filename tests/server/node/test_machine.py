@@ -24,7 +24,8 @@ from raftkv_server.node.faults import Blame
 from raftkv_server.node.machine import NodeMachine
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.committer import Committer
-from raftkv_server.node.storage.snapshot_sender import SnapshotSender
+from raftkv_server.node.storage.incoming_copy import IncomingCopy
+from raftkv_server.node.storage.snapshot_sender import SenderLimits, SnapshotSender
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.process.observability import get_logger
 
@@ -69,7 +70,8 @@ class Bench:
             self.committer,
             self.proposer,
             WatchRegistry(0, lambda: self.state.revision, self.committer.commit_soon),
-            begin_snapshot=lambda read: SnapshotSender.begin(read, directory, 60.0),
+            begin_snapshot=lambda read: SnapshotSender.begin(read, SenderLimits(directory, directory, 60.0)),
+            incoming=IncomingCopy("node1", low_bytes=0, free=lambda: 1 << 40, used=int, now=float, logger=None),
             thread=one_thread,
             on_epoch=lambda cluster, history: self.histories.append((cluster, history)),
             on_role=lambda role, term, leader: self.roles.append((role, term, leader)),

@@ -30,6 +30,7 @@ from raftkv_server.frontend import worker
 from raftkv_server.node import runtime as runtime_module
 from raftkv_server.node.assembly import TRIM_EVERY_ENTRIES
 from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.node.storage.log_retention import tail
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.python_build import this_python
 
@@ -322,14 +323,15 @@ def test_a_member_that_takes_its_store_slowly_takes_no_room_that_writes_need(
     async def work() -> None:
         limits = LimitSettings(space_low_bytes=1 << 30, pin_max_s=0.001, request_timeout_s=30.0)
         async with start_node(limits=limits) as node:
-            monkeypatch.setattr("raftkv_server.node.storage.snapshot_sender.free_bytes", lambda _directory: 1 << 30)
+            monkeypatch.setattr("raftkv_server.node.storage.snapshot_sender.free_bytes", lambda _directory: 3 << 29)
             monkeypatch.setattr(node.parts.space, "growth_refused", lambda: None)
             for number in range(16):
                 await node.store.propose(commands.put(b"key%d" % number, b"v" * (256 << 10)))
             open_before = node.parts.storage.figures()["snapshots_open"]
             stream = await node.parts.node_machine.snapshot()
+            await node.store.propose(commands.put(b"meanwhile", b"v"))
             await eventually(lambda: node.parts.storage.figures()["snapshots_open"] == open_before)
-            with pytest.raises(StorageError, match="there is no room to spool"):
+            with pytest.raises(StorageError, match="it would take space that writes need"):
                 [chunk async for chunk in stream.chunks()]
             await stream.close()
 
@@ -502,7 +504,7 @@ def test_the_log_is_trimmed_behind_the_stream_file(run: Run, start_node: Any, mo
         monkeypatch.setattr("raftkv_server.node.storage.snapshot_file.EVERY_LOG_BYTES", 1 << 20)
         trimmed: list[int] = []
         async with start_node() as node:
-            assert node.parts.env.config.log.keep_entries == 10_000, "which is for followers, and solo has none"
+            assert tail(node.parts.env.config.log)[0] == 10_000, "which is for followers, and solo has none"
             monkeypatch.setattr(node.parts.engine, "trim", trimmed.append)
             for number in range(8):
                 await put(node, b"k%d" % number)

@@ -284,6 +284,17 @@ class Members(Struct, kw_only=True):
     members: list[MemberStatus]
 
 
+class Copy(Struct, kw_only=True):
+    """A copy of the store that a member receives. With `lacking_bytes`, its disk has no room for it."""
+
+    node_id: str
+    done_bytes: Number
+    total_bytes: Number
+    rate_bytes: Number
+    left_s: Seconds | None
+    lacking_bytes: Number
+
+
 class MemberHealth(Struct, kw_only=True):
     """A member. Unless it has `answered`, the fields after that one are null. Totals restart with the node."""
 
@@ -292,6 +303,7 @@ class MemberHealth(Struct, kw_only=True):
     role: str | None
     reachable: bool | None
     lag: Number | None
+    copy: Copy | None
     answered: bool
     ready: bool | None
     release: str | None

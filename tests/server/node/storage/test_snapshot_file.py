@@ -6,22 +6,24 @@ import asyncio
 import errno
 import os
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from raftkv_storage_memory.memory_storage import MemoryStorage
 
-from raftkv_core.errors import StorageDamaged, StorageError, StorageFull
+from raftkv_core.errors import Overloaded, StorageDamaged, StorageError, StorageFull
 from raftkv_core.interfaces.consensus import Position
 from raftkv_core.interfaces.storage import ReadTransaction
-from raftkv_server.fsm.snapshots.snapshot import read_header
+from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, read_header
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.meta import read_meta
+from raftkv_server.node.storage import snapshot_sender
 from raftkv_server.node.storage.snapshot_file import SnapshotFile
-from raftkv_server.node.storage.snapshot_sender import SnapshotSender
+from raftkv_server.node.storage.snapshot_sender import SenderLimits, SnapshotSender
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -134,7 +136,7 @@ def test_an_outgoing_stream_has_the_length_it_announced(
     """Label and length are known before the first byte, and are correct."""
 
     async def work() -> None:
-        stream = await SnapshotSender.begin(storage.read, tmp_path, 60.0)
+        stream = await SnapshotSender.begin(storage.read, SenderLimits(tmp_path, tmp_path, 60.0))
         data = await collect(stream)
         await stream.close()
         assert stream.label == filled.visible
@@ -150,7 +152,7 @@ def test_a_snapshot_does_not_see_later_commits(
     """The stream shows a single moment, however long reading it takes."""
 
     async def work() -> None:
-        stream = await SnapshotSender.begin(storage.read, tmp_path, 60.0)
+        stream = await SnapshotSender.begin(storage.read, SenderLimits(tmp_path, tmp_path, 60.0))
         filled.apply(tape.index, [tape.put(b"later")])
         commit(filled)
         data = await collect(stream)
@@ -183,7 +185,7 @@ def test_a_slow_receiver_is_served_from_a_spool_file(
     async def work() -> None:
         pins = Pins(storage)
         before = pins.open
-        stream = await SnapshotSender.begin(pins.read, tmp_path, 0.0)
+        stream = await SnapshotSender.begin(pins.read, SenderLimits(tmp_path, tmp_path, 0.0))
         await eventually(lambda: pins.open == before)
         data = await collect(stream)
         await stream.close()
@@ -194,20 +196,111 @@ def test_a_slow_receiver_is_served_from_a_spool_file(
     run(work())
 
 
-def test_a_slow_receiver_takes_no_room_that_is_needed(
-    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, eventually: Any
+@pytest.fixture
+def free(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """The free space that senders see, at each of their frequent checks."""
+    monkeypatch.setattr(snapshot_sender, "CHECK_INTERVAL_S", 0.001)
+    monkeypatch.setattr(snapshot_sender, "free_bytes", found := Mock(return_value=1 << 40))
+    return found
+
+
+async def checked_again(free: Mock, eventually: Any) -> None:
+    calls = free.call_count
+    await eventually(lambda: free.call_count > calls + 30)
+
+
+def test_the_receiver_is_served_while_the_rest_is_spooled(
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: Any, eventually: Any
 ) -> None:
-    """The stream ends instead, and says why."""
+    """Spooling a large store takes minutes, and a member gives up after seconds of silence."""
+    chunks, taken, spooling = SnapshotSource.chunks, threading.Event(), threading.Event()
+    received: list[bytes] = []
+
+    def endless(source: SnapshotSource) -> Iterator[bytes]:
+        *first, last = chunks(source)
+        yield from first
+        spooling.set()
+        while not taken.wait(0.001):
+            yield b""
+        yield last
+
+    async def work() -> None:
+        monkeypatch.setattr(SnapshotSource, "chunks", endless)
+        stream = await SnapshotSender.begin(storage.read, SenderLimits(tmp_path, tmp_path, 0.0))
+        await eventually(spooling.is_set)
+        async for chunk in stream.chunks():
+            received.append(chunk)
+            if len(received) > snapshot_sender.AHEAD_CHUNKS:
+                taken.set()
+        await stream.close()
+
+    run(work())
+    with storage.read() as txn:
+        assert b"".join(received) == b"".join(chunks(SnapshotSource(txn)))
+
+
+def test_a_pin_that_grows_the_store_ends_early(
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, free: Mock, eventually: Any
+) -> None:
+    """Each commit would add pages to the file for good. While nothing is written, no spool file is needed."""
 
     async def work() -> None:
         pins = Pins(storage)
         before = pins.open
-        stream = await SnapshotSender.begin(pins.read, tmp_path, 0.0, 1 << 60)
+        stream = await SnapshotSender.begin(pins.read, SenderLimits(tmp_path, tmp_path, 3_600.0))
+        await checked_again(free, eventually)
+        assert (pins.open, stream.spooled) == (before + 1, False)
+        (tmp_path / "data").write_bytes(os.urandom(2 << 20))
         await eventually(lambda: pins.open == before)
-        with pytest.raises(StorageError, match="receiver was too slow, and there is no room"):
-            await collect(stream)
+        assert len(await collect(stream)) == stream.length_bytes
         await stream.close()
-        assert not stream.spooled
+
+    run(work())
+
+
+@pytest.mark.parametrize("threat", ["none", "pinned pages", "size limit", "spool file"])
+def test_a_slow_receiver_takes_no_room_that_is_needed(
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, free: Mock, eventually: Any, threat: str
+) -> None:
+    """The stream ends instead, and says why. One that takes no room goes on, however full the disk is."""
+
+    async def work() -> None:
+        pins, keep = Pins(storage), 100 << 20
+        before = pins.open
+        free.return_value = {"spool file": 2 * keep, "size limit": keep}.get(threat, 0)
+        limits = SenderLimits(tmp_path, tmp_path, 0.0, keep, store_bytes_max=int(threat == "size limit"))
+        stream = await SnapshotSender.begin(pins.read, limits)
+        await checked_again(free, eventually)
+        assert stream.spooled == (threat == "spool file")
+        if threat == "none":
+            assert len(await collect(stream)) == stream.length_bytes
+        else:
+            (tmp_path / "data").write_bytes(os.urandom(2 << 20))
+            free.return_value = {"size limit": keep}.get(threat, keep - 1)
+            await eventually(stream._ended.is_set)
+            with pytest.raises(StorageError, match="it would take space that writes need"):
+                await collect(stream)
+        await stream.close()
+        assert pins.open == before
+
+    run(work())
+
+
+def test_few_streams_run_at_once_and_none_stalls_for_ever(
+    run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: Any, eventually: Any
+) -> None:
+    """A receiver that takes nothing loses its place, even if it never goes away."""
+
+    async def work() -> None:
+        limits = SenderLimits(tmp_path, tmp_path, 3_600.0, senders=threading.Semaphore(1))
+        stalled = await SnapshotSender.begin(storage.read, limits)
+        with pytest.raises(Overloaded, match="retry when one has ended"):
+            await SnapshotSender.begin(storage.read, limits)
+        monkeypatch.setattr(snapshot_sender, "RATE_WINDOW_S", 0.01)
+        await eventually(stalled._ended.is_set)
+        await (await SnapshotSender.begin(storage.read, limits)).close()
+        with pytest.raises(StorageError, match="took less than 16 KiB a second"):
+            await collect(stalled)
 
     run(work())
 
@@ -218,6 +311,7 @@ def test_two_slow_receivers_do_not_share_one_room(
     storage: MemoryStorage,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
+    free: Mock,
     eventually: Any,
 ) -> None:
     """Space that the first stream's file will take does not count as free for the second."""
@@ -228,23 +322,20 @@ def test_two_slow_receivers_do_not_share_one_room(
         taken.append(length)
 
     monkeypatch.setattr(os, "posix_fallocate", noted)
-    monkeypatch.setattr(
-        "raftkv_server.node.storage.snapshot_sender.free_bytes", lambda _directory: 5_000_000 - sum(taken)
-    )
+    free.side_effect = lambda _directory: 5_000_000 - sum(taken)
 
     async def work() -> None:
         pins = Pins(storage)
         before = pins.open
-        streams = []
-        for _ in range(2):
-            streams.append(await SnapshotSender.begin(pins.read, tmp_path, 0.0))
-            await eventually(lambda: pins.open == before)
-        first, second = streams
-        with pytest.raises(StorageError, match="there is no room"):
-            await collect(second)
-        assert len(await collect(first)) == first.length_bytes
-        await first.close()
-        await second.close()
+        first = await SnapshotSender.begin(pins.read, SenderLimits(tmp_path, tmp_path, 0.0))
+        await eventually(lambda: pins.open == before)
+        second = await SnapshotSender.begin(pins.read, SenderLimits(tmp_path, tmp_path, 0.0))
+        await eventually(lambda: second._chunks.qsize() == snapshot_sender.AHEAD_CHUNKS)
+        await checked_again(free, eventually)
+        assert (first.spooled, second.spooled) == (True, False)
+        for stream in (second, first):
+            assert len(await collect(stream)) == stream.length_bytes
+            await stream.close()
 
     run(work())
 
@@ -257,7 +348,7 @@ def test_closing_early_releases_the_pin(
     async def work() -> None:
         pins = Pins(storage)
         before = pins.open
-        stream = await SnapshotSender.begin(pins.read, tmp_path, 60.0)
+        stream = await SnapshotSender.begin(pins.read, SenderLimits(tmp_path, tmp_path, 60.0))
         async for _chunk in stream.chunks():
             break
         await stream.close()
@@ -274,7 +365,7 @@ def test_a_receiver_that_is_gone_before_the_beginning_leaves_nothing(
     async def work() -> None:
         pins = Pins(storage)
         open_before, threads = pins.open, set(threading.enumerate())
-        beginning = asyncio.ensure_future(SnapshotSender.begin(pins.read, tmp_path, 0.0))
+        beginning = asyncio.ensure_future(SnapshotSender.begin(pins.read, SenderLimits(tmp_path, tmp_path, 0.0)))
         await asyncio.sleep(0)
         beginning.cancel()
         await asyncio.gather(beginning, return_exceptions=True)
@@ -292,6 +383,6 @@ def test_a_store_that_cannot_be_read_is_an_error(run: Run, tmp_path: Path) -> No
 
     async def work() -> None:
         with pytest.raises(StorageError, match="closed"):
-            await SnapshotSender.begin(read, tmp_path, 60.0)
+            await SnapshotSender.begin(read, SenderLimits(tmp_path, tmp_path, 60.0))
 
     run(work())

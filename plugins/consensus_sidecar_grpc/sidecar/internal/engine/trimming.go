@@ -21,6 +21,9 @@ const (
 	firstCopyBytes = 1 << 30
 )
 
+// ErrNeeded: the log stays for a member, which is no fault.
+var ErrNeeded = unavailable("a follower is being sent a stream, or has not caught up since, and needs the log above it")
+
 // SetLogBudget sets how long the log may grow for members that need it.
 func (e *Engine) SetLogBudget(budget *pb.LogBudget) { e.budget.Store(budget) }
 
@@ -30,10 +33,11 @@ func (e *Engine) Trim(ctx context.Context, index uint64) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	if err := e.trimTo(ctx, running, e.unmissed(index)); err != nil {
-		return 0, err
+	err = e.trimTo(ctx, running, e.unmissed(index))
+	first, unknown := e.store.FirstIndex()
+	if unknown != nil {
+		return 0, unknown
 	}
-	first, err := e.store.FirstIndex()
 	return first, err
 }
 
@@ -51,7 +55,7 @@ func (e *Engine) trimTo(ctx context.Context, running *running, index uint64) err
 		index = min(index, e.beyondCopyBudget())
 	}
 	if index < first {
-		return unavailable("a follower is being sent a stream, or has not caught up since, and needs the log above it")
+		return ErrNeeded
 	}
 	e.store.Allow(index)
 	return moveBase(ctx, running)
@@ -154,7 +158,7 @@ func (e *Engine) keepShort(ctx context.Context, running *running) {
 		case <-e.growth:
 		}
 		if index := e.unmissed(e.store.Behind(e.config.KeepEntries, e.config.KeepBytes)); index > 0 {
-			if err := e.trimTo(ctx, running, index); err != nil && ctx.Err() == nil {
+			if err := e.trimTo(ctx, running, index); err != nil && ctx.Err() == nil && !errors.Is(err, ErrNeeded) {
 				e.logger.Warn("the log has grown long and cannot be let go yet", "reason", err.Error(), "check", "log_growth")
 			}
 		}

@@ -244,5 +244,8 @@ func (s *Service) Trim(ctx context.Context, request *pb.TrimRequest) (*pb.TrimRe
 		s.engine.SetLogBudget(budget)
 	}
 	first, err := s.engine.Trim(ctx, request.GetIndex())
+	if errors.Is(err, engine.ErrNeeded) {
+		err = nil
+	}
 	return &pb.TrimResponse{FirstIndex: first}, translate(err)
 }

@@ -1,0 +1,169 @@
+"""Follows a copy of the store that this member receives: how far it is, and whether the disk has room for it.
+
+The old store stays until the copy is complete. A member that filled its disk with the copy would report low space,
+and then every member would refuse writes. So it refuses a copy that does not fit, by its header if possible.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any, Final, TypedDict
+
+from raftkv_core.errors import StorageFull
+from raftkv_core.values import Finding
+from raftkv_server.fsm.snapshots.snapshot import BATCH_BYTES, HEAD, read_header
+
+__all__ = ["CopyStatus", "IncomingCopy"]
+
+STORED_FACTOR: Final = 1.125
+"""Usual size of a store, against that of its copy. One that takes more is noticed on the way."""
+RATE_SAMPLES: Final = 10
+"""The rate is that of about so many seconds."""
+REFUSAL_S: Final = 60.0
+"""How long a refusal is shown. Leaders try again sooner, as long as the member needs a copy."""
+_MIB: Final = 1 << 20
+
+
+class CopyStatus(TypedDict):
+    """An item of `copies` in a node's status."""
+
+    node_id: str
+    done_bytes: int
+    total_bytes: int
+    rate_bytes: int
+    left_s: int | None
+    """None while nothing arrives."""
+    lacking_bytes: int
+    """If not 0, the member has refused the copy, because its disk needs this much more room."""
+
+
+class IncomingCopy:
+    """One node's incoming copies, one at a time. Use it on the event loop."""
+
+    def __init__(
+        self,
+        node_id: str,
+        *,
+        low_bytes: int,
+        free: Callable[[], int],
+        used: Callable[[], int],
+        now: Callable[[], float],
+        logger: Any,
+    ) -> None:
+        """`free` measures the disk that a copy goes to, and `used` the store's files there, with those of a copy."""
+        self._node_id = node_id
+        self._low_bytes = low_bytes
+        self._free = free
+        self._used = used
+        self._now = now
+        self._logger = logger
+        self._done_bytes = self._total_bytes = 0
+        self._samples: deque[tuple[float, int]] = deque(maxlen=RATE_SAMPLES)
+        """Times and `_done_bytes`; empty unless a copy is arriving or being installed."""
+        self._extra_bytes = 0
+        """How much more than usual a refused copy had taken on the way. The next one will too."""
+        self._lacking_bytes = 0
+        self._refused_at = 0.0
+
+    async def follow(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        """Yield the chunks. Raises StorageFull in place of one that would not fit. Call `end` afterwards."""
+        head = b""
+        async for chunk in chunks:
+            if len(head := head + chunk) >= HEAD.size:
+                break
+        self._done_bytes, self._total_bytes = 0, read_header(head).length_bytes
+        floor_bytes, began_bytes = self._floor_bytes(), self._used()
+        if (lacking := floor_bytes + _needed_bytes(self._total_bytes) + self._extra_bytes - self._free()) > 0:
+            raise self._refuse(lacking)
+        self._lacking_bytes = 0
+        self._samples.append((self._now(), 0))
+        self._done_bytes = len(head)
+        yield head
+        async for chunk in chunks:
+            needed = _needed_bytes(self._total_bytes) - int(STORED_FACTOR * self._done_bytes)
+            if (lacking := floor_bytes + needed - self._free()) > 0:
+                self._extra_bytes = max(0, self._used() - began_bytes - int(STORED_FACTOR * self._done_bytes))
+                raise self._refuse(lacking)
+            self._done_bytes += len(chunk)
+            if (now := self._now()) >= self._samples[-1][0] + 1:
+                self._samples.append((now, self._done_bytes))
+            yield chunk
+        self._extra_bytes = 0
+
+    def end(self) -> None:
+        """Note that the copy was installed, or has failed."""
+        self._samples.clear()
+
+    def _floor_bytes(self) -> int:
+        """Return the space that a copy must leave. A member that is low already may take one that fits well: the
+        others may have deleted much."""
+        free = self._free()
+        return self._low_bytes if free >= self._low_bytes else free // 2
+
+    def _refuse(self, lacking_bytes: int) -> StorageFull:
+        is_news = not self._is_refusing
+        self._lacking_bytes, self._refused_at = lacking_bytes, self._now()
+        if is_news:
+            self._logger.warning(
+                "no room for a copy of the store", copy_bytes=self._total_bytes, lacking_bytes=lacking_bytes
+            )
+        return StorageFull(f"{self._refusal()}; give it more space")
+
+    @property
+    def _is_refusing(self) -> bool:
+        return self._lacking_bytes > 0 and self._now() < self._refused_at + REFUSAL_S
+
+    def _refusal(self) -> str:
+        return (
+            f"it cannot catch up: its disk lacks {self._lacking_bytes:,} bytes for a copy of the store "
+            f"({self._total_bytes:,} bytes)"
+        )
+
+    def status(self) -> CopyStatus | None:
+        """Describe the copy that is arriving, or was refused; None if there is none."""
+        if not self._samples and not self._is_refusing:
+            return None
+        rate = 0
+        if self._samples and (seconds := self._now() - self._samples[0][0]) > 0:
+            rate = int((self._done_bytes - self._samples[0][1]) / seconds)
+        return CopyStatus(
+            node_id=self._node_id,
+            done_bytes=self._done_bytes if self._samples else 0,
+            total_bytes=self._total_bytes,
+            rate_bytes=rate,
+            left_s=max(0, self._total_bytes - self._done_bytes) // rate if rate else None,
+            lacking_bytes=self._lacking_bytes,
+        )
+
+    def reason(self) -> str:
+        """Return what a copy has to do with the node's not being ready, or ""."""
+        if (copy := self.status()) is None:
+            return ""
+        if copy["lacking_bytes"]:
+            return f"{self._refusal()}; give it more space"
+        text = (
+            f"receiving a copy of the store: {copy['done_bytes'] / _MIB:,.0f} of {self._total_bytes / _MIB:,.0f} MiB"
+        )
+        if copy["left_s"] is None:
+            return text
+        return f"{text}, {copy['rate_bytes'] / _MIB:,.1f} MiB/s, {copy['left_s']:,} s left"
+
+    def findings(self, store_bytes: int) -> Iterator[Finding]:
+        """Report a refused copy, or that one would be refused. `store_bytes` is 0 without other members."""
+        remedy = "A member keeps its old store until a copy is complete. Give it more space; no restart is needed"
+        if self._is_refusing:
+            yield Finding("copy_room", "critical", self._refusal(), remedy)
+        elif store_bytes and not self._samples:
+            spare = self._free() - self._low_bytes  # below 0, there is an alarm already
+            if 0 <= spare < store_bytes:
+                summary = (
+                    f"its disk lacks about {(store_bytes - spare) / _MIB:,.0f} MiB for a second copy of the store, "
+                    "so it could not catch up after a long absence"
+                )
+                yield Finding("copy_room", "warning", summary, remedy)
+
+
+def _needed_bytes(length_bytes: int) -> int:
+    """Return the room for a whole copy. One batch counts twice: it has arrived before it takes its space."""
+    return int(STORED_FACTOR * (length_bytes + min(length_bytes, BATCH_BYTES)))

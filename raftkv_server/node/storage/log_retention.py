@@ -1,0 +1,45 @@
+"""Decides how much of the log stays for other members.
+
+While all members keep up, a short tail is enough, and a restart reads little. For a member that is away, behind, or
+receiving a copy, the log may grow with the store: the larger that is, the more a copy costs and the longer it takes.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv_core.config import LogSettings
+from raftkv_core.interfaces.consensus import LogBudget
+
+__all__ = ["log_budget", "tail"]
+
+TAIL_ENTRIES: Final = 10_000
+TAIL_BYTES: Final = 256 << 20
+ENTRY_COST_BYTES: Final = 1 << 10
+"""Replaying a small entry costs about as much as copying this many bytes."""
+COPY_BYTES_MIN: Final = 1 << 30
+
+
+def tail(settings: LogSettings) -> tuple[int, int]:
+    """Return the entries and bytes that are kept while all members keep up."""
+    return _or(settings.keep_entries, TAIL_ENTRIES), _or(settings.keep_bytes, TAIL_BYTES)
+
+
+def log_budget(settings: LogSettings, *, store_bytes: int, spare_bytes: int) -> LogBudget:
+    """`spare_bytes` is what the log takes now, plus the free space that writes do not need. The log may have half of
+    it, which leaves the rest for a copy's pinned pages and spool file.
+
+    Beyond half of the store, a copy is cheaper than the log. During a copy that is quicker than the writes, less is
+    written than the store's size.
+    """
+    room_bytes = max(0, spare_bytes) // 2
+    away_bytes = min(store_bytes // 2, room_bytes)
+    return LogBudget(
+        away_entries=_or(settings.keep_entries, max(TAIL_ENTRIES, away_bytes // ENTRY_COST_BYTES)),
+        away_bytes=_or(settings.keep_bytes, away_bytes),
+        copy_bytes=min(max(COPY_BYTES_MIN, 2 * store_bytes), room_bytes),
+    )
+
+
+def _or(setting: int, automatic: int) -> int:
+    return automatic if setting < 0 else setting
