@@ -31,6 +31,7 @@ from __future__ import annotations
 
 from raftkv_testing.consensus.basics import BasicsContract
 from raftkv_testing.consensus.cluster import ClusterMember, ClusterUnderTest, until
+from raftkv_testing.consensus.copies import CopiesContract
 from raftkv_testing.consensus.durability import DurabilityContract
 from raftkv_testing.consensus.faults import FaultsContract
 from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster, unless
@@ -59,5 +60,6 @@ class ConsensusContract(
     ReplicationContract,
     MembershipContract,
     FaultsContract,
+    CopiesContract,
 ):
     """All parts of the contract. Set `plugin`, and `settings` if they are not the defaults."""

@@ -192,6 +192,8 @@ class RecordingMachine:
         self._started_at = stored.position.index
         self._synced = synced
         self._on_epoch = on_epoch
+        self.snapshot_s = 0.0
+        """How long its snapshots take to read, like those of a large store."""
         self.stopped = False
         """Whether the engine's `stop` has returned."""
         self._ended = False
@@ -334,7 +336,10 @@ class RecordingMachine:
         await self.make_durable(self.applied.index)
         stored = self.stored
         rows = [list(entry) for entry in stored.commands]
-        return _Snapshot(stored.position, msgpack.packb([list(stored.position), rows, stored.engine_state]))
+        data = msgpack.packb([list(stored.position), rows, stored.engine_state])
+        if self.snapshot_s:
+            return _Snapshot(stored.position, data, max(1, len(data) // 1_000), self.snapshot_s)
+        return _Snapshot(stored.position, data)
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> Position:
         data = b"".join([chunk async for chunk in chunks])
@@ -391,6 +396,7 @@ class _Snapshot:
     label: Position
     data: bytes
     chunk_bytes: int = 1 << 16
+    seconds: float = 0.0
     length_bytes: int = field(init=False)
 
     def __post_init__(self) -> None:
@@ -399,6 +405,8 @@ class _Snapshot:
     async def chunks(self) -> AsyncIterator[bytes]:
         for start in range(0, len(self.data), self.chunk_bytes):
             yield self.data[start : start + self.chunk_bytes]
+            if self.seconds:
+                await asyncio.sleep(self.seconds * self.chunk_bytes / len(self.data))
 
     async def close(self) -> None:
         pass

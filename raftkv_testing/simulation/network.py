@@ -11,10 +11,11 @@
     network.break_connections("node1", "node2", deliver=True)   # written data arrives, then both ends are reset
     network.refuse("node1")                             # new connections to it are refused
     network.slow("node1", "node2", (0.2, 0.3))          # seconds of delay, drawn for each write
+    network.throttle("node1", "node2", 125_000)         # bytes a second, for each connection
 
 Readers and writers are asyncio's own, on a simulated transport, so they have its flow control and its errors. Data on
-a connection stays in order; different connections may overtake each other. Each write arrives in one piece, but
-engines must not rely on that. `connect` raises ConnectionRefusedError if the node is down or refuses, and
+a connection stays in order; different connections may overtake each other. Each write arrives in one piece unless
+its link is throttled. `connect` raises ConnectionRefusedError if the node is down or refuses, and
 `asyncio.TimeoutError` if the path is cut or the machine has no power.
 """
 
@@ -41,6 +42,8 @@ RESET_S: Final = 0.000_1
 """Seconds between a delivery and the reset after it, because asyncio would report a reset before unread data."""
 HIGH_WATER_BYTES: Final = 64 << 10
 """Amount of undelivered data from which `drain` waits; asyncio's default."""
+PACKET_BYTES: Final = 16 << 10
+"""Size of the pieces on a throttled link."""
 
 Accept = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 Delay = tuple[float, float]
@@ -59,6 +62,7 @@ class SimulatedNetwork:
         self._choice = choice
         self._loop = asyncio.get_running_loop()
         self._delays: dict[tuple[str, str], Delay] = {}
+        self._rates: dict[tuple[str, str], float] = {}
         self._cuts: set[tuple[str, str]] = set()
         self._refusing: set[str] = set()
         self._listening: dict[str, tuple[Endpoint, Accept]] = {}
@@ -80,6 +84,11 @@ class SimulatedNetwork:
         """Set the delay of a link, in one direction."""
         self._delays[source, target] = delay_s
 
+    def throttle(self, source: str, target: str, rate_bytes: float) -> None:
+        """Limit each connection of a link to so many bytes a second, in one direction, for what is written from now
+        on."""
+        self._rates[source, target] = rate_bytes
+
     def cut(self, source: str, target: str) -> None:
         """Block all data from `source` to `target` until `heal`."""
         self._cuts.add((source, target))
@@ -95,9 +104,10 @@ class SimulatedNetwork:
         self.partition([name], set(self._addresses.values()) - {name})
 
     def heal(self) -> None:
-        """Undo all cuts, delays and refusals; waiting data arrives now."""
+        """Undo all cuts, delays, throttles and refusals; waiting data arrives now."""
         self._cuts.clear()
         self._delays.clear()
+        self._rates.clear()
         self._refusing.clear()
         self._wake()
 
@@ -133,6 +143,9 @@ class SimulatedNetwork:
     def delay(self, source: str, target: str) -> float:
         low, high = self._delays.get((source, target), self.delay_s)
         return low + (high - low) * self._choice.random()
+
+    def rate_bytes(self, source: str, target: str) -> float | None:
+        return self._rates.get((source, target))
 
     def open(self, address: str, endpoint: Endpoint, accept: Accept) -> None:
         if address in self._listening:
@@ -344,9 +357,17 @@ class _Transport(asyncio.Transport):
         arrives = self._loop.time() + self._network.delay(self.source.name, self.peer.source.name)
         if self._under_way:
             arrives = max(arrives, self._under_way[-1][0])
-        self._under_way.append((arrives, what))
+        was_idle = not self._under_way
+        rate_bytes = self._network.rate_bytes(self.source.name, self.peer.source.name)
+        if rate_bytes and isinstance(what, bytes):
+            for start in range(0, len(what), PACKET_BYTES):
+                packet = what[start : start + PACKET_BYTES]
+                arrives += len(packet) / rate_bytes
+                self._under_way.append((arrives, packet))
+        else:
+            self._under_way.append((arrives, what))
         self._buffered += len(what) if isinstance(what, bytes) else 0
-        if len(self._under_way) == 1:
+        if was_idle:
             self.pump()
 
     def pump(self) -> None:

@@ -311,6 +311,9 @@ class Faults:
     def second_store(self) -> None:
         self._play(scenes.second_store)
 
+    def long_copy(self) -> None:
+        self._play(scenes.long_copy)
+
     def hidden_writes(self) -> None:
         self._play(scenes.hidden_writes)
 

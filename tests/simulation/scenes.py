@@ -37,6 +37,9 @@ LOST_S = 6.0
 """The writers' timeout: longer than it takes to elect another leader."""
 VOTED_S = 0.02
 """A leadership transfer ends as soon as the successor stands for election."""
+THIN_RATE_BYTES = 4_000
+LONG_COPY_S = 80.0
+"""Longer than any timeout of the engine."""
 
 
 async def restart_backer(world: World, choice: random.Random) -> None:
@@ -174,6 +177,32 @@ async def second_store(world: World, choice: random.Random) -> None:
     world.network.slow(leader.node_id, follower.node_id, (0.05, 0.3))
     await asyncio.gather(*(_write(world, leader, number * WRITE_S) for number in range(4 * WRITES)))
     wire.on_message = receive
+    world.network.heal()
+
+
+async def long_copy(world: World, choice: random.Random) -> None:
+    """A copy that outlasts every timeout.
+
+    A follower that is behind the log gets a snapshot over a thin link, while the log is written and trimmed. It must
+    catch up within three times what the snapshot needs. Played once.
+    """
+    two = _leader_and_other(world, choice)
+    if two is None or world.faults.counted["long copies"]:
+        return
+    leader, follower = two
+    value = bytes(round(LONG_COPY_S * THIN_RATE_BYTES))
+    await _try(world, leader, lambda parts: write_once(parts, b"large", value, 5.0))
+    await _outrun(world, follower)
+    world.network.heal()
+    for name in world.hosts:
+        world.network.throttle(name, follower.node_id, THIN_RATE_BYTES)
+    began, lacked = world.loop.time(), _log(leader).last_index
+    while follower.parts is None or follower.parts.machine.applied.index < lacked:
+        if world.loop.time() > began + 3 * LONG_COPY_S:
+            world.referee.complain(f"{follower} has not caught up over a thin link")
+            break
+        await _write(world, _leader(world) or leader, 1.0)
+    world.faults.counted["long copies"] += world.loop.time() > began + LONG_COPY_S
     world.network.heal()
 
 

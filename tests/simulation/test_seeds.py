@@ -108,6 +108,16 @@ def test_watchers_get_what_the_model_demands(seeds: int) -> None:
     assert [case for case in RISKY_FOR_WATCHES if not seen[case]] == []
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(3))
+def test_a_copy_over_a_thin_link_outlasts_every_timeout(seed: int) -> None:
+    """The member catches up, and no invariant breaks meanwhile."""
+    conditions = {"founders": 3, "keep_entries": 1, "segment_bytes": 16 << 10, "faults": ("long_copy",)}
+    result = run_seed(seed, conditions=conditions)
+    assert not result.complaint
+    assert result.faults["long copies"] == 1
+
+
 def test_whole_nodes_compare_what_they_hold() -> None:
     """The digests match under all faults. A planted bug shows that they are really compared."""
     for seed in range(2):

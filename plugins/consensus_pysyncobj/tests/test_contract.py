@@ -11,3 +11,4 @@ class TestDefaults(ConsensusContract):
     """With default settings."""
 
     plugin = PYSYNCOBJ
+    long_tests = ("test_a_snapshot_may_outlast_every_timeout",)

@@ -1,0 +1,79 @@
+"""The consensus contract, part seven: a member catches up however long that takes, if it gains on the writes."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from raftkv_testing.consensus.cluster import ClusterMember, ClusterUnderTest
+from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster
+
+__all__ = ["CopiesContract"]
+
+THIN_RATE_BYTES: Final = 125_000
+"""1 Mbit/s."""
+SIMULATED_COPY_S: Final = 700.0
+"""Longer than the default timeout of a request to add a member."""
+REAL_COPY_S: Final = 8.0
+
+
+class CopiesContract(ConsensusKit):
+    """Slow links, and snapshots that outlast every timeout."""
+
+    @needs("replicated", "simulatable")
+    @on_cluster()
+    async def test_a_member_catches_up_over_a_thin_link(self, cluster: ClusterUnderTest) -> None:
+        """From the log and by snapshot, it takes at most three times as long as the bytes need."""
+        for is_trimmed in (False, True):
+            away = cluster.others(await cluster.leader())[0]
+            away.power_loss()
+            leader = await cluster.leader()
+            for _ in range(2):
+                await leader.acknowledged(await leader.submit(cluster.new_entry(leader, 1_500_000)))
+            await cluster.settle()
+            if is_trimmed:
+                _trim(cluster)
+            for other in cluster.others(away):
+                cluster.network.throttle(other.node_id, away.node_id, THIN_RATE_BYTES)
+            needed_s = sum(len(entry.data) for entry in leader.machine.commands) / THIN_RATE_BYTES
+            await away.start()
+            for _ in range(round(3 * needed_s)):
+                if away.machine.applied >= leader.machine.applied:
+                    break
+                await asyncio.sleep(1.0)
+            assert away.machine.applied >= leader.machine.applied, (
+                f"after three times the {needed_s:.0f} s that 1 Mbit/s needs, {away.where()}: a message that is "
+                "still arriving must not time out"
+            )
+            cluster.network.heal()
+
+    @needs("membership")
+    @on_cluster()
+    async def test_a_snapshot_may_outlast_every_timeout(self, cluster: ClusterUnderTest) -> None:
+        """Writes go on, and the log keeps what follows the snapshot, however often the core asks to trim it."""
+        leader = await cluster.leader()
+        copy_s = SIMULATED_COPY_S if leader.is_simulated else REAL_COPY_S
+        await leader.acknowledged(await leader.submit(cluster.new_entry(leader, 10_000)))
+        for each in cluster.running:
+            each.machine.snapshot_s = copy_s
+        newcomer, member = cluster.add()
+        await newcomer.start()
+        adding = asyncio.ensure_future(leader.engine.add_member(member, 1.5 * copy_s + 60))
+        try:
+            while not (await asyncio.wait((adding,), timeout=copy_s / 40))[0]:
+                await leader.write()
+                _trim(cluster, but=newcomer)
+        finally:
+            adding.cancel()
+        assert adding.exception() is None, (
+            f"a member was not added with a snapshot that takes {copy_s:g} s: {adding.exception()!r}; a snapshot "
+            "that advances has no time limit, and the entries after it must stay"
+        )
+        await newcomer.write()
+
+
+def _trim(cluster: ClusterUnderTest, but: ClusterMember | None = None) -> None:
+    for member in cluster.running:
+        if member is not but:
+            member.machine.store()
+            member.engine.trim(member.machine.durable.index)

@@ -1,0 +1,161 @@
+"""Copies of the store between real nodes: over a slow link, and between today's code and the last release's."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv_testing.deployment import Deployment, wait_for
+from tests.support.old_code import THEN, released
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long]
+ENGINES = [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")]
+PATIENCE_S = 200.0
+Start = Callable[..., Deployment]
+
+
+class SlowLink:
+    """Passes connections from `address` to a port on loopback, at `rate_bytes` a second each."""
+
+    def __init__(self, target: str, rate_bytes: int) -> None:
+        self.carried_bytes = 0
+        self._target = ("127.0.0.1", int(target.rpartition(":")[2]))
+        self._rate_bytes = rate_bytes
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def close(self) -> None:
+        self._listener.shutdown(socket.SHUT_RDWR)
+        self._listener.close()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                threading.Thread(target=self._serve, args=self._listener.accept()[:1], daemon=True).start()
+
+    def _serve(self, near: socket.socket) -> None:
+        with near, suppress(OSError), socket.create_connection(self._target) as far:
+            back = threading.Thread(target=self._pass, args=(far, near), daemon=True)
+            back.start()
+            self._pass(near, far)
+            back.join()
+
+    def _pass(self, source: socket.socket, target: socket.socket) -> None:
+        with suppress(OSError):
+            target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while data := source.recv(32 << 10):
+                target.sendall(data)
+                self.carried_bytes += len(data)
+                time.sleep(len(data) / self._rate_bytes)
+        with suppress(OSError):
+            target.shutdown(socket.SHUT_RDWR)
+
+
+@pytest.fixture
+def start(tmp_path: Path, engine: str) -> Iterator[Start]:
+    """Makes the next node; the first one begins a cluster. `is_released`: with the code of the last release."""
+    numbers = itertools.count(1)
+    with ExitStack() as running:
+
+        def make(*, is_released: bool = False, rate_bytes: int = 0) -> Any:
+            name = f"node{next(numbers)}"
+            extra = "workers = 1\n[limits]\npin_max_s = 0.5"
+            node: Any = Deployment(
+                tmp_path / name,
+                storage="lmdb",
+                consensus=engine,
+                node_id=name,
+                bootstrap=name == "node1",
+                extra=extra,
+            )
+            if is_released:
+                node.enter = released("code-5", tmp_path / "released", engine)
+            if rate_bytes:
+                node.link = running.enter_context(closing(SlowLink(node.raft, rate_bytes)))
+                advertised = f'raft_advertise = "{node.link.address}"\nraft_bind'
+                node.config.write_text(node.config.read_text().replace("raft_bind", advertised))
+            running.callback(node.clean_up)
+            node.start(wait=name == "node1")
+            return node
+
+        yield make
+
+
+def fill(node: Deployment, count: int) -> None:
+    """Write values of 1 MB, and some history."""
+    for number in range(count):
+        assert node.served("PUT", f"/v1/kv/large{number}", random.Random(number).randbytes(10**6)).status == 204
+    for method in ("PUT", "PUT", "DELETE"):
+        assert node.served(method, "/v1/kv/changed", b"x" if method == "PUT" else b"").status < 300
+
+
+def add(leader: Deployment, node_id: str, address: str, timeout_s: float) -> bool:
+    path = f"/v1/members?node_id={node_id}&address={address}&timeout_s={timeout_s}"
+    return leader.request("POST", path, port=leader.management_port).status == 204
+
+
+def agree(*nodes: Deployment) -> bool:
+    return len({(each["revision"], each["digest"]) for each in map(Deployment.status, nodes)}) == 1
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_copy_outlasts_its_pin_and_its_request(start: Start) -> None:
+    """It is sent once, writes go on, and the leader and the new member both say how far it is."""
+    leader, count = start(), 24
+    newcomer: Any = start(rate_bytes=2 * 10**6)
+    fill(leader, count)
+    copies: list[dict[str, Any]] = []
+    reasons: list[str] = []
+
+    def is_added() -> bool:
+        assert leader.served("PUT", "/v1/kv/meanwhile", b"x").status == 204
+        with suppress(OSError):
+            reasons.append(newcomer.request("GET", "/readyz?verbose").body.decode())
+        return add(leader, "node2", newcomer.link.address, 4.0)
+
+    done = threading.Event()
+
+    def watch() -> None:
+        while not done.wait(0.3):
+            copies.extend(leader.status()["copies"])
+
+    (watching := threading.Thread(target=watch)).start()
+    try:
+        wait_for(is_added, "a new member", PATIENCE_S)
+    finally:
+        done.set()
+        watching.join()
+    wait_for(lambda: agree(leader, newcomer), "equal stores", PATIENCE_S)
+    assert newcomer.link.carried_bytes < 1.5 * count * 10**6
+    assert any("receiving a copy of the store: " in each and " s left" in each for each in reasons), reasons
+    assert any(each["node_id"] == "node2" and 0 < each["done_bytes"] < each["total_bytes"] for each in copies)
+    assert not newcomer.status()["copies"]
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("released_one", ["sender", "receiver"])
+def test_copies_pass_between_releases(start: Start, released_one: str) -> None:
+    """The new member has the same data and history afterwards, and takes part in writes."""
+    leader = start(is_released=released_one == "sender")
+    newcomer = start(is_released=released_one == "receiver")
+    fill(leader, 6)
+    wait_for(lambda: add(leader, "node2", newcomer.raft, 20.0), "a new member", PATIENCE_S)
+    newcomer.wait_ready(PATIENCE_S)
+    assert (leader if released_one == "sender" else newcomer).status()["version"] == THEN
+    assert newcomer.served("PUT", "/v1/kv/afterwards", b"x").status == 204
+    wait_for(lambda: agree(leader, newcomer), "equal stores", PATIENCE_S)
+    changes = [
+        node.served("GET", "/v1/changes?after=0&prefix=changed").json()["changes"] for node in (leader, newcomer)
+    ]
+    assert len(changes[0]) == 3
+    assert [each["revision"] for each in changes[0]] == [each["revision"] for each in changes[1]]
