@@ -32,6 +32,7 @@ def fuzz(name: str, folder: Path, minutes: float) -> bool:
     for earlier in finds.iterdir():
         earlier.replace(corpus / earlier.name)
     options = f"-max_total_time={round(60 * minutes) or 1} -max_len={INPUT_BYTES_MAX} -print_final_stats=1".split()
+    options.append("-report_slow_units=1000000")  # it goes by the clock, so a busy machine would fill `finds`
     command = [sys.executable, "-m", "tests.fuzz.engine", name, finds, corpus, f"-artifact_prefix={finds}/", *options]
     with output.open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
         _pid, status, usage = os.wait4(process.pid, 0)
