@@ -1,0 +1,280 @@
+"""Does what `raftkv doctor` says, on real nodes with a client that keeps writing. Afterwards the doctor must be
+content, and every acknowledged write must be there."""
+
+from __future__ import annotations
+
+import itertools
+import re
+import shlex
+import shutil
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for
+from raftkv_testing.namespaces import Network
+from tests.integration.test_doctor import PLANTED
+from tests.robustness.cluster import NAMES, Cluster
+from tests.support.certificates import Authority
+from tests.support.commands import run_here, said_here
+from tests.support.doctor import findings_of
+
+pytestmark = [pytest.mark.http, pytest.mark.lmdb, pytest.mark.long, pytest.mark.timeout(900)]
+
+ENVIRON = {"RAFTKV_TRANSPORT__HTTP__WORKERS": "1"}
+
+
+@pytest.fixture(params=[pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("pysyncobj", "sidecar")])
+def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.setattr("raftkv_client.health.node_checks.SYNC_S_MAX", 3_600)  # other tests share the disk
+    return str(request.param)
+
+
+def doctor(node: Deployment, *checks: str) -> dict[str, Any]:
+    """Wait until exactly these checks need action."""
+    return findings_of(checks, "--config", str(node.config), environ={}, with_notes=False)
+
+
+def edit(node: Deployment, pattern: str, new: str) -> None:
+    text, count = re.subn(pattern, lambda _found: new, node.config.read_text(), count=1, flags=re.MULTILINE)
+    assert count, pattern
+    node.config.write_text(text)
+
+
+def restart(cluster: Cluster, *nodes: Deployment) -> None:
+    """Restart these nodes together."""
+    for node in nodes:
+        node.stop()
+    cluster.start()
+
+
+def follow(command: str, at: Deployment, **words: str) -> None:
+    """Run a remedy's command at a management listener, with `words` for its capitals."""
+    program, *arguments = (words.get(word.replace(":", "_"), word) for word in shlex.split(command))
+    assert program == "raftkv"
+    ended = run_here(*arguments, environ={"RAFTKV_MANAGEMENT_URL": f"http://127.0.0.1:{at.management_port}"})
+    assert ended.returncode == 0, ended.stderr
+
+
+@contextmanager
+def losing_no_write(cluster: Cluster) -> Iterator[None]:
+    acknowledged: list[str] = []
+    ended = threading.Event()
+
+    def write() -> None:
+        for number in itertools.count():
+            node = cluster.nodes[NAMES[number % len(NAMES)]]
+            with suppress(OSError):
+                if node.request("PUT", f"/v1/kv/w/{number}?timeout_s=1", b"1", timeout_s=2).status == 204:
+                    acknowledged.append(f"w/{number}")
+            if ended.wait(0.1):
+                return
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        wait_for(lambda: acknowledged, "a first write")
+        yield
+        count = len(acknowledged)
+        wait_for(lambda: len(acknowledged) > count, "a last write")
+    finally:
+        ended.set()
+        writer.join()
+    assert cluster.differences() == []
+    leader = cluster.leader()
+    assert [key for key in acknowledged if leader.served("GET", f"/v1/kv/{key}").status != 200] == []
+
+
+def with_certificates(cluster: Cluster, authority: Authority, more: str = "") -> None:
+    for node in cluster.nodes.values():
+        files = authority.issue(node.folder / "tls", [node.raft.rpartition(":")[0]])
+        table = f"[consensus.{cluster.engine}]"
+        edit(node, re.escape(table), "\n".join([table, *(f'{key} = "{path}"' for key, path in files.items()), more]))
+
+
+def test_files_that_a_restart_would_trip_over(tmp_path: Path, engine: str) -> None:
+    """The open connections hide each of these faults, and the doctor's own connections leave them alone."""
+    cluster, old, new = Cluster(tmp_path, engine=engine, environ=ENVIRON, audited=True), Authority(), Authority("new")
+    with_certificates(cluster, old)
+    with cluster.started(), losing_no_write(cluster):
+        leader, (one, other) = cluster.leader(), cluster.followers()
+        doctor(leader)
+
+        new.issue(one.folder / "tls")  # a change of the authority that leaves one follower out
+        for node in (leader, one):
+            (node.folder / "tls/authority.pem").write_bytes(old.pem + new.pem)
+        found = doctor(leader, "links")["links"]
+        assert {found["node_id"], re.findall(r"connection to (\w+)", found["summary"])[0]} == {
+            one.node_id,
+            other.node_id,
+        }
+        assert "tls_authority_file" in found["remedy"]
+        assert all(member["reachable"] for member in one.status()["members"])
+        (other.folder / "tls/authority.pem").write_bytes(old.pem + new.pem)
+        doctor(leader)
+
+        (tmp_path / "next").write_text("the next secret of the cluster")
+        edit(one, r"^secret_file = .*", f'secret_file = "{tmp_path}/next"')
+        assert "two rounds" in doctor(other, "links")["links"]["remedy"]
+        edit(one, r"^\[cluster\]", f'[cluster]\nprevious_secret_file = "{tmp_path}/secret"')
+        doctor(other)
+        edit(one, r"^previous_secret_file = .*\nsecret_file = .*", f'secret_file = "{tmp_path}/secret"')
+
+        (other.folder / "tls/key.pem").rename(tmp_path / "key")
+        assert "tls_key_file cannot be read" in doctor(one, "restart", "certificates")["restart"]["summary"]
+        (tmp_path / "key").rename(other.folder / "tls/key.pem")
+
+        (one.folder / "audit.jsonl").unlink()
+        (one.folder / "audit.jsonl").symlink_to("/dev/full")
+        assert leader.served("PUT", "/v1/kv/heavy/key", b"1").status == 204
+        assert doctor(leader, "audit_log")["audit_log"]["node_id"] == one.node_id
+        (one.folder / "audit.jsonl").unlink()
+        doctor(leader)
+        assert '"event": "lines_lost", "lines": 1' in (one.folder / "audit.jsonl").read_text()
+
+        for node in (leader, one):
+            restart(cluster, node)
+        doctor(other)
+
+
+def test_members_that_wait_fail_and_differ(tmp_path: Path, engine: str) -> None:
+    """From the first node's start to two replacements."""
+    (tmp_path / "sitecustomize.py").write_text(PLANTED)
+    cluster = Cluster(tmp_path, engine=engine, environ={**ENVIRON, "PYTHONPATH": str(tmp_path)})
+    first, second, third = cluster.nodes.values()
+    try:
+        for node in (first, second):
+            node.start(wait=False)
+        outside = {"RAFTKV_URL": f"http://127.0.0.1:{first.port}"}
+        waits = ("quorum", "not_ready", "waiting")
+        wait_for(
+            lambda: "for node3 to" in findings_of(waits, environ=outside)["not_ready"]["summary"], "node2's answer"
+        )
+        assert "waiting for node3 to answer" in first.request("GET", "/readyz").body.decode()
+        assert first.request("GET", "/v1/kv/a?timeout_s=0.2").status == 503
+    except BaseException:
+        cluster.each(Deployment.clean_up)
+        raise
+
+    def correct_members(remedy: str) -> None:
+        (line,) = re.findall(r"`(members = .*)`", remedy)
+        for node in cluster.nodes.values():
+            if node.node_id in NAMES:  # later nodes list no members
+                edit(node, r"^\[cluster.members\](\n.+ = .+)+|^members = .*", line)
+                restart(cluster, node)
+        doctor(first)
+
+    with cluster.started(), losing_no_write(cluster):
+        doctor(first)
+        third.kill_all()
+        assert doctor(first, "member_away", "spare_members")["member_away"]["remedy"].startswith("Start it")
+        cluster.start()
+        doctor(first)
+
+        (second.data / "run/damaged").touch()
+        assert first.served("PUT", "/v1/kv/damaged", b"value").status == 204
+        command = doctor(first, "digests")["digests"]["command"]
+        second.stop()
+        new = cluster.renew("node2")
+        new.start(wait=False)
+        follow(f"{command} {new.raft}", first, NEW_ID=new.node_id)
+        correct_members(doctor(first, "configured_members")["configured_members"]["remedy"])
+
+        third.kill_all()
+        follow("raftkv members remove node3", first)
+        command = doctor(first, "spare_members", "configured_members")["spare_members"]["command"]
+        new = cluster.renew("node3")
+        new.start(wait=False)
+        follow(command, first, NEW_ID=new.node_id, HOST_PORT=new.raft)
+        correct_members(doctor(first, "configured_members")["configured_members"]["remedy"])
+
+
+@pytest.mark.needs("root", "namespaces", "packet_filters")
+def test_an_open_network(tmp_path: Path, engine: str) -> None:
+    """A first secret, TLS between the members, and a firewall between two followers."""
+    with Network(NAMES) as network:
+        cluster = Cluster(tmp_path, engine=engine, network=network, environ=ENVIRON)
+        first, *_others = nodes = list(cluster.nodes.values())
+        for node in nodes:
+            edit(node, r"^secret_file = .*", "")
+            edit(node, r"^\[node\]", "[node]\nraft_insecure = true")
+        with cluster.started(), losing_no_write(cluster):
+            found = doctor(first, "open_listener", "clear_text")
+            assert "restart all nodes together" in found["open_listener"]["remedy"]
+            assert said_here(*found["open_listener"]["command"].split()[1:], tmp_path / "first").returncode == 0
+            for node in nodes:
+                edit(node, r"^\[cluster\]", f'[cluster]\nsecret_file = "{tmp_path}/first"')
+            assert "all nodes together" in doctor(first, "open_listener", "clear_text", "links")["links"]["remedy"]
+            restart(cluster, *nodes)
+
+            assert "tls_accept_clear_text = true" in doctor(first, "clear_text")["clear_text"]["remedy"]
+            with_certificates(cluster, Authority(), "tls_accept_clear_text = true")
+            for node in nodes:
+                restart(cluster, node)
+            doctor(first, "configuration")
+            for node in nodes:
+                edit(node, "tls_accept_clear_text = true", "")
+                restart(cluster, node)
+            doctor(first)
+
+            leader, (one, other) = cluster.leader(), cluster.followers()
+            network.cut(cluster.machine(one), cluster.machine(other))
+            assert "firewalls" in doctor(leader, "links")["links"]["remedy"]
+            network.heal()
+            doctor(leader)
+
+
+def test_members_restored_from_different_backups(tmp_path: Path, engine: str) -> None:
+    """Two of them stop, and their message leads to a cluster."""
+    with Cluster(tmp_path, engine=engine, environ=ENVIRON).started() as cluster:
+        first, *others = nodes = list(cluster.nodes.values())
+        for node in nodes:
+            assert node.served("PUT", "/v1/kv/night", node.node_id.encode()).status == 204
+            assert said_here("backup", tmp_path / f"{node.node_id}.backup", "--config", node.config).returncode == 0
+
+        def restore(backups: list[str]) -> None:
+            cluster.each(Deployment.kill_all)
+            for node, backup in zip(nodes, backups, strict=True):
+                shutil.rmtree(node.data)
+                assert said_here("restore", tmp_path / f"{backup}.backup", "--config", node.config).returncode == 0
+                node.start(wait=False)
+
+        restore(list(NAMES))
+        stopped = wait_for(lambda: [node for node in nodes if node.process.poll() is not None], "a refusal")[0]
+        assert stopped.process.wait(DEADLINE_S) == 6
+        assert "stop all members, empty every data directory" in stopped.output()
+        restore(3 * ["node3"])
+        cluster.wait_whole()
+        doctor(first)
+        assert others[0].served("GET", "/v1/kv/night").body == b"node3"
+
+
+@pytest.mark.needs("root", "namespaces")
+def test_a_single_node(tmp_path: Path) -> None:
+    """An open listener, clear text, the ends of a certificate and a token, and a risky setting. Its note stays."""
+    with Network(["host"]) as network:
+        extra = "insecure = true\n[log]\nsync = false"
+        node = Deployment(tmp_path, storage="lmdb", extra=extra, netns=network.hosts["host"].netns, environ=ENVIRON)
+        edit(node, r'^bind = "127.0.0.1', 'bind = "0.0.0.0')
+        local = ("--config", str(node.config))
+        with node.started():
+            assert node.served("PUT", "/v1/kv/key", b"kept").status == 204
+            found = doctor(node, "open_listener", "clear_text", "configuration")
+            add_admin = found["open_listener"]["command"].replace("NAME", "boss").split()[1:]
+            assert said_here(*add_admin, "--expires", "2d", *local).returncode == 0
+            authority, hosts = Authority(), ["127.0.0.1", "localhost"]
+            files = authority.issue(tmp_path / "tls", hosts, days=3)
+            tls = f'tls_cert_file = "{files["tls_certificate_file"]}"\ntls_key_file = "{files["tls_key_file"]}"'
+            edit(node, r"insecure = true\n\[log\]\nsync = false", f'access = "names"\n{tls}')
+            node.stop()
+            node.start(wait=False)
+
+            found = doctor(node, "certificates", "admin_token")
+            assert said_here(*found["admin_token"]["command"].replace("NAME", "deputy").split()[1:], *local).stdout
+            authority.issue(tmp_path / "tls", hosts)
+            assert findings_of(["spare_members"], *local, environ={})["spare_members"]["severity"] == "note"
+            assert '"keys": 1' in said_here("doctor", "--json", *local).stdout
