@@ -178,3 +178,10 @@ def test_every_caller_learns_its_own_rights(served: Any, serve: Callable[..., An
     assert served.get("/v1/whoami", **bearer(ending)).json() == red | {"expires": ending.json()["expires"]}
     admin = {"name": "", "admin": True, "metrics": True, "read": [], "write": [], "expires": None}
     assert served.get("/v1/whoami", **BOSS).json() == serve().get("/v1/whoami").json() == admin
+
+
+def test_only_an_admin_learns_where_the_management_listener_is(served: Any) -> None:
+    """The console puts it into the command for a backup."""
+    monitor = add(served, "monitor", {"metrics": True})
+    assert served.get("/v1/cluster", **BOSS).json()["management_url"].startswith("http://127.0.0.1:")
+    assert "management_url" not in served.get("/v1/cluster", **bearer(monitor)).json()

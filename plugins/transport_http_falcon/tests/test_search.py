@@ -30,6 +30,17 @@ def test_a_search_finds_any_part_below_the_prefix(served: Any) -> None:
     served.get("/v1/search?prefix=app/").assert_problem(400, "bad_parameter")
 
 
+def test_a_search_looks_in_values_if_asked(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It returns the values, still finds names, and takes shorter steps through large values."""
+    monkeypatch.setattr(search, "_READ_BYTES", 1_000)
+    large = {f"large{number:02}": b"x" * 1_000 for number in range(20)}
+    served.call(lambda: served.store.set_up(a=b"host DB-1", b=b"db-2", z=b"\xffdb-1", **{"db-1": b""}, **large))
+    steps = pages(served, "/v1/search?contains=db-1&values=true")
+    found = [(row["key"], row.get("value")) for step in steps for row in step["rows"]]
+    assert found == [("a", "host DB-1"), ("db-1", ""), ("z", None)]
+    assert [step["searched"] for step in steps] == [13, 10, 1]
+
+
 @pytest.mark.parametrize("limit", [1, 2, 100])
 def test_a_search_goes_in_bounded_steps(served: Any, monkeypatch: pytest.MonkeyPatch, limit: int) -> None:
     """No step reads more than its share, and together they look at each key once."""

@@ -66,6 +66,9 @@ class ClusterResource(Resource):
         with_statuses = req.query().flag("statuses")
         statuses, members = await asyncio.gather(req.store.statuses(), req.store.members())
         found = report(Survey(self._service.config.node.id, statuses, msgspec.to_builtins(list(members))))
+        settings = self._service.settings
+        if settings.management_bind and req.store.whoami()["admin"]:
+            found["management_url"] = f"http{'s' * bool(settings.tls_cert_file)}://{settings.management_bind}"
         respond(req, resp, {**found, "statuses": statuses} if with_statuses else found)
 
 

@@ -35,6 +35,7 @@ PARAMETERS: Final[Mapping[str, tuple[Any, str]]] = {
     "prefix": (Octets, "keys that begin with this"),
     "prefix.name": (str, "names that begin with this"),
     "contains": (Annotated[str, Meta(min_length=1)], "keys that contain this after the prefix, in any case"),
+    "values": (bool, "also look in the values, and return them"),
     "folder": (Octets, "a beginning of the prefix: look for the text after this, not only after the prefix"),
     "start": (Octets, "from this key on, inclusive"),
     "end": (Octets, "up to this key, exclusive"),

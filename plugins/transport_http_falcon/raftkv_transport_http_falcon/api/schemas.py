@@ -332,7 +332,8 @@ class Finding(Struct, kw_only=True):
 
 
 class Cluster(Struct, kw_only=True):
-    """The cluster's health, as the node `asked` sees it. The worst findings come first."""
+    """The cluster's health, as the node `asked` sees it. The worst findings come first. Admins also get that
+    node's `management_url`, as it is bound, if it has one."""
 
     cluster_name: str | None
     cluster_id: str
@@ -344,6 +345,7 @@ class Cluster(Struct, kw_only=True):
     state: Literal["ok", "warning", "critical"]
     members: list[MemberHealth]
     findings: list[Finding]
+    management_url: str | UnsetType = UNSET
     statuses: dict[str, dict[str, Any]] | UnsetType = UNSET
 
 

@@ -1,4 +1,4 @@
-"""`/v1/search`: finds keys by any part of them, in steps of bounded cost.
+"""`/v1/search`: finds keys by any part of them or of their values, in steps of bounded cost.
 
 No index could serve this, so a search reads every key below its prefix. One request reads only so many, and the
 client decides whether to go on. Each step sees the newest revision, so that compaction never ends a long search.
@@ -29,7 +29,7 @@ _READS_MAX: Final = 10
 _READ_KEYS: Final = 1_000
 """Keys of one read. Other requests are served between the reads of a step."""
 _READ_BYTES: Final = 512 << 10
-"""A read of long keys ends sooner."""
+"""A read of long keys or values ends sooner."""
 
 
 class SearchResource(Resource):
@@ -38,7 +38,7 @@ class SearchResource(Resource):
     @reads(
         "[find keys by any part of them](#search)",
         document(schemas.Found),
-        *("contains", "prefix", "folder", "after", "limit.some", "timeout_s"),
+        *("contains", "prefix", "values", "folder", "after", "limit.some", "timeout_s"),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
         query, binary = req.query(), wants_msgpack(req)
@@ -51,7 +51,7 @@ class SearchResource(Resource):
         if not start.startswith(folder):
             raise Problem(400, "bad_parameter", "folder must be a beginning of prefix")
         limit, timeout_s = query.number("limit") or _LIMIT, query.seconds("timeout_s")
-        last = query.get("after")
+        last, in_values = query.get("after"), query.flag("values")
         rest = (start, end) if last is None else continued(start, end, last, reverse=False)
         found: list[Row] = []
         searched = 0
@@ -59,11 +59,11 @@ class SearchResource(Resource):
             if rest is None or len(found) == limit:
                 break
             page = await req.store.range(
-                *rest, limit=_READ_KEYS, bytes_max=_READ_BYTES, keys_only=True, timeout_s=timeout_s
+                *rest, limit=_READ_KEYS, bytes_max=_READ_BYTES, keys_only=not in_values, timeout_s=timeout_s
             )
             for last, record in page.rows:
                 searched += 1
-                if wanted in _folded(last[len(folder) :]):
+                if wanted in _folded(last[len(folder) :]) or (in_values and wanted in _folded(record.value)):
                     found.append((last, record))
                     if len(found) == limit:
                         break
@@ -71,7 +71,7 @@ class SearchResource(Resource):
             rest = None if is_over or last is None else continued(start, end, last, reverse=False)
             await asyncio.sleep(0)
         answer: dict[str, Any] = {
-            "rows": [row_of(key, record, binary=binary, with_value=False) for key, record in found],
+            "rows": [row_of(key, record, binary=binary, with_value=in_values) for key, record in found],
             "searched": searched,
         }
         if rest is not None and last is not None:
