@@ -53,7 +53,9 @@ class CopiesContract(ConsensusKit):
         """Writes go on, and the log keeps what follows the snapshot, however often the core asks to trim it."""
         leader = await cluster.leader()
         copy_s = SIMULATED_COPY_S if leader.is_simulated else REAL_COPY_S
-        await leader.acknowledged(await leader.submit(cluster.new_entry(leader, 10_000)))
+        for _ in range(3):  # real connections have buffers, which a few bytes a second would never fill
+            size = 3_000 if leader.is_simulated else 1_000_000
+            await leader.acknowledged(await leader.submit(cluster.new_entry(leader, size)))
         for each in cluster.running:
             each.machine.snapshot_s = copy_s
         newcomer, member = cluster.add()
