@@ -26,6 +26,7 @@ Read it in this order:
     storage/               `committer`, then free space, snapshots, backups and integrity checks
     reads/                 `barrier`, then the watch registry and the node's lag
     join, status, survey   joining a cluster; status and readiness; the other members' statuses
+    catch_up               how far a member that is behind has come
     findings               what an operator must act on
     restart_check          whether the node would come back after a restart
     users, audit           sending the users to workers; the audit log
