@@ -1,4 +1,4 @@
-"""docs/operations.md and docs/command-line.md match the product's files, metrics, messages, exit codes, commands."""
+"""The pages for operators match the product's files, metrics, messages, exit codes, commands."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ from tools.docs.check import ROOT
 from tools.docs.generated import built
 
 OPERATIONS = (ROOT / "docs/operations.md").read_text("utf-8")
+METRICS = (ROOT / "docs/metrics.md").read_text("utf-8")
+TROUBLESHOOTING = (ROOT / "docs/troubleshooting.md").read_text("utf-8")
 COMMAND_LINE = (ROOT / "docs/command-line.md").read_text("utf-8")
 RULES = (ROOT / "config/prometheus-rules.yml").read_text("utf-8")
 BOARD = json.loads((ROOT / "config/grafana-board.json").read_text("utf-8"))
@@ -40,7 +42,7 @@ def messages(text: str) -> list[str]:
     return [message for cell in cells for message in re.findall(r"`(.+?)`", cell)]
 
 
-MESSAGES = messages(OPERATIONS.partition("## When a node does not start")[2])
+MESSAGES = messages(TROUBLESHOOTING)
 
 REFUSALS = {"DataDirectoryError", "DirectoryFull", "DirectoryLocked", "IdentityMismatch", "LogDamaged"}
 
@@ -62,7 +64,7 @@ def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
         node.request("PUT", "/v1/kv/a", b"1")
         wait_for(lambda: b"_etcd_" in node.request("GET", "/metrics").body, "the metrics of etcd's transport")
         shown.update(re.findall(r"^# TYPE (\S+) (\w+)", node.request("GET", "/metrics").body.decode(), re.MULTILINE))
-    assert dict(re.findall(r"^\| `(raftkv_\w+)` \| (\w+) \|", OPERATIONS, re.MULTILINE)) == shown
+    assert dict(re.findall(r"^\| `(raftkv_\w+)` \| (\w+) \|", METRICS, re.MULTILINE)) == shown
     shown["raftkv_node_figures_tls_certificates_ending"] = "gauge"  # with TLS; test_encryption.py sees it
     for name in re.findall(r"raftkv_(?:node|http)_\w+", OPERATIONS + RULES):
         assert name in shown, name
@@ -71,7 +73,7 @@ def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
 def test_every_metric_of_the_board_exists() -> None:
     """Each query of the Grafana board names metrics of the tables, which the test above compares with a node. Those
     of the log differ between the engines."""
-    of_all_engines = OPERATIONS.replace(part(OPERATIONS, "The log"), "")
+    of_all_engines = METRICS.replace(part(METRICS, "The log"), "")
     kinds = dict(re.findall(r"^\| `(raftkv_\w+)` \| (\w+) \|", of_all_engines, re.MULTILINE))
     known = {f"{name}_bucket" if kind == "histogram" else name for name, kind in kinds.items()}
     queries = [target["expr"] for panel in BOARD["panels"] for target in panel["targets"]]
@@ -119,7 +121,7 @@ def refusals() -> Iterator[str]:
 
 def test_every_refusal_of_a_directory_is_explained() -> None:
     """An operator finds a remedy for every reason why a node refuses its directory."""
-    documented = messages(part(OPERATIONS, "Exit status 3: the data directory"))
+    documented = messages(part(TROUBLESHOOTING, "Exit status 3: the data directory"))
     for text in refusals():
         found = any(all(piece.strip() in text for piece in message.split("…")) for message in documented)
         assert found or text.startswith("…;"), text

@@ -1,4 +1,4 @@
-"""docs/clustering.md matches the code."""
+"""docs/clustering.md and docs/metrics.md match the code."""
 
 from __future__ import annotations
 
@@ -42,7 +42,8 @@ def test_every_message_exists() -> None:
 
 def test_every_number_is_explained() -> None:
     """The table has exactly the numbers that this engine adds."""
-    table = PAGE.partition("## Numbers")[2].partition("\n## ")[0]
+    page = (ROOT / "docs" / "metrics.md").read_text("utf-8")
+    table = page.partition("## The engine `pysyncobj`")[2].partition("\n## ")[0]
     source = SOURCES.partition("def metrics(self)")[2].partition("async def")[0]
     assert Statuses.metrics.__doc__ in source
     assert set(re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)) == set(re.findall(r"\"(\w+)\":", source))
