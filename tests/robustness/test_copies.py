@@ -79,7 +79,7 @@ def start(tmp_path: Path, engine: str) -> Iterator[Start]:
                 extra=extra,
             )
             if is_released:
-                node.enter = released("code-5", tmp_path / "released", engine)
+                node.enter = released("code-5", tmp_path / f"released-{name}", engine)
             if rate_bytes:
                 node.link = running.enter_context(closing(SlowLink(node.raft, rate_bytes)))
                 advertised = f'raft_advertise = "{node.link.address}"\nraft_bind'
@@ -146,9 +146,13 @@ def test_a_copy_outlasts_its_pin_and_its_request(start: Start) -> None:
 @pytest.mark.parametrize("released_one", ["sender", "receiver"])
 def test_copies_pass_between_releases(start: Start, released_one: str) -> None:
     """The new member has the same data and history afterwards, and takes part in writes."""
-    leader = start(is_released=released_one == "sender")
+    leader = start(is_released=True)  # a cluster that today's code begins has a format that the release cannot read
     newcomer = start(is_released=released_one == "receiver")
     fill(leader, 6)
+    if released_one == "receiver":
+        leader.stop()
+        leader.enter = ()
+        leader.start()
     wait_for(lambda: add(leader, "node2", newcomer.raft, 20.0), "a new member", PATIENCE_S)
     newcomer.wait_ready(PATIENCE_S)
     assert (leader if released_one == "sender" else newcomer).status()["version"] == THEN
