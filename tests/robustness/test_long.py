@@ -36,6 +36,8 @@ SHORT_KILLS = 3
 OVERLAP = 0.3
 ALL_AFTER = 5
 """Number of single-node kills before each kill of all nodes."""
+KEEP_ENTRIES = {"pysyncobj": "RAFTKV_LOG__KEEP_ENTRIES", "sidecar": "RAFTKV_CONSENSUS__SIDECAR__KEEP_ENTRIES"}
+"""A long run keeps little log, so that a member that was away gets a snapshot under writes."""
 
 
 def runs_alone(engine: str) -> bool:
@@ -54,7 +56,7 @@ def test_everything_together(
     names = [*PROCESSES, *MEMBERS, *COMPACTIONS, *HEAVY]
     if runs_alone(engine):
         names += ENGINES
-    options: dict[str, Any] = {}
+    options: dict[str, Any] = {"environ": {KEEP_ENTRIES[engine]: "100"}} if minutes else {}
     notes = []
     with ExitStack() as stack:
         for needs, faults, option, made in (
