@@ -145,7 +145,7 @@ class CliClient(Client):
             super().__init__(url, token_file=tokens, ca_file=authorities, timeout=timeout)
         except (OSError, ValueError) as error:
             raise client.InvalidRequest(str(error)) from error
-        self._example = example
+        self._example, self._token_file = example, tokens
         given = {"url": url, "token_file": tokens, "ca_file": authorities}
         self.options = [
             word
@@ -188,7 +188,9 @@ class CliClient(Client):
                 self._pool.run(settle(nodes, SETTLE_S))
         self.close()
         error = raised[1]
-        if isinstance(error, client.RequestError) and (better := _with_remedy(error, nodes.current.url)):
+        if isinstance(error, client.RequestError) and (
+            better := _with_remedy(error, nodes.current.url, self._token_file)
+        ):
             raise better from error
 
     def ask(
@@ -262,7 +264,7 @@ Connect = Callable[..., CliClient]
 """A function that makes the client. It takes `timeout` and `example`."""
 
 
-def _with_remedy(error: client.RequestError, url: str) -> client.ClientError | None:
+def _with_remedy(error: client.RequestError, url: str, token_file: str | None) -> client.ClientError | None:
     """Return the error as a command reports it, or None if it needs no change. Its class sets the exit code."""
     if error.code == "wrong_address":
         return client.InvalidRequest(str(error), code=error.code)
@@ -274,5 +276,7 @@ def _with_remedy(error: client.RequestError, url: str) -> client.ClientError | N
     if error.code == "compacted" and "backups" not in str(error):
         return client.Compacted(f"{error}. Older data is only in backups", code=error.code)
     if error.code == "unauthorized":
-        return client.Unauthorized(f"{url}: {error}; pass a file with the token with --token-file", code=error.code)
+        missing = f"{url}: {error}; pass a file with the token with --token-file"
+        refused = f"{url} refuses the token in {token_file}: {error}"
+        return client.Unauthorized(refused if token_file else missing, code=error.code)
     return None

@@ -386,7 +386,7 @@ def test_tokens(serve: Callable[..., Any], tmp_path: Any) -> None:
     assert b"--token-file" in result.stderr
     (tmp_path / "other").write_text("wrong")
     result = run_at(url, "get", "a", "--token-file", str(tmp_path / "other"))
-    assert b"unknown token" in result.stderr
+    assert result.stderr.decode() == f"raftkv: {url} refuses the token in {tmp_path / 'other'}: unknown token\n"
     assert run_at(url, "get", "a", "--token-file", str(tmp_path / "empty")).returncode == ExitCode.CONFIGURATION
     assert run_at(url, "get", "a", "--token-file", str(tmp_path / "none")).returncode == ExitCode.CONFIGURATION
     environ = {"RAFTKV_URL": url, "RAFTKV_TOKEN_FILE": str(tmp_path / "token")}
