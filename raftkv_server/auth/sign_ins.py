@@ -26,6 +26,8 @@ RECOVERED_S: Final = 30.0
 """A failure of a sign-in's `run` stays a finding until the next run has lasted this long."""
 FAULT_LOG_INTERVAL_S: Final = 10.0
 """Strangers can provoke a sign-in's exceptions, and must not flood the log with them."""
+CREDENTIAL_BYTES_MAX: Final = 16 << 10
+"""No sign-in gets a longer one. Any user can send megabytes to etcd's login, and parsing those stalls the worker."""
 EXPIRES_MAX_S: Final = 253_402_300_799
 """The end of the year 9999, beyond which clients cannot show a date."""
 
@@ -52,6 +54,8 @@ class SignIns:
 
     def identify(self, credential: bytes) -> SignedIn:
         """Return an identity that has not expired. Raises Unauthorized or Unavailable."""
+        if self._sign_ins and len(credential) > CREDENTIAL_BYTES_MAX:
+            raise Unauthorized(f"the token has over {CREDENTIAL_BYTES_MAX} bytes; get a shorter one from its issuer")
         for name, sign_in in self._sign_ins.items():
             try:
                 identity = sign_in.identify(credential)

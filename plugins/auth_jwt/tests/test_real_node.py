@@ -1,6 +1,7 @@
 """A job signs in at both ports of a real node, and holds no secret of RaftKV."""
 
 import json
+import queue
 import subprocess
 import sys
 import time
@@ -110,3 +111,48 @@ def test_a_stream_ends_when_the_token_does(node, transport):
         return False
 
     wait_for(watched, "the end of a stream")
+
+
+@pytest.mark.sidecar  # for grpcio
+def test_a_client_of_grpc_logs_in_and_its_watch_ends_with_the_token(node):
+    """The token is as long as one that lists many groups. etcd's clients know the errors by status and text."""
+    import grpc
+    from raftkv_transport_etcd.generated import etcd_pb2 as pb
+
+    with grpc.insecure_channel(f"127.0.0.1:{node.etcd_port}", [("grpc.enable_http_proxy", 0)]) as channel:
+
+        def call(method, request, credential=""):
+            metadata = [("token", credential)] if credential else []
+            try:
+                return channel.unary_unary(f"/etcdserverpb.{method}")(
+                    request.SerializeToString(), DEADLINE_S, metadata
+                )
+            except grpc.RpcError as error:
+                return error.code().name, error.details()
+
+        def log_in(name, password):
+            return call("Auth/Authenticate", pb.AuthenticateRequest(name=name, password=password))
+
+        long = token(groups=[f"group-{number}" for number in range(700)])
+        session = pb.AuthenticateResponse.FromString(log_in("deploy", long)).token
+        assert pb.PutResponse.FromString(call("KV/Put", pb.PutRequest(key=b"app/a"), session)).header.revision
+        assert call("KV/Put", pb.PutRequest(key=b"other"), session)[0] == "PERMISSION_DENIED"
+        for name, password in (("other", long), ("deploy", token(aud="other"))):
+            assert "authentication failed" in log_in(name, password)[1]
+        invalid = "UNAUTHENTICATED", "etcdserver: invalid auth token"
+        assert call("KV/Range", pb.RangeRequest(key=b"app/a"), token(exp=1).decode()) == invalid
+
+        def watched():
+            """A slow machine may need longer than the token lasts."""
+            end_s, requests, responses = int(time.time()) + 3, queue.SimpleQueue(), []
+            requests.put(pb.WatchRequest(create_request={"key": b"app/a"}).SerializeToString())
+            watch = channel.stream_stream("/etcdserverpb.Watch/Watch", None, pb.WatchResponse.FromString)
+            try:
+                with pytest.raises(grpc.RpcError) as raised:
+                    responses += watch(iter(requests.get, None), DEADLINE_S, [("token", token(exp=end_s).decode())])
+            finally:
+                requests.put(None)
+            assert ((raised.value.code().name, raised.value.details()), time.time() >= end_s) == (invalid, True)
+            return responses
+
+        wait_for(watched, "the end of a watch")

@@ -104,6 +104,17 @@ async def test_our_tokens_never_reach_it(teams, tmp_path):
     assert mine.asked == []
 
 
+async def test_no_sign_in_has_to_parse_megabytes(teams):
+    """Any user can send so long a password to etcd's login."""
+    longest = b"a" * (16 << 10)
+    mine = Table({longest: later("red")})
+    async with access_with(teams, mine=mine) as access:
+        door = access.door(names=True)
+        with pytest.raises(Unauthorized, match="over 16384 bytes"):
+            door.enter(longest + b"a")
+        assert (door.enter(longest).name, mine.asked) == ("red", [longest])
+
+
 @pytest.mark.parametrize(
     ("answer", "error", "text"),
     [

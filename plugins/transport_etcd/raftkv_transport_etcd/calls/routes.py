@@ -12,8 +12,8 @@ from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.transport import LeaderMonitor
 from raftkv_core.values import LeaderState
 from raftkv_server.auth import Authenticator, LimitedStore, Unauthorized
-from raftkv_transport_etcd.connections.exchange import Exchange
-from raftkv_transport_etcd.connections.heads import Head
+from raftkv_transport_etcd.connections.exchange import SMALL_BYTES, Exchange
+from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Head
 from raftkv_transport_etcd.failures import Failure, failure_of
 from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT, ServerStreaming, Streaming, Unary
 
@@ -54,6 +54,7 @@ class BaseRoute:
     """The part of a `Route` that does not depend on the method."""
 
     is_stream = is_write = waits = False
+    small_bytes = SMALL_BYTES
 
     def __init__(self, codec: Codec, authenticator: Authenticator) -> None:
         self.codec = codec
@@ -87,6 +88,8 @@ class UnaryRoute(BaseRoute):
         self._leader = leader
         self._method = method
         self.is_write, self.waits = method.kind == "write", method.kind == "wait"
+        if method.answer is None:  # the login, whose password is then sent as a header
+            self.small_bytes = HEAD_BYTES_MAX
 
     async def run(self, exchange: Exchange) -> None:
         method, codec = self._method, self.codec

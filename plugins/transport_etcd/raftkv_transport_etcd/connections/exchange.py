@@ -17,7 +17,7 @@ from raftkv_server.frontend.connections import node_stopping
 from raftkv_transport_etcd.connections.client_socket import ClientSocket
 from raftkv_transport_etcd.connections.heads import Fields, Head
 
-__all__ = ["AHEAD_BYTES", "BODY_BYTES_MAX", "Exchange", "Route"]
+__all__ = ["AHEAD_BYTES", "BODY_BYTES_MAX", "SMALL_BYTES", "Exchange", "Route"]
 
 BODY_BYTES_MAX: Final = 3 << 20
 """Limit on a request: the largest command, in base64."""
@@ -38,6 +38,8 @@ class Route(Protocol):
     """Once it has begun, it runs to its end although the client has left."""
     waits: bool
     """It may run for any time, so a stop does not wait for it."""
+    small_bytes: int
+    """A body up to this size is taken before `admit`. At least `SMALL_BYTES`."""
 
     def admit(self, exchange: Exchange) -> object:
         """Raise a RequestError if the client may not even send the body."""
@@ -222,7 +224,7 @@ class Exchange(ABC):
         length = len(self.body) + len(data)
         if length > BODY_BYTES_MAX:
             raise InvalidRequest(f"the request has more than {BODY_BYTES_MAX} bytes", code="command_too_large")
-        if length > SMALL_BYTES:
+        if length > self.route.small_bytes:
             if not self._held_bytes:
                 self.route.admit(self)
             if self.worker.bodies_bytes + len(data) > self.worker.settings.bodies_bytes_max:
