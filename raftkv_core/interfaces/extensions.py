@@ -45,7 +45,7 @@ class SignIn(ABC):
     def identify(self, credential: bytes) -> SignedIn | None:
         """Return the user; None for a credential of another kind, which the next sign-in gets. Never block.
 
-        Anybody can send any bytes. A worker asks again after ten seconds. Raises InvalidRequest to refuse with a
+        Anybody can send any 16 KiB. A worker asks again after ten seconds. Raises InvalidRequest to refuse with a
         reason for the client, and Unavailable if `run` must fetch something first. Any other exception refuses too.
         """
 
@@ -53,14 +53,15 @@ class SignIn(ABC):
 class WriteCheck(ABC):
     """Sees puts before they are proposed, and may refuse them. Each worker has one, on its event loop.
 
-    It sees both branches of a transaction, and no delete or claim of a lock. `add` on its keys is refused.
+    It sees both branches of a transaction, and no delete or claim of a lock, unless a client of etcd gave the claim a
+    value. `add` and etcd's `ignore_value` are refused on its keys.
     """
 
     prefixes: tuple[bytes, ...] = (b"",)
     """It sees the keys that begin with one of these. Only `__init__` and `use_rules` may change them."""
     rules_prefix: bytes = b""
-    """If set, the keys under it hold the check's rules; it ends with a slash. Only admins can change them, and a put
-    needs every member to run the check. `check` sees that put too, which returns once all workers use the rule."""
+    """If set, the keys under it hold the check's rules; it ends with a slash. Only admins can change them, while
+    every member runs the check. `check` sees the put of a rule too, which returns once all workers use it."""
 
     def __init__(self, store: Store, settings: Any) -> None:
         """`settings` is an instance of the descriptor's schema. `store` has an admin's rights."""

@@ -29,13 +29,19 @@ from raftkv_server.auth.required_rights import key_of_put
 from raftkv_server.frontend.check_rules import CheckRules
 from raftkv_server.fsm.parts import DELETES, PUTS, leaves_nothing, operations_of
 from raftkv_server.fsm.users import decode_users
-from raftkv_server.locks.layout import is_claim
+from raftkv_server.locks.layout import end_of, is_bare_claim
 
 __all__ = ["WriteChecks"]
 
 REASON_CHARACTERS_MAX: Final = 1_000
 CONCURRENT_PUTS_MAX: Final = 64
 """The puts of one transaction that are checked at the same time."""
+
+_WITHOUT_VALUE: Final = {
+    Op.ADD: "add cannot be checked; put the new number, with a condition on the key's revision",
+    Op.PUT_KEEPING: "a put that keeps the value (ignore_value) cannot be checked; send the value too",
+}
+"""The reasons to refuse operations whose value only apply knows."""
 
 _logger = logging.getLogger("raftkv.transport")
 
@@ -58,7 +64,7 @@ class WriteChecks:
         self._recall = recall
         self._timeout_s = timeout_s
         self._rules = CheckRules(store, checks)
-        self._rule_prefixes = tuple(check.rules_prefix for check in checks.values() if check.rules_prefix)
+        self._rule_prefixes = {name: check.rules_prefix for name, check in checks.items() if check.rules_prefix}
 
     async def close(self) -> None:
         self._rules.close()
@@ -81,15 +87,19 @@ class WriteChecks:
             decoded = msgpack.unpackb(inner.removeprefix(SEQUENCED_HEAD), use_list=False)
             operations = operations_of(decoded)
             puts = [each for each in operations if each[0] in PUTS]
-            rule_puts = [each for each in puts if each[1].startswith(self._rule_prefixes)]
+            rule_writes = {
+                name: found
+                for name, prefix in self._rule_prefixes.items()
+                if (found := [each for each in operations if _writes_below(prefix, each)])
+            }
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError, msgpack.UnpackException) as error:
             raise InvalidRequest("malformed command", code="malformed") from error
         try:
             refusal = None
-            if principal and self._rule_prefixes:
-                refusal = await self._refuse_user(user_of(principal), operations)
-            if rule_puts and refusal is None:
-                refusal = await self._refuse_rules(rule_puts)
+            for name, writes in rule_writes.items():
+                if principal and refusal is None:
+                    refusal = await self._refuse_user(name, user_of(principal))
+                refusal = refusal or await self._refuse_rules(name, writes)
             if puts and refusal is None:
                 refusal = await self._refuse_puts(user_of(principal), puts, began, timeout_s)
         except asyncio.TimeoutError:
@@ -100,7 +110,7 @@ class WriteChecks:
             return await self._refuse(refusal, command, decoded[1], timeout_s)
         spent_s = int((boottime() - began) * 10) / 10  # only commands with equal timeouts are sent together
         outcome = await self._propose(command, timeout_s=timeout_s - spent_s)
-        if rule_puts and outcome.status == Status.OK:
+        if outcome.status == Status.OK and any(each[0] in PUTS for found in rule_writes.values() for each in found):
             await self._rules.spread()
         return outcome
 
@@ -128,37 +138,37 @@ class WriteChecks:
 
     # ---------------------------------------------------------------- rules
 
-    async def _refuse_user(self, user: str, operations: Sequence[Any]) -> RequestError | None:
+    async def _refuse_user(self, name: str, user: str) -> RequestError | None:
         """Only admins change rules. If the user has lost that right since, apply refuses the command."""
-        for name, check in self._checks.items():
-            if check.rules_prefix and any(_writes_below(check.rules_prefix, each) for each in operations):
-                known = decode_users((await self._store.names()).row)[1].get(user)
-                if known is not None and known.admin:
-                    return None
-                error = Forbidden(
-                    f"only an admin may change the keys under {_quoted(check.rules_prefix)}, which hold the rules of "
-                    f"the check {name!r}; leave them out"
-                )
-                error.name, error.right = user, "admin"
-                return error
-        return None
+        known = decode_users((await self._store.names()).row)[1].get(user)
+        if known is not None and known.admin:
+            return None
+        error = Forbidden(
+            f"only an admin may change the keys under {_quoted(self._rule_prefixes[name])}, which hold the rules of "
+            f"the check {name!r}; leave them out"
+        )
+        error.name, error.right = user, "admin"
+        return error
 
-    async def _refuse_rules(self, puts: Sequence[Any]) -> RequestError | None:
-        """A rule has no lease, whose end would remove it, and is set only while every member would enforce it."""
+    async def _refuse_rules(self, name: str, writes: Sequence[Any]) -> RequestError | None:
+        """A rule has no lease, whose end would remove it, and changes only while every member runs the check. A
+        member that is away does not prevent a delete, as a wrong rule must not outlast an outage."""
+        puts = [each for each in writes if each[0] in PUTS]
         if leased := [each[1] for each in puts if each[0] != Op.ADD and each[3]]:
             message = f"{_quoted(leased[0])} holds a rule of a write check; put it without a lease or time to live"
             return InvalidRequest(message, code="check_refused")
+        prefix = self._rule_prefixes[name]
+        if not puts and not (await self._store.range(prefix, end_of(prefix), limit=1, keys_only=True)).rows:
+            return None
         statuses = await self._store.statuses()
         members = [member["node_id"] for member in next(iter(statuses.values()))["members"]]
-        for name, check in self._checks.items():
-            lacking = [each for each in members if name not in statuses.get(each, {}).get("write_checks", ())]
-            if lacking and check.rules_prefix and any(each[1].startswith(check.rules_prefix) for each in puts):
-                return Refused(
-                    f"a rule of the check {name!r} can be set only while every member runs that check; these do "
-                    f"not, or do not answer: {', '.join(lacking)}. Add {name!r} to [write_check] use there, and "
-                    "start them",
-                    code="check_missing",
-                )
+        asked = [each for each in members if puts or statuses.get(each)]
+        if lacking := [each for each in asked if name not in statuses.get(each, {}).get("write_checks", ())]:
+            return Refused(
+                f"the rules of the check {name!r} can change only while every member runs that check; these do not, "
+                f"or do not answer: {', '.join(lacking)}. Add {name!r} to [write_check] use there, and start them",
+                code="check_missing",
+            )
         return None
 
     # ---------------------------------------------------------------- puts
@@ -192,15 +202,17 @@ class WriteChecks:
 
     async def _judge(self, user: str, put: Sequence[Any], deadline: float) -> RequestError | None:
         op, key, value, *rest = put
-        if op != Op.ADD and (value is None or is_claim(key, value, rest[0] or 0)):
+        has_value = op != Op.ADD and value is not None
+        if has_value and is_bare_claim(key, value, rest[0] or 0):
             return None
         for name, check in self._checks.items():
             if not key.startswith(check.prefixes) and not (check.rules_prefix and key.startswith(check.rules_prefix)):
                 continue
             try:
-                reason = "add cannot be checked; put the new number, with a condition on the key's revision"
-                if op != Op.ADD:
+                if has_value:
                     reason = await asyncio.wait_for(check.check(user, key, value), deadline - boottime())
+                else:
+                    reason = _WITHOUT_VALUE[op]
                 if not isinstance(reason, str):
                     raise TypeError(f'check() must return a reason or "", not {reason!r}')
             except Exception as error:

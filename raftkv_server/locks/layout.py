@@ -22,6 +22,7 @@ __all__ = [
     "end_of",
     "escape_name",
     "holding",
+    "is_bare_claim",
     "is_claim",
     "listed_claims",
     "name_of",
@@ -121,6 +122,18 @@ def listed_claims(outcome: Outcome) -> list[tuple[bytes, Record]] | None:
 def is_claim(key: bytes, value: bytes, lease: int) -> bool:
     """Return whether a put creates or updates a claim."""
     return lease > 0 and key.endswith(b"/%x" % lease) and len(value) <= VALUE_BYTES_MAX
+
+
+def is_bare_claim(key: bytes, value: bytes, lease: int) -> bool:
+    """Return whether a put is a claim without data of its client. Its value is empty, as in etcd's locks, or exactly
+    what `Claims` writes."""
+    if not is_claim(key, value, lease):
+        return False
+    try:
+        who = msgspec.json.decode(value, type=HolderInfo)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return not value
+    return bool(who.request) and msgspec.json.encode(who) == value
 
 
 def claim_of(prefix: bytes, key: bytes, record: Record) -> Claim:

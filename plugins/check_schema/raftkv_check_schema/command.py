@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from importlib.util import find_spec
 from itertools import islice
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -14,7 +14,6 @@ from raftkv_check_schema.plugin import SCHEMA, SCHEMAS
 from raftkv_check_schema.validator import Validator
 from raftkv_client import ClientError, Entry, InvalidRequest
 from raftkv_client.cli.plugins import Connect, Json, ask_node, client_command, print_result, print_table, printable
-from raftkv_client.health import Survey
 
 __all__ = ["app"]
 
@@ -47,7 +46,7 @@ def set_schema(
     asyncio.run(_require_usable(schema))
     with connect() as db:
         if not dry_run:
-            _require_checks(ask_node(db))
+            _require_checks(ask_node(db).statuses)
             revision = db.put(SCHEMAS + prefix, schema, content_type="application/json")
             if not as_json:
                 typer.echo(f"revision {revision}: puts under {printable(repr(prefix))} must fit the schema")
@@ -86,6 +85,9 @@ def list_schemas(connect: Connect, as_json: Json = False) -> None:
 def remove_schema(connect: Connect, prefix: Prefix) -> None:
     """Remove the schema of a prefix. Needs an admin."""
     with connect() as db:
+        answers = ask_node(db).answers
+        if any(map(_checks, answers.values())):  # otherwise it is left over
+            _require_checks(answers)
         if not db.delete(SCHEMAS + prefix):
             raise _missing(prefix)
     typer.echo(f"removed the schema for {printable(repr(prefix))}")
@@ -95,11 +97,13 @@ def _missing(prefix: str) -> ClientError:
     return ClientError(f"there is no schema for {prefix!r}; `raftkv schema list` shows the prefixes")
 
 
-def _require_checks(survey: Survey) -> None:
-    """A member without the check would store the schema like any value, so the command must look too."""
-    if lacking := [
-        each for each, status in survey.statuses.items() if SCHEMA.name not in status.get("write_checks", ())
-    ]:
+def _checks(status: Mapping[str, Any]) -> bool:
+    return SCHEMA.name in status.get("write_checks", ())
+
+
+def _require_checks(statuses: Mapping[str, Mapping[str, Any]]) -> None:
+    """A member without the check treats a schema like any value, so the command must look too."""
+    if lacking := [each for each, status in statuses.items() if not _checks(status)]:
         raise ClientError(
             f"nothing was changed, because these members do not check schemas: {', '.join(sorted(lacking))}. Add "
             f"{SCHEMA.name!r} to [write_check] use there, and restart them"
@@ -129,4 +133,5 @@ async def _broken(schema: bytes, entries: Iterable[Entry]) -> list[dict[str, str
 
 
 def _is_claim(entry: Entry) -> bool:
-    return entry.lease is not None and entry.key.endswith(f"/{entry.lease}")
+    is_bare = not entry.value or b'"request":"' in entry.value
+    return is_bare and entry.lease is not None and entry.key.endswith(f"/{entry.lease}")

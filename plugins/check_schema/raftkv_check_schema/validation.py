@@ -37,7 +37,10 @@ def _refuse_constant(name: str) -> NoReturn:
 
 def _parse(text: bytes) -> Any:
     """Decimals keep numbers exact that a float would round, or turn into infinity."""
-    return json.loads(text.decode(), parse_float=Decimal, parse_constant=_refuse_constant)
+    try:
+        return json.loads(text.decode(), parse_float=Decimal, parse_constant=_refuse_constant)
+    except ArithmeticError:
+        raise ValueError("a number's exponent is too large") from None
 
 
 def _describe(error: Exception) -> str:
@@ -59,7 +62,7 @@ def _compile(text: bytes) -> Any:
 
     try:
         schema = _parse(text)
-    except (ValueError, ArithmeticError, RecursionError) as error:
+    except (ValueError, RecursionError) as error:
         return f"the schema is not JSON: {_describe(error)}"
     if not isinstance(schema, dict | bool):
         return "a schema is a JSON object"
@@ -81,7 +84,7 @@ def _fault(schema: bytes, text: bytes | None) -> str:
     signal.setitimer(signal.ITIMER_PROF, LIMIT_S)
     try:
         value = _parse(text)
-    except (ValueError, ArithmeticError, RecursionError) as error:
+    except (ValueError, RecursionError) as error:
         return f"the value is not JSON: {_describe(error)}"
     try:
         validator.validate(value)

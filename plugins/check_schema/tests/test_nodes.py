@@ -115,6 +115,26 @@ def test_no_route_takes_a_bad_value(site: Site) -> None:
         assert (db.get("flags/a"), db.get("flags/mended").text) == (None, GOOD)
 
 
+def test_a_lease_is_no_way_past_a_schema(site: Site) -> None:
+    """The key `flags/a/cafe` has the shape of a claim. Locks of both transports work under a schema."""
+
+    def ask(path: str, **fields: Any) -> Any:
+        return site.ask("POST", f"/v3/{path}", json.dumps(fields), site.etcd_port)
+
+    name, key, value = (base64.b64encode(text.encode()).decode() for text in ("flags/a", "flags/a/cafe", BAD))
+    wait_for(lambda: site.ask_etcd("range", key="a").status == 200, "etcd's listener")
+    assert ask("lease/grant", ID=0xCAFE, TTL=600).status == 200
+    assert FAULT in site.ask("PUT", "/v1/kv/flags/a/cafe?lease=cafe", BAD).json()["detail"]
+    assert FAULT in ask("kv/put", key=key, value=value, lease=0xCAFE).json()["message"]
+    assert FAULT in ask("election/campaign", name=name, value=value, lease=0xCAFE).json()["message"]
+    assert ask("lock/lock", name=name, lease=0xCAFE).json()["key"] == key
+    assert "send the value too" in ask("kv/put", key=key, ignore_value=True).json()["message"]
+    with site.client("team") as db, db.lock("nightly"):
+        broken = json.loads(site.run("schema", "set", "", "-", "--dry-run", "--json", stdin=b"false")[1])["broken"]
+    assert [each["key"] for each in broken if each["key"].startswith(("flags/a/", "locks/"))] == []
+    assert ask("lease/revoke", ID=0xCAFE).status == 200
+
+
 def test_the_retry_of_an_applied_write_gets_its_first_answer(site: Site) -> None:
     """The schema was set in between."""
     again = site.ask("PUT", "/v1/kv/flags/retried", BAD, Idempotency_Key="once")
@@ -160,6 +180,9 @@ def test_a_schema_needs_every_member_and_then_holds_at_each(engine: str, tmp_pat
         code, said = raftkv(last, "schema", "set", "flags/", "-", stdin=SCHEMA)
         assert (code, "do not check schemas: node3" in said) == (1, True), said
         assert first.request("PUT", "/v1/kv/raftkv/schemas/flags/", SCHEMA).json()["code"] == "check_missing"
+        assert last.served("PUT", "/v1/kv/raftkv/schemas/x/", SCHEMA).status == 204
+        assert first.request("DELETE", "/v1/kv/raftkv/schemas/x/").json()["code"] == "check_missing"
+        assert "do not check schemas: node3" in raftkv(last, "schema", "remove", "x/")[1]
         last.stop()
         last.config.write_text(checking)
         last.start()

@@ -46,6 +46,7 @@ def test_a_fault_is_short_and_has_its_path() -> None:
         ({"format": "ipv4"}, b'"1.2.3"', "is not a"),
         ({"maximum": 5}, b"1e999", "is greater than"),
         ({"pattern": "^(a+)+$"}, b'"%sb"' % (b"a" * 1_000_000), "does not match"),
+        ({}, b"1e" + b"9" * 30, "exponent is too large"),
         ({}, b"NaN", "the value is not JSON"),
         ({}, '"é"'.encode("utf-16"), "the value is not JSON"),
         ({"pattern": "(?=a)"}, None, "at /pattern"),

@@ -26,6 +26,7 @@ from raftkv_server.auth import Administration
 from raftkv_server.frontend import check_rules
 from raftkv_server.frontend.write_checks import WriteChecks
 from raftkv_server.fsm.users import decode_users
+from raftkv_server.locks import Claims, HolderInfo
 from raftkv_testing.machine_store import MachineStore
 from raftkv_testing.registry import registry_of
 from raftkv_testing.write_check import WriteCheckContract
@@ -116,6 +117,8 @@ WAYS = {
     "nested": txn([], [op_txn([], [], [op_txn([], [BAD])])]),
     "strict": txn([], [BAD], is_strict=True),
     "keeping": txn([], [commands.op_put_keeping(b"flags/a", b"bad", lease=None)]),
+    "shaped like a claim": put(b"flags/a/%x" % LEASE, b"bad", lease=LEASE),
+    "shaped like a claim with a new lease": txn([], [op_put(b"flags/a/42", b"bad", lease=0x42, ttl_ms=5_000)]),
     "add": commands.add(b"flags/a", 1),
     "add in a transaction": txn([], [op_add(b"flags/a", 1)]),
 }
@@ -145,18 +148,32 @@ def test_a_new_operation_is_not_forgotten() -> None:
 
 @on_a_loop
 async def test_deletes_claims_and_other_keys_are_not_checked() -> None:
-    """Nor is a put that keeps its value."""
+    """A claim of etcd's locks is empty, and ours describes the holder."""
     worker = Worker()
     worker.store.put(b"flags/a", b"bad")
     for command in (
         *(put(key, b"bad") for key in (b"flags", b"flags0", b"a", b"\xff")),
         commands.add(b"counter", 1),
-        put(b"flags/lock/%x" % LEASE, b"bad", lease=LEASE),
-        txn([], [commands.op_put_keeping(b"flags/a", None, lease=LEASE)]),
+        put(b"flags/lock/%x" % LEASE, b"", lease=LEASE),
+        txn([], [commands.op_put_keeping(b"flags", None, lease=LEASE)]),
         commands.delete(b"flags/", b"flags0"),
     ):
         await worker.applies(command)
+    worker.store.propose = worker.propose  # type: ignore[method-assign,assignment]
+    await Claims(worker.store, b"flags").claim("lock", HolderInfo("\u00e9", "10.0.0.5", shared=True), ttl_ms=5_000)
     assert worker.check.seen == []
+
+
+@on_a_loop
+async def test_a_claim_brings_no_data_in_and_cannot_outlast_its_lease() -> None:
+    """A value that only resembles a holder's is checked."""
+    worker, key = Worker(), b"flags/%x" % LEASE
+    values = [b"{}", b'{"address":"a"}', b'{"request":"r","percent":150}', b'{"request":"r","request":"s"}']
+    for value in (*values, b""):
+        await worker.applies(put(key, value, lease=LEASE))
+    assert [value for *_, value in worker.check.seen] == values
+    error = await worker.refusal(txn([], [commands.op_put_keeping(key, None, lease=0)]))
+    assert (error.code, "send the value too" in str(error)) == ("check_refused", True)
 
 
 @on_a_loop
@@ -309,14 +326,20 @@ class TestRules:
 
     @on_a_loop
     async def test_every_member_must_run_the_check(self) -> None:
-        """One has another check, one is of an older release, and one is away. A rule can still be removed."""
+        """One has another check, one is of an older release, and one is away. The last does not prevent a removal,
+        and none prevents a delete where there are no rules."""
         worker = Worker()
         own = {**await worker.store.status(), "members": [{"node_id": f"node{n}"} for n in range(1, 5)]}
-        statuses = {"node1": own, "node2": {"write_checks": {"other": ""}}, "node3": {}}
+        statuses = {"node1": own, "node2": {"write_checks": {"other": ""}}, "node3": {"role": "follower"}}
         worker.store.statuses = lambda: asyncio.sleep(0, statuses)  # type: ignore[method-assign]
         error = await worker.refusal(put(b"rules/x", b"x"))
         assert (error.code, "node2, node3, node4." in str(error)) == ("check_missing", True)
+        for command in (commands.delete(b"rules/flags/"), commands.delete(b"", b"")):
+            assert "node2, node3." in str(await worker.refusal(command))
+        statuses.update(node2=own, node3={})
         await worker.applies(commands.delete(b"rules/flags/"))
+        statuses.update(node3={"role": "follower"})
+        await worker.applies(commands.delete(b"", b""))
 
 
 WORDS = WriteCheckPlugin("words", f"{__name__}:Words")
