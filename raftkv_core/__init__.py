@@ -41,7 +41,7 @@ if TYPE_CHECKING:
         StorageReader,
         WriteTransaction,
     )
-    from raftkv_core.interfaces.transport import InProcessTransport, Store
+    from raftkv_core.interfaces.transport import DataStore, InProcessTransport, Store
     from raftkv_core.limits import ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
 
 __version__ = "0.1.4"
@@ -55,6 +55,7 @@ __all__ = [
     "Consensus",
     "ConsensusContext",
     "ConsensusPlugin",
+    "DataStore",
     "Generations",
     "HeldGeneration",
     "InProcessTransport",

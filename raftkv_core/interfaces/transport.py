@@ -41,6 +41,8 @@ from raftkv_core.values import (
 __all__ = [
     "Change",
     "ChangesPage",
+    "ClusterStore",
+    "DataStore",
     "Finding",
     "History",
     "InProcessTransport",
@@ -48,6 +50,7 @@ __all__ = [
     "LeaderState",
     "Lease",
     "NamesNews",
+    "PlumbingStore",
     "Range",
     "ReadInfo",
     "Record",
@@ -91,8 +94,8 @@ class LeaderMonitor(Protocol):
         """Return a context that raises like `raise_if_cut_off`: on entry, on exit, and by interrupting its task."""
 
 
-class Store(Protocol):
-    """The store as a transport sees it, in the node's process or in a worker's.
+class DataStore(Protocol):
+    """Reads, watches and writes keys: the part of `Store` that most plugins need.
 
     Times are in seconds. Every method may raise `Unavailable`; reads at an old revision may raise `Compacted`.
     `stale` reads use local data only. `min_revision` makes any read wait until that revision is visible on this node.
@@ -137,6 +140,13 @@ class Store(Protocol):
         The page ends after `limit` rows, or with the row at which its keys and values reach `bytes_max` bytes.
         """
 
+    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+        """Propose an encoded command (`raftkv_core.commands`) and wait for its outcome.
+
+        Returns the state machine's answer, which may be a refusal. Raises NotApplied (or its subclasses Overloaded,
+        NoSpace and Unavailable), InvalidRequest or OutcomeUnknown.
+        """
+
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         """Answer a transaction without a write in any branch, as a linearizable read of one revision.
 
@@ -144,23 +154,24 @@ class Store(Protocol):
         up. Raises InvalidRequest for any other command; `raftkv_server.fsm.keys.query.only_reads` tells them apart.
         """
 
-    async def lease(
-        self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None
-    ) -> tuple[Lease | None, ReadInfo]:
-        """Return the lease with its keys; None if it has ended or never existed, or with `owner`, if another user
-        made it."""
-
-    async def leases(
+    def watch(
         self,
-        first: int = 1,
+        after: int,
         *,
-        limit: int = 100,
-        level: Level = "linearizable",
-        timeout_s: float | None = None,
-        owner: str | None = None,
-    ) -> tuple[list[Lease], ReadInfo]:
-        """Return leases in order of their ids, starting at `first`, without their keys. With `owner`, return
-        only those that this user made."""
+        start: bytes = b"",
+        end: bytes | None = None,
+        is_patient: bool = True,
+        heartbeat_s: float = 15.0,
+        is_early: bool = False,
+    ) -> AsyncIterator[ChangesPage]:
+        """Yield pages of changes as they happen. Raises Compacted if it may have missed a compacted change.
+
+        A page may have no changes in the range; its revision is still the place to resume. At least one page arrives
+        every `heartbeat_s`. If the node process is down, a patient watch waits and continues; otherwise it raises
+        Unavailable, so that the client can use another node.
+
+        Stale reads and `changes` on this node see every change that a watch has got. `is_early` is ignored.
+        """
 
     async def changes(
         self,
@@ -195,47 +206,27 @@ class Store(Protocol):
         one for a time in the future. Raises Compacted if the history does not reach back so far, and Refused
         (`no_times`) if the store has no format 5."""
 
-    async def history_room(self, revision: int, *, timeout_s: float | None = None) -> tuple[int, int]:
-        """Return how many more revisions and bytes the history can take before `revision` is compacted. Raises
-        Compacted."""
+    async def lease(
+        self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None
+    ) -> tuple[Lease | None, ReadInfo]:
+        """Return the lease with its keys; None if it has ended or never existed, or with `owner`, if another user
+        made it."""
 
-    def watch(
+    async def leases(
         self,
-        after: int,
+        first: int = 1,
         *,
-        start: bytes = b"",
-        end: bytes | None = None,
-        is_patient: bool = True,
-        heartbeat_s: float = 15.0,
-        is_early: bool = False,
-    ) -> AsyncIterator[ChangesPage]:
-        """Yield pages of changes as they happen. Raises Compacted if it may have missed a compacted change.
+        limit: int = 100,
+        level: Level = "linearizable",
+        timeout_s: float | None = None,
+        owner: str | None = None,
+    ) -> tuple[list[Lease], ReadInfo]:
+        """Return leases in order of their ids, starting at `first`, without their keys. With `owner`, return
+        only those that this user made."""
 
-        A page may have no changes in the range; its revision is still the place to resume. At least one page arrives
-        every `heartbeat_s`. If the node process is down, a patient watch waits and continues; otherwise it raises
-        Unavailable, so that the client can use another node.
 
-        Stale reads and `changes` on this node see every change that a watch has got. `is_early` is ignored.
-        """
-
-    async def progress(self) -> int:
-        """Return the newest revision that this node has applied, once this process has queued the changes up to it
-        for its watches. It needs no quorum. A watch has reached that revision when `quiet_until` says so."""
-
-    def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:
-        """Return a revision up to which the range of a running watch has no change above `after`; `after` itself if
-        none is known. It reads nothing, and never raises."""
-
-    async def raise_floor(self, revision: int) -> int:
-        """Make later stale reads on this node, in any process, wait for `revision`, or for the newest applied one if
-        that is lower. Returns the revision that they now wait for. It needs no quorum and no storage commit."""
-
-    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        """Propose an encoded command (`raftkv_core.commands`) and wait for its outcome.
-
-        Returns the state machine's answer, which may be a refusal. Raises NotApplied (or its subclasses Overloaded,
-        NoSpace and Unavailable), InvalidRequest or OutcomeUnknown.
-        """
+class ClusterStore(Protocol):
+    """Shows and changes the cluster. Every method may raise `Unavailable`."""
 
     async def status(self) -> dict[str, Any]:
         """Return the node's status, as in `/v1/status`."""
@@ -243,47 +234,6 @@ class Store(Protocol):
     async def statuses(self) -> dict[str, dict[str, Any]]:
         """Return `status()` of this node, then of each member that answers within two seconds, by node id. It is
         empty for a member that cannot send it, such as one of release 0.1.2. Needs no quorum."""
-
-    def standing(self) -> Standing:
-        """Return term, epoch id and compacted revision, as of the node's last answer or later. It costs no more
-        than reading an attribute, and never raises. The exact revision for a `Compacted` is in that error."""
-
-    def leader_monitor(self) -> LeaderMonitor:
-        """Return the monitor that knows whether the node has a leader; always the same one. A watch on a node that is
-        cut off from its peers stays silent, so wait inside the monitor's `guard` to send clients elsewhere."""
-
-    async def advertise(self, transport: str, urls: Sequence[str]) -> None:
-        """Publish the URLs at which clients reach this node's `transport`. Returns at once; the node proposes them
-        as soon as all members can read them. After that, older releases cannot open the store. The node process
-        forgets unpublished URLs when it restarts, so repeat the call now and then. Raises InvalidRequest."""
-
-    async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
-        """Return the advertised URLs by node id, as far as this node knows them, for current members only."""
-
-    async def backup(self) -> Snapshot:
-        """Begin a snapshot of all data that this node has applied, as `raftkv restore` reads it. Always close it."""
-
-    async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
-        """Return the users that this node has applied. This and the next method serve
-        `raftkv_server.auth`, which transports use instead.
-
-        If the number of their last change is `known`, wait up to a second for another. A `follower` is a random id;
-        it confirms that its process enforces the change `known`.
-        """
-
-    async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
-        """Wait until all members enforce a change of users. Returns those that do not after `timeout_s`."""
-
-    async def audit(self, event: Mapping[str, Any]) -> None:
-        """Append an event to this node's audit log, if it has one. Values are text, integers or None."""
-
-    async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
-        """Publish a transport's metrics, summed over its processes, by name. `/v1/status` and `/metrics` show them
-        until the next call. Names that end in `_total` are counters."""
-
-    async def tell_findings(self, source: str, findings: Sequence[Finding]) -> None:
-        """Publish what an operator must act on, for `raftkv doctor` and its alert. The findings replace those that
-        `source`, such as the plugin's name, told before. A node that restarts forgets them, so repeat the call."""
 
     async def members(self) -> Sequence[MemberStatus]:
         """Return the members as seen by the leader, or by this node if it cannot reach one."""
@@ -304,7 +254,72 @@ class Store(Protocol):
         """Make that member the leader; None chooses the most up-to-date one. Returns when the old leader has stepped
         down."""
 
+    async def backup(self) -> Snapshot:
+        """Begin a snapshot of all data that this node has applied, as `raftkv restore` reads it. Always close it."""
+
+
+class PlumbingStore(Protocol):
+    """Publishes metrics and findings, and serves `raftkv_server`'s helpers. Coroutines may raise `Unavailable`."""
+
+    async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
+        """Publish a transport's metrics, summed over its processes, by name. `/v1/status` and `/metrics` show them
+        until the next call. Names that end in `_total` are counters."""
+
+    async def tell_findings(self, source: str, findings: Sequence[Finding]) -> None:
+        """Publish what an operator must act on, for `raftkv doctor` and its alert. The findings replace those that
+        `source`, such as the plugin's name, told before. A node that restarts forgets them, so repeat the call."""
+
+    async def history_room(self, revision: int, *, timeout_s: float | None = None) -> tuple[int, int]:
+        """Return how many more revisions and bytes the history can take before `revision` is compacted. Raises
+        Compacted."""
+
+    async def progress(self) -> int:
+        """Return the newest revision that this node has applied, once this process has queued the changes up to it
+        for its watches. It needs no quorum. A watch has reached that revision when `quiet_until` says so."""
+
+    def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:
+        """Return a revision up to which the range of a running watch has no change above `after`; `after` itself if
+        none is known. It reads nothing, and never raises."""
+
+    async def raise_floor(self, revision: int) -> int:
+        """Make later stale reads on this node, in any process, wait for `revision`, or for the newest applied one if
+        that is lower. Returns the revision that they now wait for. It needs no quorum and no storage commit."""
+
+    def standing(self) -> Standing:
+        """Return term, epoch id and compacted revision, as of the node's last answer or later. It costs no more
+        than reading an attribute, and never raises. The exact revision for a `Compacted` is in that error."""
+
+    def leader_monitor(self) -> LeaderMonitor:
+        """Return the monitor that knows whether the node has a leader; always the same one. A watch on a node that is
+        cut off from its peers stays silent, so wait inside the monitor's `guard` to send clients elsewhere."""
+
+    async def advertise(self, transport: str, urls: Sequence[str]) -> None:
+        """Publish the URLs at which clients reach this node's `transport`. Returns at once; the node proposes them
+        as soon as all members can read them. After that, older releases cannot open the store. The node process
+        forgets unpublished URLs when it restarts, so repeat the call now and then. Raises InvalidRequest."""
+
+    async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
+        """Return the advertised URLs by node id, as far as this node knows them, for current members only."""
+
+    async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
+        """Return the users that this node has applied. This and the next method serve
+        `raftkv_server.auth`, which transports use instead.
+
+        If the number of their last change is `known`, wait up to a second for another. A `follower` is a random id;
+        it confirms that its process enforces the change `known`.
+        """
+
+    async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
+        """Wait until all members enforce a change of users. Returns those that do not after `timeout_s`."""
+
+    async def audit(self, event: Mapping[str, Any]) -> None:
+        """Append an event to this node's audit log, if it has one. Values are text, integers or None."""
+
     async def close(self) -> None: ...
+
+
+class Store(DataStore, ClusterStore, PlumbingStore, Protocol):
+    """The store as a plugin gets it, in the node's process or in a worker's. Begin with `DataStore`."""
 
 
 class InProcessTransport(ABC):

@@ -19,8 +19,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-import msgspec
-
 from raftkv_core.commands import check_key
 from raftkv_core.commands.records import decode_record
 from raftkv_core.config import Config
@@ -34,29 +32,7 @@ from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server._util.resolved import resolved_config
 from raftkv_server.auth import Administration
 from raftkv_server.frontend.write_checks import WriteChecks
-from raftkv_server.ipc.calls import (
-    AdvertiseCall,
-    AuditCall,
-    ChangesCall,
-    FindingsCall,
-    FloorCall,
-    GetCall,
-    GetRowsCall,
-    HistoryCall,
-    LeaseCall,
-    LeasesCall,
-    MemberCall,
-    MetricsCall,
-    NoArguments,
-    NodeCall,
-    QueryCall,
-    RangeCall,
-    RoomCall,
-    TimeCall,
-    TransportCall,
-    UnconfirmedCall,
-    UsersCall,
-)
+from raftkv_server.ipc import calls
 from raftkv_server.ipc.client import NodeClient
 from raftkv_server.ipc.messages import PROTOCOL
 from raftkv_server.process.children import PARENT_PID, die_with_parent, follow_supervisor, notify_ready, wait_for_node
@@ -219,12 +195,12 @@ class WorkerStore:
         await self._client.start(CONNECT_WAIT_S)
 
     async def recall(self, command: bytes) -> Outcome | None:
-        return await self._call("recall", QueryCall(command), _RECALLED)
+        return await self._call(calls.RecallCall(command))
 
     async def raise_floor(self, revision: int) -> int:
         floor = self._client.seen.floor()
         if floor is None or floor < revision:
-            return await self._call("raise_floor", FloorCall(revision), _REVISION)
+            return await self._call(calls.RaiseFloorCall(revision))
         return floor
 
     def standing(self) -> Standing:
@@ -234,52 +210,52 @@ class WorkerStore:
         return self._client.leader_monitor
 
     async def advertise(self, transport: str, urls: Sequence[str]) -> None:
-        await self._call("advertise", AdvertiseCall(transport, list(urls)), _NOTHING)
+        await self._call(calls.AdvertiseCall(transport, list(urls)))
 
     async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
-        return await self._call("client_urls", TransportCall(transport), _URLS)
+        return await self._call(calls.ClientUrlsCall(transport))
 
     async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
-        return await self._call("revision_at", TimeCall(time_ms), _REVISION, timeout_s)
+        return await self._call(calls.RevisionAtCall(time_ms), timeout_s)
 
     async def history_room(self, revision: int, *, timeout_s: float | None = None) -> tuple[int, int]:
-        return await self._call("history_room", RoomCall(revision), _ROOM, timeout_s)
+        return await self._call(calls.HistoryRoomCall(revision), timeout_s)
 
     async def backup(self) -> Snapshot:
         return await self._client.backup()
 
     async def tell_figures(self, transport: str, figures: Mapping[str, float]) -> None:
-        await self._call("tell_figures", MetricsCall(transport, dict(figures)), _NOTHING)
+        await self._call(calls.TellFiguresCall(transport, dict(figures)))
 
     async def tell_findings(self, source: str, findings: Sequence[Finding]) -> None:
-        await self._call("tell_findings", FindingsCall(source, list(findings)), _NOTHING)
+        await self._call(calls.TellFindingsCall(source, list(findings)))
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
-        return await self._call("names", UsersCall(known, follower), _NAMES, USERS_TIMEOUT_S)
+        return await self._call(calls.NamesCall(known, follower), USERS_TIMEOUT_S)
 
     async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
-        return await self._call("names_unconfirmed", UnconfirmedCall(number), _NODE_IDS, timeout_s)
+        return await self._call(calls.NamesUnconfirmedCall(number), timeout_s)
 
     async def audit(self, event: Mapping[str, Any]) -> None:
-        await self._call("audit", AuditCall(dict(event)), _NOTHING)
+        await self._call(calls.AuditCall(dict(event)))
 
     async def status(self) -> dict[str, Any]:
-        return await self._call("status", NoArguments(), _STATUS)
+        return await self._call(calls.StatusCall())
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
-        return await self._call("statuses", NoArguments(), _STATUS, STATUSES_TIMEOUT_S)
+        return await self._call(calls.StatusesCall(), STATUSES_TIMEOUT_S)
 
     async def members(self) -> Sequence[MemberStatus]:
-        return await self._call("members", NoArguments(), _MEMBERS)
+        return await self._call(calls.MembersCall())
 
     async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:
-        await self._call("add_member", MemberCall(member.node_id, member.address), _NOTHING, timeout_s)
+        await self._call(calls.AddMemberCall(member.node_id, member.address), timeout_s)
 
     async def remove_member(self, node_id: str, *, timeout_s: float | None = None) -> None:
-        await self._call("remove_member", NodeCall(node_id), _NOTHING, timeout_s)
+        await self._call(calls.RemoveMemberCall(node_id), timeout_s)
 
     async def transfer_leadership(self, node_id: str | None, *, timeout_s: float | None = None) -> None:
-        await self._call("transfer_leadership", NodeCall(node_id), _NOTHING, timeout_s)
+        await self._call(calls.TransferLeadershipCall(node_id), timeout_s)
 
     async def close(self) -> None:
         if self.checks is not None:
@@ -289,15 +265,8 @@ class WorkerStore:
         self._client.feed.close()
         await self._client.close()
 
-    async def _call(
-        self,
-        method: str,
-        arguments: Any,
-        decoder: msgspec.msgpack.Decoder[ResultT],
-        timeout_s: float | None = None,
-    ) -> ResultT:
-        patience = self._timeout_s if timeout_s is None else timeout_s
-        return await self._client.call(method, arguments, decoder, patience)
+    async def _call(self, call: calls.MethodCall[ResultT], timeout_s: float | None = None) -> ResultT:
+        return await self._client.call(call, self._timeout_s if timeout_s is None else timeout_s)
 
 
 class SharedStore(ReadingStore, WorkerStore):
@@ -345,12 +314,12 @@ class SocketStore(WorkerStore):
     async def _get_rows(
         self, keys: list[bytes], level: Level, timeout_s: float
     ) -> tuple[ReadInfo, list[bytes | None]]:
-        return await self._call("get_rows", GetRowsCall(keys, level), _ROWS, timeout_s)
+        return await self._call(calls.GetRowsCall(keys, level), timeout_s)
 
     async def get_many(
         self, keys: Sequence[bytes], *, level: Level = "linearizable", timeout_s: float | None = None
     ) -> tuple[list[Record | None], ReadInfo]:
-        return await self._call("get_many", GetRowsCall(list(keys), level), _RECORDS, timeout_s)
+        return await self._call(calls.GetManyCall(list(keys), level), timeout_s)
 
     async def get(
         self,
@@ -366,7 +335,7 @@ class SocketStore(WorkerStore):
         if revision is None and min_revision is None and max_lag_s is None:
             patience = self._timeout_s if timeout_s is None else timeout_s
             return await self._gets.get(key, level, patience)
-        return await self._call("get", GetCall(key, level, revision, min_revision, max_lag_s), _RECORD, timeout_s)
+        return await self._call(calls.GetCall(key, level, revision, min_revision, max_lag_s), timeout_s)
 
     async def range(
         self,
@@ -384,23 +353,23 @@ class SocketStore(WorkerStore):
         bytes_max: int | None = None,
         timeout_s: float | None = None,
     ) -> Range:
-        call = RangeCall(
+        call = calls.RangeCall(
             start, end, level, revision, min_revision, max_lag_s, limit, keys_only, count, reverse, bytes_max
         )
-        return await self._call("range", call, _RANGE, timeout_s)
+        return await self._call(call, timeout_s)
 
     async def history(
         self, key: bytes, *, before: int | None = None, limit: int = 100, timeout_s: float | None = None
     ) -> History:
-        return await self._call("history", HistoryCall(key, before, limit), _HISTORY, timeout_s)
+        return await self._call(calls.HistoryCall(key, before, limit), timeout_s)
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        return await self._call("query", QueryCall(command), _OUTCOME, timeout_s)
+        return await self._call(calls.QueryCall(command), timeout_s)
 
     async def lease(
         self, lease: int, *, level: Level = "linearizable", timeout_s: float | None = None, owner: str | None = None
     ) -> tuple[Lease | None, ReadInfo]:
-        return await self._call("lease", LeaseCall(lease, level, owner), _LEASE, timeout_s)
+        return await self._call(calls.LeaseCall(lease, level, owner), timeout_s)
 
     async def leases(
         self,
@@ -411,7 +380,7 @@ class SocketStore(WorkerStore):
         timeout_s: float | None = None,
         owner: str | None = None,
     ) -> tuple[list[Lease], ReadInfo]:
-        return await self._call("leases", LeasesCall(first, limit, level, owner), _LEASES, timeout_s)
+        return await self._call(calls.LeasesCall(first, limit, level, owner), timeout_s)
 
     async def changes(
         self,
@@ -423,7 +392,7 @@ class SocketStore(WorkerStore):
         from_compacted: bool = False,
         is_early: bool = False,  # noqa: ARG002 - the node waits anyway
     ) -> ChangesPage:
-        return await self._call("changes", ChangesCall(after, start, end, limit, from_compacted), _CHANGES)
+        return await self._call(calls.ChangesCall(after, start, end, limit, from_compacted))
 
     def watch(
         self,
@@ -493,33 +462,3 @@ class _Gets:
                     future.set_exception(copy_error(error))
         finally:
             self._waiting -= count
-
-
-_ROWS: Final[msgspec.msgpack.Decoder[tuple[ReadInfo, list[bytes | None]]]] = msgspec.msgpack.Decoder(
-    tuple[ReadInfo, list[bytes | None]]
-)
-_ROOM: Final[msgspec.msgpack.Decoder[tuple[int, int]]] = msgspec.msgpack.Decoder(tuple[int, int])
-_REVISION: Final[msgspec.msgpack.Decoder[int]] = msgspec.msgpack.Decoder(int)
-_STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decoder(dict[str, Any])
-_HISTORY: Final[msgspec.msgpack.Decoder[History]] = msgspec.msgpack.Decoder(History)
-_NAMES: Final[msgspec.msgpack.Decoder[NamesNews]] = msgspec.msgpack.Decoder(NamesNews)
-_NODE_IDS: Final[msgspec.msgpack.Decoder[list[str]]] = msgspec.msgpack.Decoder(list[str])
-_MEMBERS: Final[msgspec.msgpack.Decoder[list[MemberStatus]]] = msgspec.msgpack.Decoder(list[MemberStatus])
-_URLS: Final[msgspec.msgpack.Decoder[dict[str, list[str]]]] = msgspec.msgpack.Decoder(dict[str, list[str]])
-_NOTHING: Final[msgspec.msgpack.Decoder[None]] = msgspec.msgpack.Decoder(type(None))
-_RECORD: Final[msgspec.msgpack.Decoder[tuple[Record | None, ReadInfo]]] = msgspec.msgpack.Decoder(
-    tuple[Record | None, ReadInfo]
-)
-_RECORDS: Final[msgspec.msgpack.Decoder[tuple[list[Record | None], ReadInfo]]] = msgspec.msgpack.Decoder(
-    tuple[list[Record | None], ReadInfo]
-)
-_LEASE: Final[msgspec.msgpack.Decoder[tuple[Lease | None, ReadInfo]]] = msgspec.msgpack.Decoder(
-    tuple[Lease | None, ReadInfo]
-)
-_LEASES: Final[msgspec.msgpack.Decoder[tuple[list[Lease], ReadInfo]]] = msgspec.msgpack.Decoder(
-    tuple[list[Lease], ReadInfo]
-)
-_RANGE: Final[msgspec.msgpack.Decoder[Range]] = msgspec.msgpack.Decoder(Range)
-_OUTCOME: Final[msgspec.msgpack.Decoder[Outcome]] = msgspec.msgpack.Decoder(Outcome)
-_RECALLED: Final[msgspec.msgpack.Decoder[Outcome | None]] = msgspec.msgpack.Decoder(Outcome | None)
-_CHANGES: Final[msgspec.msgpack.Decoder[ChangesPage]] = msgspec.msgpack.Decoder(ChangesPage)

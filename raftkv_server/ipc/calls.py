@@ -1,60 +1,43 @@
-"""Less frequent requests on the node socket: status, members, and reads for workers that cannot read storage.
+"""The table of the less frequent requests on the node socket: status, members, and reads for workers.
 
-Each method has a name and a type for its arguments. The result is sent as msgpack, and the caller
-(`raftkv_server.frontend.worker`) knows its type.
+    record, info = await client.call(GetCall(b"a", "stale", None, None, None), timeout_s)
+
+Each class is one method of the store: its name, its arguments and the type of its result. Both sides of the socket
+derive their encoding from it. A node of an earlier release may answer, so a new argument goes last, with a default.
 """
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, Protocol
+from functools import cache
+from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar, get_args
 
 import msgspec
-from msgspec import Struct
 
 from raftkv_core.errors import InvalidRequest
-from raftkv_core.interfaces.consensus import Level, Member
-from raftkv_core.interfaces.transport import Finding, ReadInfo, Store
-from raftkv_core.values import Outcome
+from raftkv_core.interfaces.consensus import Level, Member, MemberStatus
+from raftkv_core.interfaces.transport import Range, ReadInfo, Store
+from raftkv_core.values import ChangesPage, Finding, History, Lease, NamesNews, Outcome, Record
 from raftkv_server.ipc.frames import UNDECODABLE
 
-__all__ = [
-    "CHANGES",
-    "AdvertiseCall",
-    "AuditCall",
-    "Calls",
-    "ChangesCall",
-    "FindingsCall",
-    "FloorCall",
-    "GetCall",
-    "GetRowsCall",
-    "HistoryCall",
-    "LeaseCall",
-    "LeasesCall",
-    "MemberCall",
-    "MetricsCall",
-    "NoArguments",
-    "NodeCall",
-    "QueryCall",
-    "RangeCall",
-    "RoomCall",
-    "RowStore",
-    "TimeCall",
-    "TransportCall",
-    "UnconfirmedCall",
-    "UsersCall",
-]
+ResultT = TypeVar("ResultT")
 
 
-CHANGES: Final = frozenset({"add_member", "remove_member", "transfer_leadership", "seal"})
-"""Methods that change something. If such a call fails, its outcome is unknown."""
+class MethodCall(msgspec.Struct, Generic[ResultT], array_like=True):
+    """The arguments of a call, named like the parameters of the method. Their types must be closed: no `Any`."""
+
+    method: ClassVar[str]
+    is_change: ClassVar[bool] = False
+    """Whether it changes something. If such a call fails, its outcome is unknown."""
+
+    def decode_result(self, result: msgspec.Raw) -> ResultT:
+        decoder: msgspec.msgpack.Decoder[ResultT] = _result_decoder(self.method)
+        return decoder.decode(result)
 
 
-class NoArguments(Struct, array_like=True, frozen=True):
-    pass
-
-
-class GetCall(Struct, array_like=True, frozen=True):
+class GetCall(MethodCall[tuple[Record | None, ReadInfo]]):
+    method = "get"
     key: bytes
     level: Level
     revision: int | None
@@ -62,34 +45,20 @@ class GetCall(Struct, array_like=True, frozen=True):
     max_lag_s: float | None
 
 
-class GetRowsCall(Struct, array_like=True, frozen=True):
-    """Reads the newest records of all keys requested at the same level in one iteration of the worker's event
-    loop."""
-
+class GetRowsCall(MethodCall[tuple[ReadInfo, list[bytes | None]]]):
+    method = "get_rows"
     keys: list[bytes]
     level: Level
 
 
-class MetricsCall(Struct, array_like=True, frozen=True):
-    transport: str
-    figures: dict[str, float]
+class GetManyCall(MethodCall[tuple[list[Record | None], ReadInfo]]):
+    method = "get_many"
+    keys: list[bytes]
+    level: Level
 
 
-class FindingsCall(Struct, array_like=True, frozen=True):
-    source: str
-    findings: list[Finding]
-
-
-class AdvertiseCall(Struct, array_like=True, frozen=True):
-    transport: str
-    urls: list[str]
-
-
-class TransportCall(Struct, array_like=True, frozen=True):
-    transport: str
-
-
-class RangeCall(Struct, array_like=True, frozen=True):
+class RangeCall(MethodCall[Range]):
+    method = "range"
     start: bytes
     end: bytes | None
     level: Level
@@ -103,15 +72,33 @@ class RangeCall(Struct, array_like=True, frozen=True):
     bytes_max: int | None
 
 
-class QueryCall(Struct, array_like=True, frozen=True):
+class QueryCall(MethodCall[Outcome]):
+    method = "query"
     command: bytes
 
 
-class FloorCall(Struct, array_like=True, frozen=True):
-    revision: int
+class RecallCall(MethodCall[Outcome | None]):
+    method = "recall"
+    command: bytes
 
 
-class ChangesCall(Struct, array_like=True, frozen=True):
+class LeaseCall(MethodCall[tuple[Lease | None, ReadInfo]]):
+    method = "lease"
+    lease: int
+    level: Level
+    owner: str | None = None
+
+
+class LeasesCall(MethodCall[tuple[list[Lease], ReadInfo]]):
+    method = "leases"
+    first: int
+    limit: int
+    level: Level
+    owner: str | None = None
+
+
+class ChangesCall(MethodCall[ChangesPage]):
+    method = "changes"
     after: int
     start: bytes
     end: bytes | None
@@ -119,53 +106,115 @@ class ChangesCall(Struct, array_like=True, frozen=True):
     from_compacted: bool = False
 
 
-class HistoryCall(Struct, array_like=True, frozen=True):
+class HistoryCall(MethodCall[History]):
+    method = "history"
     key: bytes
     before: int | None
     limit: int
 
 
-class RoomCall(Struct, array_like=True, frozen=True):
+class HistoryRoomCall(MethodCall[tuple[int, int]]):
+    method = "history_room"
     revision: int
 
 
-class TimeCall(Struct, array_like=True, frozen=True):
+class RevisionAtCall(MethodCall[int]):
+    method = "revision_at"
     time_ms: int
 
 
-class LeaseCall(Struct, array_like=True, frozen=True):
-    lease: int
-    level: Level
-    owner: str | None = None
+class RaiseFloorCall(MethodCall[int]):
+    method = "raise_floor"
+    revision: int
 
 
-class LeasesCall(Struct, array_like=True, frozen=True):
-    first: int
-    limit: int
-    level: Level
-    owner: str | None = None
+class TellFiguresCall(MethodCall[None]):
+    method = "tell_figures"
+    transport: str
+    figures: dict[str, float]
 
 
-class UsersCall(Struct, array_like=True, frozen=True):
+class TellFindingsCall(MethodCall[None]):
+    method = "tell_findings"
+    source: str
+    findings: list[Finding]
+
+
+class AdvertiseCall(MethodCall[None]):
+    method = "advertise"
+    transport: str
+    urls: list[str]
+
+
+class ClientUrlsCall(MethodCall[dict[str, list[str]]]):
+    method = "client_urls"
+    transport: str
+
+
+class NamesCall(MethodCall[NamesNews]):
+    method = "names"
     known: int
     follower: int
 
 
-class UnconfirmedCall(Struct, array_like=True, frozen=True):
+class NamesUnconfirmedCall(MethodCall[list[str]]):
+    method = "names_unconfirmed"
     number: int
 
 
-class AuditCall(Struct, array_like=True, frozen=True):
+class AuditCall(MethodCall[None]):
+    method = "audit"
     event: dict[str, str | int | None]
 
 
-class MemberCall(Struct, array_like=True, frozen=True):
+class StatusCall(MethodCall[dict[str, Any]]):
+    method = "status"
+
+
+class StatusesCall(MethodCall[dict[str, Any]]):
+    method = "statuses"
+
+
+class MembersCall(MethodCall[list[MemberStatus]]):
+    method = "members"
+
+
+class AddMemberCall(MethodCall[None]):
+    method = "add_member"
+    is_change = True
     node_id: str
     address: str
 
 
-class NodeCall(Struct, array_like=True, frozen=True):
+class RemoveMemberCall(MethodCall[None]):
+    method = "remove_member"
+    is_change = True
     node_id: str | None
+
+
+class TransferLeadershipCall(MethodCall[None]):
+    method = "transfer_leadership"
+    is_change = True
+    node_id: str | None
+
+
+class SealCall(MethodCall[msgspec.Raw]):
+    method = "seal"
+    is_change = True
+
+
+class SealedCall(MethodCall[msgspec.Raw]):
+    method = "sealed"
+
+
+_CALLS: Final[dict[str, Any]] = {call.method: call for call in MethodCall.__subclasses__()}
+CHANGES: Final = frozenset(method for method, call in _CALLS.items() if call.is_change)
+
+
+@cache
+def _result_decoder(method: str) -> msgspec.msgpack.Decoder[Any]:
+    (result,) = get_args(_CALLS[method].__orig_bases__[0])
+    return msgspec.msgpack.Decoder(result)
 
 
 class RowStore(Store, Protocol):
@@ -190,43 +239,16 @@ class Sealer(Protocol):
 
 
 class Calls:
-    """Runs calls on a store. The fields of a call match the parameters of the store's method."""
+    """Runs calls on a store."""
 
     def __init__(self, store: RowStore, sealing: Sealer | None = None) -> None:
         """Only a complete node has `sealing`."""
         self._store = store
-        decoder = msgspec.msgpack.Decoder
-        self._methods: dict[str, tuple[msgspec.msgpack.Decoder[Any], Callable[..., Awaitable[Any]]]] = {
-            "get": (decoder(GetCall), store.get),
-            "get_rows": (decoder(GetRowsCall), store.get_rows),
-            "get_many": (decoder(GetRowsCall), store.get_many),
-            "tell_figures": (decoder(MetricsCall), _untimed(store.tell_figures)),
-            "tell_findings": (decoder(FindingsCall), _untimed(store.tell_findings)),
-            "advertise": (decoder(AdvertiseCall), _untimed(store.advertise)),
-            "client_urls": (decoder(TransportCall), _untimed(store.client_urls)),
-            "range": (decoder(RangeCall), store.range),
-            "query": (decoder(QueryCall), store.query),
-            "recall": (decoder(QueryCall), _untimed(store.recall)),
-            "lease": (decoder(LeaseCall), store.lease),
-            "leases": (decoder(LeasesCall), store.leases),
-            "changes": (decoder(ChangesCall), _untimed(store.changes)),
-            "history": (decoder(HistoryCall), store.history),
-            "history_room": (decoder(RoomCall), store.history_room),
-            "revision_at": (decoder(TimeCall), store.revision_at),
-            "raise_floor": (decoder(FloorCall), _untimed(store.raise_floor)),
-            "names": (decoder(UsersCall), _untimed(store.names)),
-            "names_unconfirmed": (decoder(UnconfirmedCall), store.names_unconfirmed),
-            "audit": (decoder(AuditCall), _untimed(store.audit)),
-            "status": (decoder(NoArguments), _untimed(store.status)),
-            "statuses": (decoder(NoArguments), _untimed(store.statuses)),
-            "members": (decoder(NoArguments), self._members),
-            "add_member": (decoder(MemberCall), self._add_member),
-            "remove_member": (decoder(NodeCall), store.remove_member),
-            "transfer_leadership": (decoder(NodeCall), store.transfer_leadership),
-        }
+        functions = {method: _bind(store, method) for method in _CALLS if hasattr(RowStore, method)}
+        functions.update(members=self._members, add_member=self._add_member)
         if sealing is not None:
-            self._methods["seal"] = (decoder(NoArguments), sealing.seal)
-            self._methods["sealed"] = (decoder(NoArguments), _untimed(sealing.now))
+            functions.update(seal=sealing.seal, sealed=_untimed(sealing.now))
+        self._methods = {name: (msgspec.msgpack.Decoder(_CALLS[name]), each) for name, each in functions.items()}
 
     async def run(self, method: str, arguments: msgspec.Raw, timeout_s: float) -> Any:
         """Run a method. Raises InvalidRequest if the method is unknown or its arguments are malformed, and all errors
@@ -248,6 +270,12 @@ class Calls:
 
     async def _add_member(self, node_id: str, address: str, timeout_s: float) -> None:
         await self._store.add_member(Member(node_id, address), timeout_s=timeout_s)
+
+
+def _bind(store: RowStore, name: str) -> Callable[..., Awaitable[Any]]:
+    """Return a method of the store, in a form that takes `timeout_s`."""
+    method: Callable[..., Awaitable[Any]] = getattr(store, name)
+    return method if "timeout_s" in inspect.signature(getattr(RowStore, name)).parameters else _untimed(method)
 
 
 def _untimed(method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:

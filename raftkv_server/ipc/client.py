@@ -27,7 +27,7 @@ from raftkv_core.values import LeaderState, Standing
 from raftkv_server._util.deadlines import Deadlines
 from raftkv_server._util.pause_detector import CHECK_INTERVAL_S, PauseDetector
 from raftkv_server.ipc.acknowledged import IndexReader
-from raftkv_server.ipc.calls import CHANGES
+from raftkv_server.ipc.calls import MethodCall
 from raftkv_server.ipc.frames import FrameError, FrameProtocol
 from raftkv_server.ipc.incoming import IncomingSnapshot
 from raftkv_server.ipc.messages import (
@@ -248,19 +248,16 @@ class NodeClient:
             self._protocol.flush(BarrierRequest(request_id, max(1, int(timeout_s * 1_000)), level == "lease"))
         return future
 
-    async def call(
-        self, method: str, arguments: Any, decoder: msgspec.msgpack.Decoder[ResultT], timeout_s: float
-    ) -> ResultT:
+    async def call(self, call: MethodCall[ResultT], timeout_s: float) -> ResultT:
         """Call a method of the node. If the caller is cancelled, the node stops the work too, unless it changes
         something."""
         future: asyncio.Future[msgspec.Raw]
-        changes = method in CHANGES
-        request_id, future = self._request(timeout_s, changes=changes)
-        self.send(Call(request_id, max(1, int(timeout_s * 1_000)), method, pack(arguments)))
+        request_id, future = self._request(timeout_s, changes=call.is_change)
+        self.send(Call(request_id, max(1, int(timeout_s * 1_000)), call.method, pack(call)))
         try:
-            return decoder.decode(await future)
+            return call.decode_result(await future)
         except asyncio.CancelledError:
-            if not changes and self._requests.pop(request_id, None) is not None:
+            if not call.is_change and self._requests.pop(request_id, None) is not None:
                 self.send(Cancel(request_id))
             raise
 

@@ -154,7 +154,7 @@ class OnlyStore:
     """A store with only the methods of the protocol. It records every use of another attribute."""
 
     _METHODS: Final = frozenset(
-        name for name in vars(Store) if callable(getattr(Store, name)) and not name.startswith("_")
+        name for name in dir(Store) if callable(getattr(Store, name)) and not name.startswith("_")
     )
 
     def __init__(self, store: MachineStore, misused: list[str]) -> None:

@@ -11,10 +11,8 @@ import asyncio
 from selectors import EpollSelector
 from typing import Any, Final
 
-import msgspec
-
 from raftkv_core.errors import RequestError
-from raftkv_server.ipc.calls import NoArguments
+from raftkv_server.ipc.calls import StatusCall
 from raftkv_server.ipc.client import NodeClient
 from raftkv_server.process.datadir import Layout
 
@@ -24,8 +22,6 @@ ANSWER_S: Final = 60.0
 """Long, because a suspended node answers once it resumes, and the end of a node is noticed anyway."""
 ITERATIONS: Final = 10
 """Iterations of the loop per `step`: more than an answer needs to reach its waiter."""
-
-_STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decoder(dict[str, Any])
 
 
 class StatusProbe:
@@ -42,7 +38,7 @@ class StatusProbe:
     def ask(self) -> None:
         """Request the status, unless a request is already pending."""
         if self._asking is None:
-            self._asking = self._loop.create_task(self._client.call("status", NoArguments(), _STATUS, ANSWER_S))
+            self._asking = self._loop.create_task(self._client.call(StatusCall(), ANSWER_S))
 
     def step(self) -> dict[str, Any] | None:
         """Send and receive without blocking. Return the status if a new one has arrived."""

@@ -11,9 +11,7 @@ import os
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
-
-import msgspec
+from typing import Final, NamedTuple
 
 from raftkv_core._util.files import saving
 from raftkv_core.config import Config
@@ -24,7 +22,7 @@ from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
 from raftkv_server.fsm.snapshots.labels import LABEL_BYTES_MAX, Label, read_label
 from raftkv_server.fsm.snapshots.snapshot import SnapshotHeader, install, keys_of_table, read_header
 from raftkv_server.fsm.storage.meta import Meta, read_meta
-from raftkv_server.ipc.calls import NoArguments
+from raftkv_server.ipc.calls import StatusCall
 from raftkv_server.ipc.client import NodeClient
 from raftkv_server.node.storage.revisions import check_revisions
 from raftkv_server.node.storage.snapshot_file import chunks_of, make_storage
@@ -37,7 +35,6 @@ Progress = Callable[[int, int], None]
 """Called with the bytes done and the total."""
 
 CONNECT_WITHIN_S: Final = 5.0
-_STATUS: Final[msgspec.msgpack.Decoder[dict[str, Any]]] = msgspec.msgpack.Decoder(dict[str, Any])
 
 
 class Backup(NamedTuple):
@@ -64,7 +61,7 @@ async def backup(
         if not client.connected:
             raise client.unavailable()
         barrier = partial(client.barrier, "linearizable")
-        status = partial(client.call, "status", NoArguments(), _STATUS, CONNECT_WITHIN_S)
+        status = partial(client.call, StatusCall(), CONNECT_WITHIN_S)
         async with open_stream(barrier, status, client.backup, stale=stale) as stream:
             with saving(to, replace=replace) as file:
                 async for chunk in stream.chunks():

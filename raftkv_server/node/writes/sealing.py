@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -22,7 +22,7 @@ from raftkv_core.errors import NotApplied
 from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_core.values import raise_for_status
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.ipc.calls import NoArguments
+from raftkv_server.ipc.calls import MembersCall, MethodCall, ResultT, SealCall, SealedCall
 from raftkv_server.ipc.client import NodeClient
 from raftkv_server.process.datadir import Layout
 
@@ -92,29 +92,25 @@ class Sealing:
         return sealed
 
 
-_SEALED: Final[msgspec.msgpack.Decoder[Sealed | None]] = msgspec.msgpack.Decoder(Sealed | None)
-_MEMBERS: Final[msgspec.msgpack.Decoder[list[MemberStatus]]] = msgspec.msgpack.Decoder(list[MemberStatus])
-
-
 async def seal(config: Config) -> Sealed:
     """Seal the cluster of the running node of `config`. Raises Unavailable, OutcomeUnknown, …"""
-    sealed: Sealed = await _ask(config, "seal", msgspec.msgpack.Decoder(Sealed), SEAL_S)
-    return sealed
+    answer = await _ask(config, SealCall(), SEAL_S)
+    return msgspec.msgpack.decode(answer, type=Sealed)
 
 
 async def members_and_seal(config: Config) -> tuple[list[MemberStatus], Sealed | None]:
     """Return the members as the leader sees them, and the seal, or None if the store is not sealed. Raises
     Unavailable."""
-    members = await _ask(config, "members", _MEMBERS, ASK_S)
-    return members, await _ask(config, "sealed", _SEALED, ASK_S)
+    members = await _ask(config, MembersCall(), ASK_S)
+    return members, msgspec.msgpack.decode(await _ask(config, SealedCall(), ASK_S), type=Sealed | None)
 
 
-async def _ask(config: Config, method: str, decoder: msgspec.msgpack.Decoder[Any], timeout_s: float) -> Any:
+async def _ask(config: Config, call: MethodCall[ResultT], timeout_s: float) -> ResultT:
     client = NodeClient(Layout(config.node.data_dir).node_socket, config.node.id, pending_max=1)
     await client.start(CONNECT_WITHIN_S)
     try:
         if not client.connected:
             raise client.unavailable()
-        return await client.call(method, NoArguments(), decoder, timeout_s)
+        return await client.call(call, timeout_s)
     finally:
         await client.close()

@@ -80,7 +80,7 @@ async def _worker(manner: int, data: bytes) -> str:
     protocol.data_received(_framed(_encode(NodeFrame(1, 1, 1, [_WELCOME]))))
     answers = asyncio.gather(
         client.barrier("linearizable", 1),
-        client.call("status", calls.NoArguments(), msgspec.msgpack.Decoder(msgspec.Raw), 1),
+        client.call(calls.SealedCall(), 1),  # takes any result
         client.propose(commands.put(b"a", b"1"), timeout_s=1),
         return_exceptions=True,
     )
@@ -139,7 +139,7 @@ def _to_node() -> Iterator[bytes]:
         "range": calls.RangeCall(b"a", None, "stale", None, None, None, 10, False, True, False, None),
         "changes": calls.ChangesCall(0, b"", None, 10),
         "query": calls.QueryCall(put),
-        "status": calls.NoArguments(),
+        "status": calls.StatusCall(),
     }.items():
         yield _encode([messages.Call(1, 1_000, method, pack(arguments))])
 

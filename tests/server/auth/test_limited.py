@@ -58,7 +58,7 @@ FOR_EVERY_NAME = {
 
 def test_every_method_of_a_store_has_a_decision():
     """A new method must be refused below, or be listed as safe for every name."""
-    assert {name for name in vars(Store) if name[0] != "_"} == REFUSED.keys() | FOR_EVERY_NAME
+    assert {name for name in dir(Store) if name[0] != "_"} == REFUSED.keys() | FOR_EVERY_NAME
 
 
 @pytest.mark.parametrize("method", REFUSED)

@@ -28,7 +28,7 @@ from raftkv_core.values import Change, Record
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.frontend import worker
 from raftkv_server.fsm.snapshots.snapshot import read_header
-from raftkv_server.ipc.calls import Calls
+from raftkv_server.ipc.calls import Calls, StatusCall
 from raftkv_server.ipc.client import COMMANDS_TARGET, NodeClient
 from raftkv_server.ipc.messages import FRAME_BYTES_MAX, PROTOCOL, News
 from raftkv_server.node import server as server_module
@@ -576,10 +576,15 @@ def test_the_end_of_the_largest_lease_fits_into_a_frame() -> None:
 def test_calls_are_checked(run: Run, connected: Any, method: str) -> None:
     """An unknown method or wrong arguments are reported as the caller's error."""
 
+    class WrongCall(StatusCall):
+        arguments: str
+
+    WrongCall.method = method
+
     async def work() -> None:
         async with connected() as (_node, store):
             with pytest.raises(InvalidRequest):
-                await store._call(method, ["no", "such", "arguments"], worker._STATUS)
+                await store._call(WrongCall("no such arguments"))
 
     run(work())
 
