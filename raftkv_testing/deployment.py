@@ -18,23 +18,19 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from raftkv_server.process import socketdir
 from raftkv_server.process.launch import RESOLVED
+from raftkv_testing.mounts import Mounts
 from raftkv_testing.namespaces import entered
 from raftkv_testing.ports import free_ports
-
-if TYPE_CHECKING:
-    from raftkv_testing.mounts import Mounts
+from raftkv_testing.waiting import DEADLINE_S, wait_for
 
 __all__ = ["DEADLINE_S", "Answer", "Deployment", "ProcessKind", "free_ports", "wait_for"]
-
-DEADLINE_S = 150.0
 
 READINESS_PROBES = 20
 """So many requests almost certainly reach every HTTP worker, if there are only a few."""
@@ -60,17 +56,6 @@ class Answer(NamedTuple):
 
     def json(self) -> Any:
         return json.loads(self.body)
-
-
-def wait_for(condition: Callable[[], Any], what: str, deadline_s: float = DEADLINE_S) -> Any:
-    """Return the first true result of `condition`. Raise an AssertionError that names `what` after the deadline."""
-    end = time.monotonic() + deadline_s
-    while True:
-        result = condition()
-        if result:
-            return result
-        assert time.monotonic() < end, f"{what} did not happen within {deadline_s:.0f} s"
-        time.sleep(0.01)
 
 
 class Deployment:

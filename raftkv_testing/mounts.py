@@ -25,8 +25,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
-from raftkv_testing.deployment import wait_for
 from raftkv_testing.namespaces import NamespaceHolder
+from raftkv_testing.waiting import wait_for
 
 __all__ = ["Image", "Mounts"]
 
