@@ -10,7 +10,7 @@ import asyncio
 import os
 import random
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Set
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from functools import partial
@@ -191,14 +191,36 @@ class Assembly:
         self.storage.close()
 
     def _build(self, snapshot_file: SnapshotFile | None, make_engine: EngineFactory | None) -> None:
-        config, data, logger = self.env.config, self.env.data, self.env.logger
+        """The order matters: each part uses those before it, and is told of applied entries after them."""
+        self._build_machine(snapshot_file)
+        low_bytes = low_bytes_of(self.storage, self.env.config.limits)
+        self._build_write_path(snapshot_file, low_bytes)
+        self._build_node_machine(snapshot_file, low_bytes)
+        self.engine = self.proposer.engine = self._make_engine(make_engine)
+        self._build_space_monitor(snapshot_file, low_bytes)
+        self._build_background_tasks()
+        self._build_admission()
+        self.started = False
+        self.stopping = False
+        """The engine is stopping; do not call it any more."""
+        self._replays = make_engine is None
+        offered = capabilities(self.env.config, self.env.registry)
+        self._build_read_path(offered)
+        self._build_status(offered)
+        self._build_server()
+
+    def _build_machine(self, snapshot_file: SnapshotFile | None) -> None:
+        config, logger = self.env.config, self.env.logger
         with self.storage_blame.refusing("read"):
             self.machine = machine = StateMachine(self.storage, storage_durable=self.storage_durable, settled=False)
         if snapshot_file is not None:
             machine.mark_durable(machine.visible)
         self._check_identity()
         self.audit = AuditLog(config.security, machine, config.node.id, logger)
-        low_bytes = low_bytes_of(self.storage, config.limits)
+
+    def _build_write_path(self, snapshot_file: SnapshotFile | None, low_bytes: int) -> None:
+        """Build the committer, the proposer, and what tells watches of their work."""
+        config, machine = self.env.config, self.machine
         self.committer = Committer(
             machine,
             self.storage,
@@ -223,8 +245,38 @@ class Assembly:
             queue_commands=config.limits.queue_commands,
             queue_bytes=queue_bytes_max(config.limits, low_bytes, len(self.configured_members())),
         )
-        self._build_node_machine(snapshot_file, low_bytes)
-        self.engine = self.proposer.engine = self._make_engine(make_engine)
+
+    def _build_node_machine(self, snapshot_file: SnapshotFile | None, low_bytes: int) -> None:
+        """Build the engine's view of the store, with its copies and the space that it holds back."""
+        config, data = self.env.config, self.env.data
+        self._reserves = Reserves(self.storage, snapshot_file, self.env.free_bytes)
+        copies_go_to = data.storage if snapshot_file is None else data.streams
+        self.incoming = IncomingCopy(
+            config.node.id,
+            low_bytes=config.limits.space_low_bytes,
+            free=partial(self.env.free_bytes, copies_go_to),
+            used=partial(self.env.used_bytes, copies_go_to),
+            now=self.env.clock.monotonic,
+            logger=self.env.logger,
+        )
+        self._begin_for_backup = self._make_senders(low_bytes)
+        self.node_machine = NodeMachine(
+            self.machine,
+            self.storage,
+            self.committer,
+            self.proposer,
+            self.watched,
+            begin_snapshot=self._make_senders(low_bytes),
+            incoming=self.incoming,
+            thread=self.env.thread,
+            on_epoch=self._on_epoch,
+            on_role=self._on_role,
+            fatal=self._fatal,
+            blame=self.storage_blame,
+        )
+
+    def _build_space_monitor(self, snapshot_file: SnapshotFile | None, low_bytes: int) -> None:
+        config, data, logger, machine = self.env.config, self.env.data, self.env.logger, self.machine
         self.space = SpaceMonitor(
             machine,
             self.storage,
@@ -241,6 +293,10 @@ class Assembly:
             committer=self.committer,
         )
         self.space.measure()
+
+    def _build_background_tasks(self) -> None:
+        """Build the parts that propose commands by themselves."""
+        config, data, logger, machine = self.env.config, self.env.data, self.env.logger, self.machine
         self.ticker = Ticker(machine, self.env.clock, self.proposer.propose)
         self.timekeeper = Timekeeper(
             machine,
@@ -273,7 +329,17 @@ class Assembly:
             logger=logger,
         )
         self.node_machine.on_applied.append(self.digest_check.poll)
-        self.barrier = ReadBarrier(self._read_index, self.committer.visible)
+        self.advertiser = Advertiser(
+            machine,
+            self.proposer.propose,
+            node_id=config.node.id,
+            transports=[transport.name for transport in config.transports],
+            members=self._member_ids,
+            check_format=partial(check_format, machine, self._member_ids),
+        )
+
+    def _build_admission(self) -> None:
+        config, machine = self.env.config, self.machine
         self.revokes = RevokeGate(
             machine,
             self.proposer,
@@ -291,24 +357,16 @@ class Assembly:
             value_bytes=config.limits.value_bytes,
             check_format=partial(check_format, machine, self._member_ids),
         )
-        self.advertiser = Advertiser(
-            machine,
-            self.proposer.propose,
-            node_id=config.node.id,
-            transports=[transport.name for transport in config.transports],
-            members=self._member_ids,
-            check_format=partial(check_format, machine, self._member_ids),
-        )
-        self.started = False
-        self.stopping = False
-        """The engine is stopping; do not call it any more."""
-        offered = capabilities(config, self.env.registry)
+
+    def _build_read_path(self, offered: Set[str]) -> None:
+        """Build the parts that know how fresh this node's data and users are."""
+        config, machine = self.env.config, self.machine
+        self.barrier = ReadBarrier(self._read_index, self.committer.visible)
         self._replicated = "replicated" in offered
         self._lease_reads = "lease_reads" in offered
         has_read_index = {"replicated", "linearizable_reads"} <= offered
         self.lag_monitor = LagMonitor(machine, self.engine, self.env.clock, alone=not has_read_index)
         self.catch_up = CatchUpMonitor(self.engine, self.env.clock, lambda: self.committer.logged_bytes)
-        self._replays = make_engine is None
         self.users = UserPublisher(
             machine,
             self.proposer.propose,
@@ -319,6 +377,9 @@ class Assembly:
             cut_off_s=config.security.cut_off_s,
         )
         self.node_machine.on_applied.append(self.users.poll)
+
+    def _build_status(self, offered: Set[str]) -> None:
+        config, logger, machine = self.env.config, self.env.logger, self.machine
         self.status = NodeStatus(
             config=config,
             machine=machine,
@@ -354,6 +415,10 @@ class Assembly:
             needs_named_admin=partial(needs_named_admin, config, self.env.registry),
             now_s=self.env.now_s,
         )
+
+    def _build_server(self) -> None:
+        """Build the store for this process, and the socket for the others."""
+        config, logger, machine = self.env.config, self.env.logger, self.machine
         self.sealing = Sealing(machine, self.proposer.propose, partial(self.env.random_bytes, 16))
         self.pause_detector = PauseDetector(self.env.clock.boottime)
         self.store = LocalStore(
@@ -390,35 +455,6 @@ class Assembly:
         self.node_machine.on_acknowledged = self.server.acknowledged
         self.server.show(*machine.visible, self.storage.generation)
         self._publish_standing()
-
-    def _build_node_machine(self, snapshot_file: SnapshotFile | None, low_bytes: int) -> None:
-        """Build the engine's view of the store, with its copies and the space that it holds back."""
-        config, data = self.env.config, self.env.data
-        self._reserves = Reserves(self.storage, snapshot_file, self.env.free_bytes)
-        copies_go_to = data.storage if snapshot_file is None else data.streams
-        self.incoming = IncomingCopy(
-            config.node.id,
-            low_bytes=config.limits.space_low_bytes,
-            free=partial(self.env.free_bytes, copies_go_to),
-            used=partial(self.env.used_bytes, copies_go_to),
-            now=self.env.clock.monotonic,
-            logger=self.env.logger,
-        )
-        self._begin_for_backup = self._make_senders(low_bytes)
-        self.node_machine = NodeMachine(
-            self.machine,
-            self.storage,
-            self.committer,
-            self.proposer,
-            self.watched,
-            begin_snapshot=self._make_senders(low_bytes),
-            incoming=self.incoming,
-            thread=self.env.thread,
-            on_epoch=self._on_epoch,
-            on_role=self._on_role,
-            fatal=self._fatal,
-            blame=self.storage_blame,
-        )
 
     def _make_engine(self, make_engine: EngineFactory | None) -> Consensus:
         config, registry = self.env.config, self.env.registry
