@@ -159,6 +159,10 @@ class Listener:
     """The configuration allows it beyond loopback without a credential or TLS."""
     advertise: str = ""
     """The address for clients, `host:port`; empty: `bind`."""
+    asks_for_credential: bool | None = None
+    """Whether clients need one; with TLS alone they do not. None: guessed from the names of the settings."""
+    is_encrypted: bool | None = None
+    """Whether it uses TLS. None: guessed likewise."""
 
 
 @dataclass(frozen=True, slots=True)

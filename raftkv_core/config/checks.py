@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import combinations
 from typing import Any, Final
 
@@ -53,8 +54,22 @@ def listeners(config: Config, registry: Registry) -> list[tuple[str, Listener]]:
     for selected in config.transports:
         plugin = registry.transport(selected.name)
         bound = plugin.listeners(registry.settings(plugin, selected.settings))
-        found += [(selected.name, listener) for listener in bound]
+        found += [(selected.name, _guess_protection(listener, selected.settings)) for listener in bound]
     return found
+
+
+def _guess_protection(listener: Listener, settings: Mapping[str, Any]) -> Listener:
+    """Fill in what a listener does not say. `is_encrypted` stays None for a plugin without the usual settings."""
+    asks, is_encrypted = listener.protected, None
+    if "access" in settings:
+        keys = ["token_file", "tls_client_ca_file", *(["join_token_file"] if listener.name == "management" else [])]
+        asks = settings["access"] == "names" or any(map(settings.get, keys))
+        is_encrypted = bool(settings.get("tls_cert_file"))
+    return replace(
+        listener,
+        asks_for_credential=asks if listener.asks_for_credential is None else listener.asks_for_credential,
+        is_encrypted=is_encrypted if listener.is_encrypted is None else listener.is_encrypted,
+    )
 
 
 def insecure_listeners(config: Config, registry: Registry) -> list[str]:
@@ -239,7 +254,8 @@ def _ports(config: Config, registry: Registry, replicated: bool) -> str:
 
 def _engine_listeners(config: Config, registry: Registry) -> Sequence[Listener]:
     plugin = registry.consensus(config.consensus.name)
-    return plugin.listeners(registry.settings(plugin, config.consensus.settings))
+    bound = plugin.listeners(registry.settings(plugin, config.consensus.settings))
+    return [_guess_protection(listener, config.consensus.settings) for listener in bound]
 
 
 def _bypasses_users(config: Config, registry: Registry) -> str:
@@ -358,12 +374,9 @@ def _unauthenticated_listeners(config: Config, registry: Registry) -> Iterator[s
 
 
 def _open_addresses(settings: Mapping[str, Any], bound: Sequence[Listener]) -> list[str]:
-    """Return the addresses at which clients need no credential. A listener with TLS alone is `protected`, but admits
-    everybody. A token for the management listener alone protects no keys."""
-    if "access" not in settings:
-        return [listener.bind for listener in bound if not listener.protected]
-    asks = settings["access"] == "names" or settings.get("token_file") or settings.get("tls_client_ca_file")
-    return [] if asks else [bound[0].bind]
+    """Return the addresses at which clients need no credential; only the first if one setting closes them all."""
+    addresses = [listener.bind for listener in bound if not listener.asks_for_credential]
+    return addresses[:1] if "access" in settings else addresses
 
 
 def config_warnings(config: Config, registry: Registry) -> Iterator[str]:

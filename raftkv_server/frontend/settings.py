@@ -61,6 +61,8 @@ def in_workers(settings: type[ServingSettings], *, load: str, summary: str = "")
                 chosen.bind,
                 protected=bool(chosen.token_file or chosen.tls_cert_file or chosen.access == "names"),
                 insecure=chosen.insecure,
+                asks_for_credential=bool(chosen.token_file or chosen.tls_client_ca_file or chosen.access == "names"),
+                is_encrypted=bool(chosen.tls_cert_file),
             )
         ],
         stop_s=lambda chosen: chosen.graceful_timeout_s + EXIT_TIMEOUT_S,

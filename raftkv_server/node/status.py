@@ -48,20 +48,10 @@ def exposed_listeners(config: Config, registry: Registry) -> list[dict[str, Any]
     """Describe the listeners beyond loopback, for clients and for members. `is_encrypted` is None for a plugin
     without the usual settings for TLS."""
     found = []
-    settings_of = {transport.name: transport.settings for transport in config.transports}
     for transport, listener in listeners(config, registry):
         if Address.parse(listener.bind).is_loopback:
             continue
-        settings, asks, is_encrypted = settings_of[transport], listener.protected, None
-        if "access" in settings:  # a listener with TLS alone is `protected`, but admits everybody
-            keys = [
-                "token_file",
-                "tls_client_ca_file",
-                *(["join_token_file"] if listener.name == "management" else []),
-            ]
-            asks = settings["access"] == "names" or any(map(settings.get, keys))
-            is_encrypted = bool(settings.get("tls_cert_file"))
-        name = f"{transport}.{listener.name}"
+        name, asks, is_encrypted = f"{transport}.{listener.name}", listener.asks_for_credential, listener.is_encrypted
         found.append({"name": name, "bind": listener.bind, "asks_for_credential": asks, "is_encrypted": is_encrypted})
     bind, engine = config.node.raft_bind, config.consensus.settings
     if "replicated" in capabilities(config, registry) and not Address.parse(bind).is_loopback:

@@ -110,21 +110,28 @@ class HttpSettings(ListenerSettings, kw_only=True):
 
 
 def _listeners(settings: HttpSettings) -> Sequence[Listener]:
-    both = bool(settings.tls_cert_file) or settings.access == "names"
+    is_encrypted = bool(settings.tls_cert_file)
+    both_ask = settings.access == "names" or bool(settings.tls_client_ca_file)
+    asks = both_ask or bool(settings.token_file)
     clients = Listener(
         "http",
         settings.bind,
-        protected=both or bool(settings.token_file),
+        protected=asks or is_encrypted,
         insecure=settings.insecure,
         advertise=settings.advertise,
+        asks_for_credential=asks,
+        is_encrypted=is_encrypted,
     )
     if not settings.management_bind:
         return [clients]
+    asks = both_ask or bool(settings.management_token_file)
     management = Listener(
         "management",
         settings.management_bind,
-        protected=both or bool(settings.management_token_file),
+        protected=asks or is_encrypted,
         insecure=settings.management_insecure,
+        asks_for_credential=asks,
+        is_encrypted=is_encrypted,
     )
     return [clients, management]
 
