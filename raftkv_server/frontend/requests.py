@@ -1,8 +1,23 @@
 """Helpers for answering requests: ranges of keys, transactions that only read, pacing of large answers, backups."""
 
 from raftkv_server.fsm.keys.query import only_reads
+from raftkv_server.fsm.parts import first_revision_command
 from raftkv_server.reads.backups import BackupStream, open_backup
 from raftkv_server.reads.pacing import Pacer, build_from, is_small
-from raftkv_server.reads.ranges import Range, above_prefix
+from raftkv_server.reads.ranges import KeyRange, above_prefix
 
-__all__ = ["BackupStream", "Pacer", "Range", "above_prefix", "build_from", "is_small", "only_reads", "open_backup"]
+__all__ = [
+    "BackupStream",
+    "KeyRange",
+    "Pacer",
+    "Range",
+    "above_prefix",
+    "build_from",
+    "first_revision_command",
+    "is_small",
+    "only_reads",
+    "open_backup",
+]
+
+Range = KeyRange
+"""Its name in release 0.1.3."""

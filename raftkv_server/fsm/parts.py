@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
+from raftkv_core import commands
 from raftkv_core.commands.operations import WIDE, Op, transactions
 
-__all__ = ["DELETES", "PUTS", "leaves_nothing", "operations_of"]
+__all__ = ["DELETES", "PUTS", "first_revision_command", "leaves_nothing", "operations_of"]
 
 PUTS: Final = frozenset((Op.PUT, Op.PUT_LEASED, Op.PUT_KEEPING, Op.ADD))
 """The operations that set a key. Its name follows; then value and lease, except in ADD."""
@@ -24,9 +25,14 @@ def operations_of(decoded: Sequence[Any]) -> Sequence[Any]:
     return ((decoded[0], *decoded[2:]),)
 
 
+def first_revision_command(key: bytes, idempotency_key: bytes) -> bytes:
+    """Encode a command that gives an empty store its first revision, for a protocol that has no revision 0. It puts
+    `key` and deletes it again, so an empty store takes it even with a full disk, and whatever write checks say."""
+    return commands.txn([], [commands.op_put(key, b""), commands.op_delete(key)], idempotency_key=idempotency_key)
+
+
 def leaves_nothing(decoded: Any) -> bool:
-    """Return whether the command only puts an empty key and deletes it again. etcd's transport begins an empty store
-    so, before it serves locks or reads."""
+    """Return whether the command is a `first_revision_command`."""
     match decoded:
         case (Op.TXN, _, (), ((Op.PUT, key, b"", *_), (Op.DELETE, deleted, None, _)), ()):
             return bool(key == deleted)

@@ -60,7 +60,7 @@ from raftkv_server.ipc.messages import (
 )
 from raftkv_server.reads.feed import Feed
 from raftkv_server.reads.leader import Monitor
-from raftkv_server.reads.ranges import Range
+from raftkv_server.reads.ranges import KeyRange
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 
 __all__ = ["NodeClient"]
@@ -335,7 +335,7 @@ class NodeClient:
     def _awaited(self, revision: int) -> None:
         self.send(Awaited(revision))
 
-    def _watch(self, begin: Sequence[Range], end: Sequence[Range], wants_progress: bool) -> None:
+    def _watch(self, begin: Sequence[KeyRange], end: Sequence[KeyRange], wants_progress: bool) -> None:
         self.send(Watch([*begin], [*end], wants_progress))
 
     # ---------------------------------------------------------------- in

@@ -68,7 +68,7 @@ from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.batches import Batch
 from raftkv_server.node.writes.proposer import Proposer
-from raftkv_server.reads.ranges import Range
+from raftkv_server.reads.ranges import KeyRange
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_server.reads.spans import RevisionSpan, RevisionSpans
 
@@ -421,7 +421,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         for span in spans:
             self._held_spans.add(span)
 
-    def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
+    def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
         """Implement `Watcher`. A worker that does not read gets no early pages, and waits for the next commit."""
         if self.writable:
             self.send(Applied(wanted, after, page))

@@ -22,7 +22,7 @@ from raftkv_core.errors import Compacted, Unavailable
 from raftkv_core.values import Change, ChangesPage
 from raftkv_server.reads.pacing import Pacer
 from raftkv_server.reads.position import WatchPosition
-from raftkv_server.reads.ranges import Range, Ranges
+from raftkv_server.reads.ranges import KeyRange, Ranges
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_server.reads.spans import RevisionSpan, RevisionSpans
 
@@ -88,7 +88,7 @@ class Feed:
 
     def __init__(
         self,
-        subscribe: Callable[[Sequence[Range], Sequence[Range], bool], None],
+        subscribe: Callable[[Sequence[KeyRange], Sequence[KeyRange], bool], None],
         hurry: Callable[[], None],
         check: Callable[[], object] = lambda: None,
     ) -> None:
@@ -98,14 +98,14 @@ class Feed:
         self._subscribe = subscribe
         self._hurry = hurry
         self._check = check
-        self._subscriptions: dict[Range, _Subscription] = {}
+        self._subscriptions: dict[KeyRange, _Subscription] = {}
         self._ranges = Ranges()
         """Finds the keys of `_subscriptions` that contain a key."""
-        self._begin: list[Range] = []
-        self._end: list[Range] = []
+        self._begin: list[KeyRange] = []
+        self._end: list[KeyRange] = []
         self._progress_requests: list[asyncio.Future[int]] = []
         """Calls of `progress` that the node has not been asked for yet."""
-        self._asked: deque[tuple[list[Range], list[asyncio.Future[int]]]] = deque()
+        self._asked: deque[tuple[list[KeyRange], list[asyncio.Future[int]]]] = deque()
         """Calls of `subscribe` without a confirmation, in order."""
         self._connections = 0
         self._reported = 0
@@ -114,7 +114,7 @@ class Feed:
         """The feed has delivered all changes up to its revision."""
         self._ahead = 0
         """The revision of the newest early page."""
-        self._recent: deque[tuple[Range, int, ChangesPage]] = deque(maxlen=RECENT_PAGES)
+        self._recent: deque[tuple[KeyRange, int, ChangesPage]] = deque(maxlen=RECENT_PAGES)
         """The arguments of the newest calls of `applied`."""
         self._due = RevisionSpans()
         self._reading: asyncio.Task[None] | None = None
@@ -173,7 +173,7 @@ class Feed:
             return after
         return max(after, self._delivered.revision)
 
-    def _join(self, after: int, wanted: Range, *, is_patient: bool) -> WatchPosition:
+    def _join(self, after: int, wanted: KeyRange, *, is_patient: bool) -> WatchPosition:
         if (subscription := self._subscriptions.get(wanted)) is None:
             subscription = self._subscriptions[wanted] = _Subscription()
             self._ranges.add(wanted)
@@ -188,7 +188,7 @@ class Feed:
         self._hurry_for(watch)
         return watch
 
-    def _queue_recent(self, watch: WatchPosition, wanted: Range) -> None:
+    def _queue_recent(self, watch: WatchPosition, wanted: KeyRange) -> None:
         """Queue the early pages that the watch lacks, as one page, as far as none is missing. Without this, a watch
         of a busy range that once fell back to storage would stay there."""
         reached = max(watch.after, watch.queued)
@@ -202,7 +202,7 @@ class Feed:
         if changes:
             self._queue(watch, ChangesPage(changes, reached))
 
-    def _leave(self, watch: WatchPosition, wanted: Range) -> None:
+    def _leave(self, watch: WatchPosition, wanted: KeyRange) -> None:
         watch.close()
         self._untaken.pop(watch, None)
         watches = self._subscriptions[wanted].watches
@@ -210,10 +210,10 @@ class Feed:
         if not watches:
             self._forget_later(wanted)
 
-    def _forget_later(self, wanted: Range) -> None:
+    def _forget_later(self, wanted: KeyRange) -> None:
         self._subscriptions[wanted].lingering = asyncio.get_running_loop().call_later(LINGER_S, self._forget, wanted)
 
-    def _forget(self, wanted: Range) -> None:
+    def _forget(self, wanted: KeyRange) -> None:
         if self._subscriptions[wanted].is_confirmed:
             del self._subscriptions[wanted]
             self._ranges.remove(wanted)
@@ -231,7 +231,7 @@ class Feed:
             return page
         return ChangesPage([change for change in page.changes if change.revision > watch.after], page.revision)
 
-    def _watches_of(self, wanted: Range) -> list[WatchPosition]:
+    def _watches_of(self, wanted: KeyRange) -> list[WatchPosition]:
         subscription = self._subscriptions.get(wanted)
         return [] if subscription is None else [*subscription.watches]
 
@@ -300,7 +300,7 @@ class Feed:
         else:
             self._delivered.announce(revision)
 
-    def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
+    def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
         self._ahead = page.revision
         self._recent.append((wanted, after, page))
         watches = self._watches_of(wanted)
@@ -385,10 +385,12 @@ class Feed:
                 await self._skip(needed, after, reached, pacer)
             after = reached
 
-    async def _distribute(self, changes: Sequence[Change], ranges: set[Range], revision: int, pacer: Pacer) -> bool:
+    async def _distribute(
+        self, changes: Sequence[Change], ranges: set[KeyRange], revision: int, pacer: Pacer
+    ) -> bool:
         """Queue the changes up to `revision` for the watches of `ranges`. Returns False, and queues nothing, if that
         would take too much memory."""
-        found: dict[Range, list[Change]] = {}
+        found: dict[KeyRange, list[Change]] = {}
         size = matches = 0
         for change in changes:
             if change.revision > revision:
@@ -431,7 +433,7 @@ class Feed:
                     if pacer.is_due(WAKE_COST):
                         await asyncio.sleep(0)
 
-    def _note_change(self, wanted: Range, revision: int) -> None:
+    def _note_change(self, wanted: KeyRange, revision: int) -> None:
         subscription = self._subscriptions.get(wanted)
         if subscription is not None and subscription.last is not None:
             subscription.last = max(subscription.last, revision)

@@ -15,9 +15,9 @@ from typing import Final
 
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
 
-__all__ = ["Range", "Ranges", "above_prefix"]
+__all__ = ["KeyRange", "Ranges", "above_prefix"]
 
-Range = tuple[bytes, bytes | None]
+KeyRange = tuple[bytes, bytes | None]
 """Keys with start <= key < end; an end of None means no upper bound."""
 
 _ABOVE_ALL_KEYS: Final = b"\xff" * (LONG_KEY_BYTES_MAX + 1)
@@ -26,7 +26,7 @@ _ABOVE_ALL_KEYS: Final = b"\xff" * (LONG_KEY_BYTES_MAX + 1)
 class _Node:
     __slots__ = ("end", "end_max", "left", "order", "priority", "right", "start", "wanted")
 
-    def __init__(self, wanted: Range) -> None:
+    def __init__(self, wanted: KeyRange) -> None:
         start, end = self.wanted = wanted
         self.start = start
         self.end = _ABOVE_ALL_KEYS if end is None else end
@@ -50,10 +50,10 @@ class Ranges:
     """A set of key ranges."""
 
     def __init__(self) -> None:
-        self._keys: dict[bytes, Range] = {}
+        self._keys: dict[bytes, KeyRange] = {}
         self._root: _Node | None = None
 
-    def add(self, wanted: Range) -> None:
+    def add(self, wanted: KeyRange) -> None:
         """Add a range that is not in the set."""
         start, end = wanted
         if end == start + b"\0":
@@ -61,7 +61,7 @@ class Ranges:
         else:
             self._root = _insert(self._root, _Node(wanted))
 
-    def remove(self, wanted: Range) -> None:
+    def remove(self, wanted: KeyRange) -> None:
         """Remove a range that is in the set."""
         start, end = wanted
         if end == start + b"\0":
@@ -69,14 +69,14 @@ class Ranges:
         else:
             self._root = _delete(self._root, _Node(wanted))
 
-    def of(self, key: bytes) -> list[Range]:
+    def of(self, key: bytes) -> list[KeyRange]:
         """Return the ranges that contain `key`, in an order that does not depend on the shape of the tree."""
         found = [self._keys[key]] if key in self._keys else []
         _collect(self._root, key, found)
         return found
 
 
-def _collect(node: _Node | None, key: bytes, found: list[Range]) -> None:
+def _collect(node: _Node | None, key: bytes, found: list[KeyRange]) -> None:
     while node is not None and key < node.end_max:
         if key < node.start:
             node = node.left

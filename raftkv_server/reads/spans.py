@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raftkv_server.reads.ranges import Range
+from raftkv_server.reads.ranges import KeyRange
 
 __all__ = ["RevisionSpan", "RevisionSpans", "spans_of"]
 
@@ -23,12 +23,12 @@ SPANS_MAX: Final = 16
 class RevisionSpan(NamedTuple):
     """Says that the range `wanted` may have changed in the revisions above `after` up to `last`."""
 
-    wanted: Range
+    wanted: KeyRange
     after: int
     last: int
 
 
-def spans_of(wanted: Range, revisions: Sequence[int]) -> list[RevisionSpan]:
+def spans_of(wanted: KeyRange, revisions: Sequence[int]) -> list[RevisionSpan]:
     """Return the spans of a range that changed at these revisions, which are in order and may repeat."""
     newest = [*dict.fromkeys(revisions)][-SPANS_MAX:]
     return [
@@ -41,7 +41,7 @@ class RevisionSpans:
     """The spans of many ranges. Those of one range are in order and do not overlap."""
 
     def __init__(self) -> None:
-        self._by_range: dict[Range, list[RevisionSpan]] = {}
+        self._by_range: dict[KeyRange, list[RevisionSpan]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._by_range)
@@ -58,7 +58,7 @@ class RevisionSpans:
         if len(known) > SPANS_MAX:
             known[:2] = [RevisionSpan(wanted, known[0].after, known[1].last)]
 
-    def discard(self, wanted: Range) -> None:
+    def discard(self, wanted: KeyRange) -> None:
         self._by_range.pop(wanted, None)
 
     def take(self, revision: int) -> list[RevisionSpan]:

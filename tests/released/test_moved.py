@@ -1,4 +1,4 @@
-"""Every module of release 0.1.2 (`modules-4.txt`) is still importable, through `raftkv_core/_moved.py`."""
+"""Every module of releases 0.1.2 and 0.1.3 (`modules-*.txt`) is still importable, through `_moved.py`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import raftkv_core
 from raftkv_core._moved import MOVED, RENAMED
 from tests.released.test_offered import OFFERED
 
-MODULES = Path(__file__).with_name("modules-4.txt").read_text().split()
+MODULES = sorted({name for file in Path(__file__).parent.glob("modules-*.txt") for name in file.read_text().split()})
 
 
 def python(*words: str, cwd: Path) -> str:

@@ -15,7 +15,7 @@ from raftkv_core import commands
 from raftkv_core.commands.entries import decode_entry
 from raftkv_core.errors import RequestError
 from raftkv_core.values import Change, Outcome, Record
-from raftkv_server.reads.ranges import Range
+from raftkv_server.reads.ranges import KeyRange
 from tests.simulation.node import Died
 
 if TYPE_CHECKING:
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 KEYS = (b"k/a", b"k/c", b"k/e/1", b"k/e/2", b"k/g")
-BUSY: tuple[Range, ...] = ((b"k/", b"k0"), (b"k/a", b"k/a\0"), (b"k/e/", b"k/e0"), (b"k/b", b"k/e/2"))
+BUSY: tuple[KeyRange, ...] = ((b"k/", b"k0"), (b"k/a", b"k/a\0"), (b"k/e/", b"k/e0"), (b"k/b", b"k/e/2"))
 """All keys, one key, a prefix, and a range that is no prefix."""
-QUIET: tuple[Range, ...] = ((b"k/b", b"k/b\0"), (b"k/d", b"k/e"), (b"quiet/", b"quiet0"))
+QUIET: tuple[KeyRange, ...] = ((b"k/b", b"k/b\0"), (b"k/d", b"k/e"), (b"quiet/", b"quiet0"))
 """Nobody writes here. The first two lie between keys that change."""
 LARGE_BYTES = 70 << 10
 """A change with two such values is too large for an early page."""
@@ -75,7 +75,7 @@ class Model:
             new = self._records[key] = Record(created, revision, version + 1, 0, value)
             self.changes.append(Change(revision, len(self.changes) - first, key, new, old))
 
-    def between(self, after: int, last: int, span: Range) -> list[Change]:
+    def between(self, after: int, last: int, span: KeyRange) -> list[Change]:
         """Return the changes of a range with after < revision <= last."""
         return [each for each in self.changes if after < each.revision <= last and span[0] <= each.key < span[1]]
 

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv_core.errors import Compacted, RequestError
 from raftkv_core.values import Change, Position, Record
 from raftkv_server.fsm.state import AppliedEntry
-from raftkv_server.reads.ranges import Range
+from raftkv_server.reads.ranges import KeyRange
 from tests.simulation.changes import BUSY, QUIET, Changer, Model
 from tests.simulation.node import Died
 
@@ -127,7 +127,7 @@ class Watch:
     """One client's position in one range. It outlasts the watches at single nodes."""
 
     def __init__(self, watchers: Watchers, name: str, choice: random.Random) -> None:
-        self.span: Range = choice.choice(QUIET if choice.random() < 0.4 else BUSY)
+        self.span: KeyRange = choice.choice(QUIET if choice.random() < 0.4 else BUSY)
         self.reached = 0
         """The client has all changes up to this revision."""
         self._watchers = watchers

@@ -4,12 +4,12 @@ import random
 from itertools import product
 
 import pytest
-from raftkv_transport_etcd.services import paging
 from raftkv_transport_etcd.services.rows import span_of
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
+from raftkv_server.frontend import paging
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 FIELDS = ("key", "version", "create_revision", "mod_revision", "value")
@@ -36,7 +36,7 @@ def expected(kvs, asked):
 
 def test_any_range_agrees_with_a_model(server, etcd, monkeypatch):
     """Random ranges match the model, across pages and inside a transaction."""
-    monkeypatch.setattr(paging, "FIRST_ROWS", 2)
+    monkeypatch.setattr(paging, "QUICK_ROWS", 2)
     monkeypatch.setattr(paging, "ROWS_MAX", 3)
     chance = random.Random(1)
     for _ in range(30):
@@ -71,7 +71,7 @@ def test_any_range_agrees_with_a_model(server, etcd, monkeypatch):
 
 def test_the_pages_of_a_range_are_of_one_revision(server, etcd, monkeypatch):
     """A write between two pages does not change the result."""
-    monkeypatch.setattr(paging, "FIRST_ROWS", 1)
+    monkeypatch.setattr(paging, "QUICK_ROWS", 1)
     server.put(b"a", b"b", b"c")
     go_past = paging.Pages._go_past
     monkeypatch.setattr(

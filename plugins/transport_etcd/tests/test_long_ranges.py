@@ -7,10 +7,11 @@ from http.client import HTTPConnection
 
 import pytest
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.services import paging, ranges, selection
+from raftkv_transport_etcd.services import ranges, selection
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
+from raftkv_server.frontend import paging
 from raftkv_testing.transport.kit import eventually
 
 ALL = {"key": b"k", "range_end": b"l"}
@@ -141,7 +142,7 @@ def test_sorting_in_several_scans_gives_the_same_order(serve, monkeypatch, targe
     ]
     expected = [etcd("KV/Txn", success=[{"request_range": each}]).responses[0].response_range for each in requests]
     sort_within(700, monkeypatch)
-    monkeypatch.setattr(paging, "FIRST_ROWS", 5)
+    monkeypatch.setattr(paging, "QUICK_ROWS", 5)
     monkeypatch.setattr(paging, "ROWS_MAX", 5)
     for request, wanted in zip(requests, expected, strict=True):
         found = etcd("KV/Range", **request)

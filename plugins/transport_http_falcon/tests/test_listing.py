@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from raftkv_transport_http_falcon.api import pages
 
 from plugins.transport_http_falcon.tests.bad_requests import BAD_RANGES
 from raftkv_core import commands
+from raftkv_server.frontend import paging
 
 
 def keys(document: dict[str, Any]) -> list[str]:
@@ -184,7 +184,7 @@ def test_large_values_make_short_pages(serve: Callable[..., Any]) -> None:
 
 def test_a_large_page_is_read_in_pieces(serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """Large values after many small ones are not all read at once. Only the first piece asks the cluster."""
-    monkeypatch.setattr(pages, "PIECE_BYTES", 400_000)
+    monkeypatch.setattr(paging, "PIECE_BYTES", 400_000)
     served = serve(page_bytes_max=1 << 20)
     for number in range(200):
         served.request("PUT", f"/v1/kv/k{number:03}", b"v" * (1 if number < 100 else 100_000))
@@ -198,7 +198,7 @@ def test_a_large_page_is_read_in_pieces(serve: Callable[..., Any], monkeypatch: 
 
 def test_many_small_rows_come_in_one_page(serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """The pieces that are read form a single page."""
-    monkeypatch.setattr(pages, "PIECE_BYTES", 1_000)
+    monkeypatch.setattr(paging, "PIECE_BYTES", 1_000)
     served = serve()
     served.call(lambda: served.store.set_up(**{f"k{number:04}": b"v" for number in range(700)}))
     document = served.get("/v1/kv?limit=600&count").json()
@@ -209,7 +209,7 @@ def test_many_small_rows_come_in_one_page(serve: Callable[..., Any], monkeypatch
 def test_history_that_goes_while_a_page_is_read(serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """A node low on space compacts all history. A client that wanted the newest page gets a newer one. Only a client
     that asked for a revision gets an error."""
-    monkeypatch.setattr(pages, "PIECE_BYTES", 200)
+    monkeypatch.setattr(paging, "PIECE_BYTES", 200)
     served = serve()
     store = served.store
     served.call(lambda: store.set_up(**{f"k{number:03}": b"v" for number in range(100)}))

@@ -12,7 +12,7 @@ from typing import Final
 
 from raftkv_core.values import Change, ChangesPage
 from raftkv_server.reads.feed import bytes_of
-from raftkv_server.reads.ranges import Range
+from raftkv_server.reads.ranges import KeyRange
 
 __all__ = ["ReadChange", "fast_path_pages"]
 
@@ -26,8 +26,8 @@ ReadChange = Callable[[int, int], Change]
 
 
 def fast_path_pages(
-    changes: Sequence[tuple[int, bytes]], places: Mapping[Range, Sequence[int]], read: ReadChange
-) -> dict[Range, ChangesPage]:
+    changes: Sequence[tuple[int, bytes]], places: Mapping[KeyRange, Sequence[int]], read: ReadChange
+) -> dict[KeyRange, ChangesPage]:
     """Return a page for each range, or none at all if they would be too large.
 
     `changes` are whole revisions, as revision and key in order. `places` has the positions of each range's

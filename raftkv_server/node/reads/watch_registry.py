@@ -20,7 +20,7 @@ from typing import Final, Protocol
 
 from raftkv_core.values import ChangesPage
 from raftkv_server.node.reads.watch_fast_path import ReadChange, fast_path_pages
-from raftkv_server.reads.ranges import Range, Ranges
+from raftkv_server.reads.ranges import KeyRange, Ranges
 from raftkv_server.reads.spans import RevisionSpan, RevisionSpans, spans_of
 
 __all__ = ["WatchRegistry", "Watcher"]
@@ -48,7 +48,7 @@ class Watcher(Protocol):
     def changed(self, revision: int, spans: Sequence[RevisionSpan]) -> None:
         """Report that storage shows `revision`. The spans contain all watched changes since the last call."""
 
-    def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
+    def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
         """Take all changes of a range above the revision `after`. Storage may not show them yet."""
 
 
@@ -56,7 +56,7 @@ class _Subscriber:
     """What the node knows about one watcher."""
 
     def __init__(self, reported: int) -> None:
-        self.ranges: dict[Range, None] = {}
+        self.ranges: dict[KeyRange, None] = {}
         self.due = RevisionSpans()
         """The changes not reported yet."""
         self.reported = reported
@@ -83,7 +83,7 @@ class WatchRegistry:
         self._shown = revision
         self._applied = applied
         self._commit_soon = commit_soon
-        self.ranges: dict[Range, _WatchedRange] = {}
+        self.ranges: dict[KeyRange, _WatchedRange] = {}
         self._index = Ranges()
         self._subscribers: dict[Watcher, _Subscriber] = {}
         self._report_timer: asyncio.TimerHandle | None = None
@@ -101,7 +101,9 @@ class WatchRegistry:
 
     # ---------------------------------------------------------------- watchers
 
-    def subscribe(self, watcher: Watcher, begin: Sequence[Range], end: Sequence[Range], wants_progress: bool) -> None:
+    def subscribe(
+        self, watcher: Watcher, begin: Sequence[KeyRange], end: Sequence[KeyRange], wants_progress: bool
+    ) -> None:
         """Remove the ranges `end` from those of `watcher`, add the ranges `begin`, and confirm it. With
         `wants_progress`, the newest revision is reported to it soon."""
         subscriber = self._subscribers.setdefault(watcher, _Subscriber(self._shown))
@@ -138,7 +140,7 @@ class WatchRegistry:
         if subscriber.ranges:
             asyncio.get_running_loop().call_soon(self._remove_in_steps, watcher, subscriber)
 
-    def _remove(self, watcher: Watcher, wanted: Range) -> None:
+    def _remove(self, watcher: Watcher, wanted: KeyRange) -> None:
         watchers = self.ranges[wanted].watchers
         del watchers[watcher]
         if not watchers:
@@ -168,11 +170,11 @@ class WatchRegistry:
             _logger.exception("changes were not passed to watches, which read them from storage instead")
             self._note_unknown(after, self._applied())
 
-    def _find_places(self, changes: Sequence[tuple[int, bytes]]) -> dict[Range, list[int]] | None:
+    def _find_places(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[int]] | None:
         """Return the positions of the changes of each range that has some; None if that would take long."""
         if len(changes) > LOOKUPS_MAX:
             return None
-        places: dict[Range, list[int]] = {}
+        places: dict[KeyRange, list[int]] = {}
         matches = 0
         for place, (_revision, key) in enumerate(changes):
             for wanted in self._index.of(key):
@@ -182,7 +184,7 @@ class WatchRegistry:
                 return None
         return places
 
-    def _search(self, changes: Sequence[tuple[int, bytes]]) -> dict[Range, list[RevisionSpan]]:
+    def _search(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[RevisionSpan]]:
         """Return the spans of each range that has changes."""
         by_key = sorted(changes, key=itemgetter(1))
         revisions, keys = [*map(itemgetter(0), by_key)], [*map(itemgetter(1), by_key)]
@@ -197,7 +199,7 @@ class WatchRegistry:
                 found[wanted] = spans_of(wanted, sorted(revisions[low:high]))
         return found
 
-    def _note(self, spans: dict[Range, list[RevisionSpan]], pages: dict[Range, ChangesPage]) -> None:
+    def _note(self, spans: dict[KeyRange, list[RevisionSpan]], pages: dict[KeyRange, ChangesPage]) -> None:
         """Keep the spans for the next report, and send the early pages."""
         for wanted, some in spans.items():
             watched, page = self.ranges[wanted], pages.get(wanted)

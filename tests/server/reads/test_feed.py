@@ -21,7 +21,7 @@ from raftkv_server.node.reads import watch_fast_path as early
 from raftkv_server.node.reads import watch_registry
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.reads import feed
-from raftkv_server.reads.ranges import Range, Ranges
+from raftkv_server.reads.ranges import KeyRange, Ranges
 from raftkv_server.reads.spans import RevisionSpan
 from raftkv_testing.simulation.virtual import run_virtual
 
@@ -47,7 +47,7 @@ class Link:
     def changed(self, revision: int, stretches: Sequence[RevisionSpan]) -> None:
         self.send(partial(self._world.feed.changed, revision, stretches))
 
-    def applied(self, wanted: Range, after: int, page: ChangesPage) -> None:
+    def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
         self.send(partial(self._world.feed.applied, wanted, after, page))
 
 
@@ -97,7 +97,7 @@ class World:
         self._check()
         return ChangesPage(self.between(after, revision, (start, end)), revision)
 
-    def between(self, after: int, revision: int, wanted: Range) -> list[Change]:
+    def between(self, after: int, revision: int, wanted: KeyRange) -> list[Change]:
         start, end = wanted
         return [each for each in self.history[after:revision] if start <= each.key and (not end or each.key < end)]
 
@@ -134,13 +134,13 @@ class World:
             self.link = Link(self)
             self.feed.connected()
 
-    def check_quiet(self, after: int, wanted: Range) -> int:
+    def check_quiet(self, after: int, wanted: KeyRange) -> int:
         revision = self.feed.quiet_until(after, start=wanted[0], end=wanted[1])
         assert after <= revision <= len(self.history)
         assert self.between(after, revision, wanted) == []
         return revision
 
-    async def follow(self, wanted: Range, until: int) -> None:
+    async def follow(self, wanted: KeyRange, until: int) -> None:
         """Follow a range as long polls and streams do, and compare each page with the history."""
         random, after = self.random, 0
 
@@ -197,7 +197,7 @@ async def compact_under_watches(seed: int) -> Counter[str]:
     random = world.random
     reached = dict.fromkeys([*RANGES, (b"a/00", b"a/01"), (b"b/00", b"b/1")], 0)
 
-    async def follow(wanted: Range) -> None:
+    async def follow(wanted: KeyRange) -> None:
         try:
             async for page in world.feed.follow(0, *wanted, is_patient=True, heartbeat_s=1e9):
                 assert page.changes == world.between(reached[wanted], page.revision, wanted)
@@ -257,7 +257,7 @@ def test_watches_of_a_range_share_their_pages_and_get_heartbeats_on_time() -> No
     run_virtual(run())
 
 
-async def subscribed(world: World, ranges: Sequence[Range]) -> list[asyncio.Future[ChangesPage]]:
+async def subscribed(world: World, ranges: Sequence[KeyRange]) -> list[asyncio.Future[ChangesPage]]:
     """Begin a watch of each range. Return the futures of their first pages."""
     options = {"is_patient": True, "heartbeat_s": 1e9}
     pages = [asyncio.ensure_future(anext(world.feed.follow(0, *wanted, **options))) for wanted in ranges]

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv_server.reads.ranges import Range, Ranges, above_prefix
+from raftkv_server.reads.ranges import KeyRange, Ranges, above_prefix
 
 keys = st.text("ab\xff", max_size=3).map(lambda text: text.encode("latin-1"))
 ranges = st.one_of(
@@ -20,7 +20,7 @@ ranges = st.one_of(
 
 
 @given(st.lists(ranges, max_size=30, unique=True), st.data(), keys)
-def test_a_key_finds_all_ranges_that_hold_it(added: list[Range], data: st.DataObject, key: bytes) -> None:
+def test_a_key_finds_all_ranges_that_hold_it(added: list[KeyRange], data: st.DataObject, key: bytes) -> None:
     """A watch hears of every change in its range and of no other, whatever kind of range it is."""
     known = Ranges()
     for wanted in added:
@@ -41,7 +41,7 @@ def test_a_key_finds_all_ranges_that_hold_it(added: list[Range], data: st.DataOb
     ],
     ids=["apart", "overlapping", "nested"],
 )
-def test_thousands_of_ranges_cost_few_steps(range_of: Callable[[int], Range]) -> None:
+def test_thousands_of_ranges_cost_few_steps(range_of: Callable[[int], KeyRange]) -> None:
     """Adding a range, removing one, and looking up a key that few contain, each compare with few of 5,000 ranges."""
     compared = [0]
 

@@ -10,9 +10,9 @@ from typing import Any, Final
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth import LimitedStore
+from raftkv_server.frontend.paging import Pages
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.node import Node, id_of
-from raftkv_transport_etcd.services.paging import Pages
 
 __all__ = ["CLUSTER_VERSION", "VERSION", "Cluster", "quota_of"]
 

@@ -19,6 +19,7 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import WIDE_BYTES_MAX
 from raftkv_core.values import Outcome, Record, raise_for_status
 from raftkv_server.auth import LimitedStore
+from raftkv_server.frontend.paging import QUICK_ROWS
 from raftkv_server.locks import CLAIMS_MAX, listed_claims, put_and_list
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.leases import Leases
@@ -29,8 +30,6 @@ from raftkv_transport_etcd.services.rpc_types import Call
 __all__ = ["Locks"]
 
 FIRST_PAGE_BYTES: Final = 1 << 20
-FIRST_PAGE_CLAIMS: Final = 128
-"""The largest page that the store reads without a thread."""
 SESSION_S: Final = 60
 """Time to live of the lease that a client gets if it names none, as in etcd."""
 
@@ -145,7 +144,7 @@ def _earlier_token(outcome: Outcome) -> int:
 async def _read_claims(store: Store, name: bytes) -> tuple[dict[bytes, Record], int]:
     """Return the claims on a name, and the revision of that state."""
     read = partial(store.range, name + b"/", name + b"0")
-    found = await read(limit=FIRST_PAGE_CLAIMS, bytes_max=FIRST_PAGE_BYTES)
+    found = await read(limit=QUICK_ROWS, bytes_max=FIRST_PAGE_BYTES)
     if found.more:
         found = await read(limit=CLAIMS_MAX, bytes_max=WIDE_BYTES_MAX)
     if found.more:

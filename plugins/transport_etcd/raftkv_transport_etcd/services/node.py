@@ -6,9 +6,9 @@ from typing import Final
 
 import xxhash
 
-from raftkv_core import commands
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import raise_for_status
+from raftkv_server.frontend.requests import first_revision_command
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.generated.etcd_pb2 import ResponseHeader
 
@@ -61,8 +61,7 @@ class Node:
         _record, info = await self.store.get(FIRST_KEY)
         if info.revision:
             return info.revision
-        both = [commands.op_put(FIRST_KEY, b""), commands.op_delete(FIRST_KEY)]
-        once = commands.txn([], both, idempotency_key=b"etcd: first revision")  # all workers may try
+        once = first_revision_command(FIRST_KEY, b"etcd: first revision")  # all workers may try
         return raise_for_status(await self.store.propose(once)).revision
 
     async def local_revision(self) -> int:

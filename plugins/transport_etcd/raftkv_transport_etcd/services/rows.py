@@ -11,7 +11,7 @@ from raftkv_core.commands import decode_record
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
 from raftkv_core.values import Record
-from raftkv_server.frontend.requests import Range, above_prefix
+from raftkv_server.frontend.requests import KeyRange, above_prefix
 from raftkv_transport_etcd.generated.etcd_pb2 import KeyValue, RangeRequest, RangeResponse
 
 __all__ = [
@@ -43,7 +43,7 @@ ORDERS: Final[dict[int, Callable[[Row], Any]]] = {
 }
 
 
-def span_of(key: bytes, range_end: bytes) -> Range:
+def span_of(key: bytes, range_end: bytes) -> KeyRange:
     """Return the store's bounds. An empty `range_end` means one key, and a NUL means no end. If no key can be in the
     range, start and end are equal."""
     start = b"" if key == b"\0" and range_end else _storable(key)

@@ -12,9 +12,9 @@ from typing import Final
 
 from raftkv_core.errors import Compacted, Unavailable
 from raftkv_core.interfaces.transport import Store
+from raftkv_server.frontend import paging
 from raftkv_server.frontend.requests import build_from
 from raftkv_transport_etcd.generated.etcd_pb2 import RangeRequest
-from raftkv_transport_etcd.services import paging
 from raftkv_transport_etcd.services.rows import ORDERS, Row, filtered, is_in_key_order, span_of
 
 __all__ = ["Selection", "SortMemory"]

@@ -17,7 +17,7 @@ from typing import Final
 from raftkv_core.errors import Compacted
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import ChangesPage
-from raftkv_server.frontend.requests import Pacer, Range
+from raftkv_server.frontend.requests import KeyRange, Pacer
 from raftkv_transport_etcd.generated.etcd_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from raftkv_transport_etcd.services.events import EventOptions, Events
 from raftkv_transport_etcd.services.node import Node
@@ -56,7 +56,7 @@ class Watch:
         call: Call[WatchRequest],
         watch_id: int,
         request: WatchCreateRequest,
-        span: Range,
+        span: KeyRange,
         *,
         revision: int,
         moved: asyncio.Event,
@@ -118,7 +118,7 @@ class WatchGroups:
         self._node = node
         self._progress_s = progress_s
         self._events = Events()
-        self._groups: dict[tuple[Store, Range], _Group] = {}
+        self._groups: dict[tuple[Store, KeyRange], _Group] = {}
 
     async def join(self, store: Store, watch: Watch, revision: int) -> None:
         """Deliver changes as they happen. Returns when the watch must read by itself; raises the store's errors.
@@ -195,7 +195,7 @@ class WatchGroups:
                 part = page.changes[: bisect_right(page.changes, revision, key=_revision_of)]
                 await self.deliver(ChangesPage(part, revision), [watch], pacer)
 
-    async def _run_group(self, store: Store, span: Range, group: _Group, *, is_ahead: bool) -> None:
+    async def _run_group(self, store: Store, span: KeyRange, group: _Group, *, is_ahead: bool) -> None:
         (start, end), pacer = span, Pacer()
         future = group.revision if is_ahead else -1
         try:
@@ -212,7 +212,7 @@ class WatchGroups:
             for watch in group.watches:  # after a compaction, a watch that is further ahead may go on
                 watch.leave(None if isinstance(error, Compacted) else error)
 
-    def _dissolve(self, store: Store, span: Range, group: _Group) -> None:
+    def _dissolve(self, store: Store, span: KeyRange, group: _Group) -> None:
         if self._groups.get((store, span)) is group:
             del self._groups[store, span]
 

@@ -18,12 +18,12 @@ from falcon.asgi import Response
 
 from raftkv_core.errors import RequestError, StorageError
 from raftkv_core.interfaces.transport import Range, Record
+from raftkv_server.frontend.paging import above, continued, read_newest, read_page
 from raftkv_transport_http_falcon.api.answers import NDJSON, read_headers, row_of
 from raftkv_transport_http_falcon.api.description import READ_HEADERS, Answer, reads
 from raftkv_transport_http_falcon.api.large import in_parts
-from raftkv_transport_http_falcon.api.pages import read_newest, read_page
 from raftkv_transport_http_falcon.api.parameters import RANGE, READ
-from raftkv_transport_http_falcon.api.ranges import above, continued, read_range
+from raftkv_transport_http_falcon.api.ranges import read_range
 from raftkv_transport_http_falcon.api.requests import Request, read_options
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.connections.exchange import FINITE

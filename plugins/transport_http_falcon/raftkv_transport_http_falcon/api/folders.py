@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from raftkv_core.interfaces.transport import Range, ReadInfo, Record
+from raftkv_server.frontend.paging import continued
 from raftkv_server.frontend.requests import above_prefix
-from raftkv_transport_http_falcon.api.ranges import continued
 from raftkv_transport_http_falcon.api.requests import Query
 from raftkv_transport_http_falcon.problems import Problem
 

@@ -10,14 +10,14 @@ from falcon.asgi import Response
 from raftkv_core import commands
 from raftkv_core.errors import Refused
 from raftkv_core.limits import COMMAND_KEYS_MAX, KEY_BYTES_MAX
+from raftkv_server.frontend.paging import above, continued, read_newest, read_page
 from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import key_row, put_bytes, read_headers, respond, row_of, wants_msgpack
 from raftkv_transport_http_falcon.api.description import READ_HEADERS, document, reads, writes
 from raftkv_transport_http_falcon.api.folders import Folders
 from raftkv_transport_http_falcon.api.large import respond_with
-from raftkv_transport_http_falcon.api.pages import read_newest, read_page
 from raftkv_transport_http_falcon.api.parameters import RANGE, READ
-from raftkv_transport_http_falcon.api.ranges import above, continued, read_range
+from raftkv_transport_http_falcon.api.ranges import read_range
 from raftkv_transport_http_falcon.api.requests import Query, Request, read_options
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem

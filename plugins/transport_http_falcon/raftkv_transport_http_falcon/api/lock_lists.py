@@ -11,6 +11,7 @@ from falcon.asgi import Response
 
 from raftkv_core.errors import Overloaded, Refused
 from raftkv_core.interfaces.transport import Range
+from raftkv_server.frontend.paging import PIECE_BYTES, QUICK_ROWS, read_newest
 from raftkv_server.frontend.requests import above_prefix
 from raftkv_server.locks import CLAIMS_MAX, claims_in, escape_name, name_of
 from raftkv_transport_http_falcon.api import schemas
@@ -19,7 +20,6 @@ from raftkv_transport_http_falcon.api.description import document, reads, with_d
 from raftkv_transport_http_falcon.api.folders import Folders
 from raftkv_transport_http_falcon.api.large import respond_with
 from raftkv_transport_http_falcon.api.locks import ElectionResource, LockResource, SemaphoreResource
-from raftkv_transport_http_falcon.api.pages import PIECE_BYTES, read_newest
 from raftkv_transport_http_falcon.api.requests import Request
 from raftkv_transport_http_falcon.api.service import Resource
 
@@ -28,8 +28,6 @@ __all__ = ["ElectionsResource", "LocksResource", "SemaphoresResource"]
 _LIMIT: Final = 100
 _CLAIMS_MAX: Final = 1_000
 """A page ends with the name at which it has this many claims, or `page_bytes_max` of them."""
-_FEW_CLAIMS: Final = 128
-"""The largest page that the store reads without a thread."""
 
 
 class LocksResource(Resource):
@@ -69,7 +67,7 @@ class LocksResource(Resource):
         for folder in found:
             if (name := name_of(self.ONE.KIND, folder)) is None:
                 continue
-            claims = await read(folder, above_prefix(folder), limit=_FEW_CLAIMS)
+            claims = await read(folder, above_prefix(folder), limit=QUICK_ROWS)
             if claims.more:
                 claims = await read(folder, above_prefix(folder), limit=CLAIMS_MAX)
             names.append((name, folder, claims))

@@ -12,12 +12,12 @@ from urllib.parse import quote, urlencode
 
 from falcon.asgi import Response
 
+from raftkv_server.frontend.paging import Row, continued
 from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import put_bytes, row_of, wants_msgpack
 from raftkv_transport_http_falcon.api.description import document, reads
 from raftkv_transport_http_falcon.api.large import respond_with
-from raftkv_transport_http_falcon.api.pages import Row
-from raftkv_transport_http_falcon.api.ranges import continued, read_range
+from raftkv_transport_http_falcon.api.ranges import read_range
 from raftkv_transport_http_falcon.api.requests import Request
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.problems import Problem

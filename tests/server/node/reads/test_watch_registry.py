@@ -18,7 +18,7 @@ from raftkv_server.frontend import worker
 from raftkv_server.node.reads import watch_fast_path as early
 from raftkv_server.process.datadir import Layout
 from raftkv_server.reads import feed
-from raftkv_server.reads.ranges import Range
+from raftkv_server.reads.ranges import KeyRange
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 KEYS = [b"%c/%d" % (letter, number) for letter in b"abc" for number in range(4)]
@@ -26,14 +26,14 @@ LAST = b"a/0", b"b/0", b"c/0"
 """Each watched range contains one of these keys."""
 
 
-def a_range(random: Random) -> Range:
+def a_range(random: Random) -> KeyRange:
     letter = random.choice(b"abc")
     return random.choice(
         [(b"%c/0" % letter, b"%c/0\0" % letter), (b"%c/" % letter, b"%c0" % letter), (b"", None), (b"a/0", b"b/2")]
     )
 
 
-async def followed(store: Store, wanted: Range, after: int, until: list[int], random: Random) -> list[Change]:
+async def followed(store: Store, wanted: KeyRange, after: int, until: list[int], random: Random) -> list[Change]:
     """Collect a watch's changes up to the last revision. The reader is slow at times, and resumes after errors."""
     changes: list[Change] = []
     while True:

@@ -1,0 +1,187 @@
+"""Reads ranges of any size from one revision, in pieces, so that other clients are served in between.
+
+page = await read_page(store.range, b"a", b"b", limit=10_000, bytes_max=8 << 20)    # for one answer
+async for rows in Pages(store, (b"a", b"b")):                                       # for a stream
+    ...
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any, Final, TypeVar
+
+from raftkv_core import commands
+from raftkv_core.errors import Compacted
+from raftkv_core.interfaces.consensus import Level
+from raftkv_core.interfaces.transport import DataStore, Range, Record
+from raftkv_core.limits import LONG_KEY_BYTES_MAX
+from raftkv_server.reads.ranges import KeyRange, above_prefix
+from raftkv_server.reads.store import QUICK_ROWS
+
+__all__ = [
+    "PAGE_BYTES",
+    "PIECE_BYTES",
+    "QUICK_ROWS",
+    "Pages",
+    "Row",
+    "above",
+    "continued",
+    "read_newest",
+    "read_page",
+]
+
+ROWS_MAX: Final = 2_000
+PAGE_BYTES: Final = 1 << 20
+"""Size of the keys and values after which a page ends. With its last row, a page is within gRPC's usual 4 MiB."""
+PIECE_BYTES: Final = 4 << 20
+"""Bytes to request at a time. Rows may come over the node socket, whose messages are limited."""
+
+_ATTEMPTS: Final = 5
+"""Attempts to read a page whose revision is compacted meanwhile, as may happen on a node that is low on space."""
+
+Row = tuple[bytes, Record]
+ReadRange = Callable[..., Awaitable[Range]]
+"""`Store.range`."""
+PageT = TypeVar("PageT")
+
+
+def above(key: bytes) -> bytes | None:
+    """Return the smallest key greater than `key`, as a bound; None if there is none."""
+    return key + b"\x00" if len(key) < LONG_KEY_BYTES_MAX else above_prefix(key)
+
+
+def continued(start: bytes, end: bytes | None, after: bytes, *, reverse: bool) -> KeyRange | None:
+    """Return the rest of a range after the key `after`; None if nothing can be left."""
+    commands.check_key(after)
+    if reverse:
+        end = after if end is None else min(end, after)
+    else:
+        following = above(after)
+        if following is None:
+            return None
+        start = max(start, following)
+    return None if end is not None and end <= start else (start, end)
+
+
+async def read_page(
+    read: ReadRange,
+    start: bytes,
+    end: bytes | None,
+    *,
+    limit: int,
+    bytes_max: int,
+    reverse: bool = False,
+    count: bool = False,
+    **options: Any,
+) -> Range:
+    """Read up to `limit` rows of one revision. The page ends with the row that reaches `bytes_max` bytes."""
+    piece_bytes = min(bytes_max, PIECE_BYTES)
+    page = await read(start, end, limit=limit, bytes_max=piece_bytes, reverse=reverse, count=count, **options)
+    options.setdefault("revision", page.info.revision)
+    options.update(level="stale", min_revision=page.info.revision)  # the first piece was fresh enough
+    piece, rows = page, [*page.rows]
+    while piece.more and len(rows) < limit and (bytes_max := bytes_max - _size(piece.rows)) > 0:
+        rest = continued(start, end, rows[-1][0], reverse=reverse)
+        assert rest is not None, "there are more rows"
+        piece_bytes = min(bytes_max, PIECE_BYTES)
+        piece = await read(*rest, limit=limit - len(rows), bytes_max=piece_bytes, reverse=reverse, **options)
+        rows += piece.rows
+    return page._replace(rows=rows, more=piece.more)
+
+
+async def read_newest(read: Callable[..., Awaitable[PageT]], *arguments: Any, **options: Any) -> PageT:
+    """Call `read`, and retry if its revision is compacted meanwhile. Raises Compacted if the client chose it."""
+    for attempt in range(1, _ATTEMPTS + 1):
+        try:
+            return await read(*arguments, **options)
+        except Compacted:
+            if "revision" in options or attempt == _ATTEMPTS:
+                raise
+    raise AssertionError("the last attempt returns or raises")
+
+
+def _size(rows: Sequence[Row]) -> int:
+    return sum(len(key) + len(record.value) for key, record in rows)
+
+
+class Pages:
+    """The pages of a range, and the number of its rows. `revision` None means the newest. Iterate once."""
+
+    def __init__(
+        self,
+        store: DataStore,
+        span: KeyRange,
+        *,
+        revision: int | None = None,
+        level: Level = "linearizable",
+        min_revision: int | None = None,
+        limit: int | None = None,
+        keys_only: bool = False,
+        reverse: bool = False,
+    ) -> None:
+        self._store = store
+        self._start, self._end = span
+        self._revision = revision
+        self._level = level
+        self._min_revision = min_revision
+        self._limit = limit
+        self._keys_only = keys_only
+        self._reverse = reverse
+        self.revision = 0
+        """The store's revision when the first page was read."""
+        self.count = 0
+        """The rows of the whole range, also those beyond the limit. Known after the last page."""
+        self.is_over = False
+        self._total: int | None = None
+
+    async def __aiter__(self) -> AsyncIterator[list[Row]]:
+        while not self.is_over:
+            yield await self.read()
+
+    async def read(self) -> list[Row]:
+        """Return the next page. An iteration continues after it."""
+        if self._limit == 0:
+            self.count, self.is_over = await self._count_rest(), True
+            return []
+        in_thread = self._revision is not None  # then a count costs no second trip to a thread
+        size = ROWS_MAX if in_thread else QUICK_ROWS  # most ranges fit, and need no thread
+        left = sys.maxsize if self._limit is None else self._limit - self.count
+        page = await self._read(min(size, left), count=in_thread and left <= size and self._total is None)
+        if page.count is not None:
+            self._total = self.count + page.count
+        self.count += len(page.rows)
+        self.is_over = not page.more or self.count == self._limit
+        if page.more:
+            self._go_past(page.rows[-1][0])
+            if self.is_over:
+                self.count = self._total or self.count + await self._count_rest()
+        return page.rows
+
+    async def _count_rest(self) -> int:
+        return (await self._read(0, count=True)).count or 0
+
+    async def _read(self, limit: int, *, count: bool = False) -> Range:
+        page = await self._store.range(
+            self._start,
+            self._end,
+            level=self._level,
+            revision=self._revision,
+            min_revision=self._min_revision,
+            limit=limit,
+            keys_only=self._keys_only,
+            count=count,
+            reverse=self._reverse,
+            bytes_max=PAGE_BYTES,
+        )
+        self.revision = self.revision or page.info.revision
+        self._level, self._revision = "stale", self._revision or self.revision  # this node has that revision now
+        return page
+
+    def _go_past(self, key: bytes) -> None:
+        if self._reverse:
+            self._end = key
+        else:
+            start = above(key)
+            assert start is not None, "there are more rows"
+            self._start = start

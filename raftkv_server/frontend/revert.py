@@ -1,0 +1,238 @@
+"""Plans a revert: finds how a range differs from an older revision, and builds the transaction that takes that back.
+
+    part = await plan_revert(store, start, end, to=5, revision=9)
+    _revision, changed_key = await find_change(store, part, end)
+    if changed_key is None:
+        await store.propose(await revert_command(store, part, idempotency_key))
+
+A *part* is as much as one transaction can take. It depends only on its start and the two revisions, so a retry builds
+the same command. Keys with leases are left alone, so their changes do not stop a revert: a heartbeat would otherwise
+defeat every one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any, Final
+
+from raftkv_core import commands
+from raftkv_core.commands import Operator, Target
+from raftkv_core.interfaces.transport import DataStore, Record, Store
+from raftkv_core.limits import COMMAND_BYTES_MAX, KEY_BYTES_MAX, TXN_OPERATIONS_MAX
+from raftkv_core.values import WRITER, Change
+from raftkv_server.frontend.paging import above, read_page
+
+__all__ = ["RevertPart", "find_change", "plan_revert", "revert_command"]
+
+_GUARDS_MAX: Final = TXN_OPERATIONS_MAX - 1
+"""Keys with a compare of their own, besides the compare of the whole part."""
+_ENCODING_BYTES: Final = 32
+"""Upper limit for what a compare or an operation takes besides its key, value and attributes."""
+_CHANGE_BYTES: Final = 44
+"""What a change takes in the history, besides its key and what it replaces."""
+_REPLACING_BYTES: Final = 110
+"""Upper limit for what it takes more if the key exists, besides the value and the attributes."""
+_WRITTEN_BYTES_MAX: Final = COMMAND_BYTES_MAX - (_GUARDS_MAX + 4) * (KEY_BYTES_MAX + _ENCODING_BYTES)
+"""Leaves room for the compares of single keys. A store with long keys or large values needs none of them, because it
+has strict transactions, so one large value fits although it exceeds this."""
+_REPLACED_BYTES_MAX: Final = 8 << 20
+_EXAMINED_KEYS_MAX: Final = 20_000
+_EXAMINED_BYTES_MAX: Final = 128 << 20
+"""A part also ends after this much, however little differs, because its transaction examines all of it."""
+_STRICT_FORMAT: Final = 5
+_PAGE_ROWS: Final = 500
+_PAGE_BYTES: Final = 1 << 20
+
+
+@dataclass
+class RevertPart:
+    """The keys with start <= key < end, as they were at `to` and as they are at `revision`."""
+
+    to: int
+    revision: int
+    start: bytes
+    end: bytes | None
+    more: bool = False
+    """Whether the next part begins at `end`."""
+    changes: list[tuple[bytes, Record | None, Record | None]] = field(default_factory=list)
+    """Each key that differs, with its current record and its old one."""
+    leased: list[bytes] = field(default_factory=list)
+    """Keys that differ, but have or had a lease."""
+    untouched: list[tuple[bytes, int]] = field(default_factory=list)
+    """The first other keys without a lease, with their revisions."""
+    gaps: list[tuple[bytes, bytes | None]] = field(default_factory=list)
+    """Ranges that no compare may cover: each run of keys with leases, up to the keys before and after it."""
+    room: tuple[int, int] = (0, 0)
+    """The revisions and bytes that the history can take before it loses `to`."""
+
+    def count_history_bytes(self) -> int:
+        """Return how much of the history the part's own transaction takes, at most."""
+        return sum(
+            _CHANGE_BYTES + len(key) + (_REPLACING_BYTES + _size(now) if now else 0)
+            for key, now, _old in self.changes
+        )
+
+
+async def plan_revert(
+    store: Store, start: bytes, end: bytes | None, *, to: int, revision: int, timeout_s: float | None = None
+) -> RevertPart:
+    """Return the first part of a range. This node must have reached `revision`. Raises Compacted."""
+    part = RevertPart(to, revision, start, end)
+    await _compare(part, _Rows(store, part, revision, timeout_s), _Rows(store, part, to, timeout_s))
+    part.room = await store.history_room(to, timeout_s=timeout_s)
+    return part
+
+
+class _Rows:
+    """The rows from the start of a part on, as of one revision."""
+
+    def __init__(self, store: DataStore, part: RevertPart, revision: int, timeout_s: float | None) -> None:
+        self._read = store.range
+        self._start: bytes | None = part.start
+        self._end = part.end
+        self._options: dict[str, Any] = {"level": "stale", "revision": revision, "timeout_s": timeout_s}
+        self._rows: deque[tuple[bytes, Record]] = deque()
+
+    async def next_key(self) -> bytes | None:
+        """Return the first key that was not taken yet; None at the end."""
+        if not self._rows and self._start is not None:
+            page = await read_page(
+                self._read, self._start, self._end, limit=_PAGE_ROWS, bytes_max=_PAGE_BYTES, **self._options
+            )
+            self._rows.extend(page.rows)
+            self._start = above(page.rows[-1][0]) if page.more else None
+        return self._rows[0][0] if self._rows else None
+
+    def take(self, key: bytes) -> Record | None:
+        return self._rows.popleft()[1] if self._rows and self._rows[0][0] == key else None
+
+
+async def _compare(part: RevertPart, current: _Rows, older: _Rows) -> None:
+    """Fill a part with differences, and end it before the first key that does not fit."""
+    examined = examined_bytes = written_bytes = replaced_bytes = 0
+    gap_start, is_in_gap = part.start, False
+    while keys := [key for key in (await current.next_key(), await older.next_key()) if key is not None]:
+        key = min(keys)
+        now, old = current.take(key), older.take(key)
+        differs, is_leased = _content(now) != _content(old), any(record and record.lease for record in (now, old))
+        is_changed = differs and not is_leased
+        examined += 1
+        examined_bytes += _size(now) + _size(old)
+        if is_changed:  # the room that is left for compares is that of short keys
+            written_bytes += len(key) + max(0, len(key) - KEY_BYTES_MAX) + _size(old) + _ENCODING_BYTES
+            replaced_bytes += _size(now)
+        if (
+            len(part.changes) + is_changed > _GUARDS_MAX
+            or (is_changed and part.changes and written_bytes > _WRITTEN_BYTES_MAX)
+            or replaced_bytes > _REPLACED_BYTES_MAX
+            or examined > _EXAMINED_KEYS_MAX
+            or examined_bytes > _EXAMINED_BYTES_MAX
+        ):
+            part.end, part.more = key, True
+            break
+        if is_leased:
+            part.leased += [key] * differs
+        else:
+            part.gaps += [(gap_start, key)] * is_in_gap
+            gap_start = key + b"\0"
+            if is_changed:
+                part.changes.append((key, now, old))
+            elif now is not None and len(part.untouched) < _GUARDS_MAX:
+                part.untouched.append((key, now.mod_revision))
+        is_in_gap = is_leased
+    part.gaps += [(gap_start, part.end)] * is_in_gap
+
+
+def _content(record: Record | None) -> tuple[bytes, Mapping[str, str]] | None:
+    return None if record is None else (record.value, _attributes(record))
+
+
+def _attributes(record: Record) -> dict[str, str]:
+    """Return the attributes without the writer: whoever reverts a key is its new writer."""
+    return {name: text for name, text in (record.attributes or {}).items() if name != WRITER}
+
+
+def _size(record: Record | None) -> int:
+    if record is None:
+        return 0
+    attributes = (record.attributes or {}).items()
+    return len(record.value) + sum(len(f"{name}{text}".encode()) + 6 for name, text in attributes)
+
+
+async def find_change(store: DataStore, part: RevertPart, end: bytes | None) -> tuple[int, bytes | None]:
+    """Return the newest revision and None if nothing that matters has changed in this part or a later one; otherwise
+    the part's revision and a key that changed."""
+    revision = part.revision
+    newest = (await store.range(part.start, end, limit=0)).info.revision
+    while revision < newest:
+        changes, revision = await store.changes(revision, start=part.start, end=end, limit=_PAGE_ROWS)
+        for change in changes:
+            if not await _is_left_alone(store, change, part.to):
+                return part.revision, change.key
+    return revision, None
+
+
+async def _is_left_alone(store: DataStore, change: Change, to: int) -> bool:
+    """Return whether a lease keeps the revert from a key both before a change and after it."""
+    records = [record for record in (change.previous, change.record) if record is not None]
+    if not all(record.lease for record in records):
+        return False
+    if change.previous and change.record:
+        return True
+    old, _info = await store.get(change.key, level="stale", revision=to)  # it would replace the missing key
+    return old is None or bool(old.lease)
+
+
+async def revert_command(store: Store, part: RevertPart, idempotency_key: bytes | None) -> bytes:
+    """Return the transaction that writes the part. Its compares fail if a key changed after `find_change`."""
+    is_strict = (await store.status())["format"] >= _STRICT_FORMAT  # only an admin may raise the format
+    return await asyncio.to_thread(_transaction, part, idempotency_key, is_strict=is_strict)
+
+
+def _transaction(part: RevertPart, idempotency_key: bytes | None, *, is_strict: bool) -> bytes:
+    """Build the command. Its compares catch what happens after `find_change`: those of ranges find new and changed
+    keys, and in a strict transaction deleted ones. Otherwise compares of single keys must find those.
+
+    Between gaps there may be more ranges than fit. So each key that is written then has a compare of its own."""
+
+    def compare_key(key: bytes, mod: int) -> commands.Compare:
+        if is_strict:
+            return commands.compare(key, Target.MOD, Operator.LESS, part.revision + 1)
+        return commands.compare(key, Target.MOD, Operator.EQUAL, mod)
+
+    if part.gaps:
+        guarded = [(key, now.mod_revision if now else 0) for key, now, _old in part.changes]
+    else:
+        guarded = [(key, now.mod_revision) for key, now, _old in part.changes if now is not None and not is_strict]
+    ranges = _ranges_between_gaps(part, [] if is_strict else part.untouched)[: TXN_OPERATIONS_MAX - len(guarded)]
+    guarded += [] if is_strict else part.untouched[: TXN_OPERATIONS_MAX - len(guarded) - len(ranges)]
+    compares = [compare_key(key, mod) for key, mod in guarded]
+    compares += [
+        commands.compare(start or b"\0", Target.MOD, Operator.LESS, part.revision + 1, end=end or b"")
+        for start, end in ranges
+    ]
+    operations = [
+        commands.op_delete(key) if old is None else commands.op_put(key, old.value, attributes=_attributes(old))
+        for key, _now, old in part.changes
+    ]
+    return commands.txn(compares, operations, idempotency_key=idempotency_key, is_strict=is_strict)
+
+
+def _ranges_between_gaps(part: RevertPart, untouched: list[tuple[bytes, int]]) -> list[tuple[bytes, bytes | None]]:
+    """Return the ranges of a part that are in no gap, as far as they fit into a command that compares `untouched`."""
+    if not part.gaps:
+        return [(part.start, part.end)]
+    left_bytes = COMMAND_BYTES_MAX - 2 * KEY_BYTES_MAX - sum(len(key) + _ENCODING_BYTES for key, _mod in untouched)
+    left_bytes -= sum(2 * (len(key) + _ENCODING_BYTES) + _size(old) for key, _now, old in part.changes)
+    bounds = [part.start, *chain.from_iterable(part.gaps), part.end]
+    ranges = []
+    for start, end in zip(bounds[::2], bounds[1::2], strict=True):
+        if start is not None and start != end:
+            if (left_bytes := left_bytes - len(start) - len(end or b"") - _ENCODING_BYTES) < 0:
+                break
+            ranges.append((start, end))
+    return ranges
