@@ -12,7 +12,9 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-from plugins.console.tests.driving import IN_A_BROWSER, Tab, expect
+from plugins.console.tests.driving import IN_A_BROWSER, Store, Tab, expect
+from raftkv_client.health import Survey, report
+from raftkv_core.values import Finding
 from raftkv_testing.local_cluster import LocalCluster
 
 pytestmark = IN_A_BROWSER
@@ -60,9 +62,33 @@ def test_a_cluster_that_is_well(open_tab: Callable[[str], Tab], cluster: LocalCl
         expect(writes.locator(".curve")).to_have_attribute("d", re.compile(r"^M0,"))  # it fills its width
         expect(delay).to_contain_text(re.compile(r"\dms"))
         tab.inspect("cluster")
+
+
+def test_the_backup_command_has_the_nodes_own_port(tab: Tab, store: Store) -> None:
+    """Another address may be typed."""
+    tab.shows(f"--url http://127.0.0.1:{store.node.management_port} --token-file")
     tab.field("Management listener of any node").fill("https://kv1:6000")
     tab.main.get_by_role("button", name="Copy raftkv backup").click()
-    assert tab.clipboard() == 'raftkv backup "$(date +%F).backup" --url https://kv1:6000'
+    files = "--token-file admin.token --ca-file ca.pem"
+    assert tab.clipboard() == f'raftkv backup "$(date +%F).backup" --url https://kv1:6000 {files}'
+
+
+def test_a_nodes_finding_and_a_copy_are_shown(tab: Tab, store: Store) -> None:
+    """The node's own answer gets a finding and copies, which would take a large, slow cluster to bring about."""
+    cluster = store.ask("GET", "/v1/cluster?statuses=true").json()
+    status = cluster["statuses"]["node1"]
+    status["findings"] = [Finding("crashes", "warning", "a <worker> crashed", "Read its log", "journalctl")._asdict()]
+    copy = {"done_bytes": 300 << 20, "total_bytes": 1 << 30, "rate_bytes": 5 << 20, "left_s": 145, "lacking_bytes": 0}
+    cluster = report(Survey("node1", {"node1": status}, store.ask("GET", "/v1/members").json()["members"]))
+    for name, changed in (("node2", {}), ("node3", {"lacking_bytes": 200 << 20})):
+        cluster["members"].append(
+            cluster["members"][0] | {"node_id": name, "role": "learner", "copy": copy | changed}
+        )
+    tab.page.route("**/v1/cluster", lambda route: route.fulfill(json=cluster))
+    tab.shows("node1: a <worker> crashed", "Read its log.", "journalctl")
+    expect(tab.row("node2")).to_contain_text("300 MiB of 1 GiB, 5 MiB/s, 2 min left")
+    expect(tab.row("node3")).to_contain_text("no room for a copy: 200 MiB missing")
+    tab.inspect("copy")
 
 
 def test_other_pages_get_nothing_of_the_console(browser: Any, cluster: LocalCluster, tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ def test_live_filters_pauses_and_misses_nothing(tab: Tab, store: Store) -> None:
     store.put("jobs/17/result", '{"rows": 1200, "took_s": 4.2}')
     store.ask("DELETE", "/v1/kv/jobs/17/state")
     expect(tab.main.locator("tbody tr")).to_contain_text(["deleted", "1200", "running", "queued"])
+    expect(tab.row("deleted")).to_contain_text("ops")
     tab.inspect("live")
     tab.press("Pause")
     store.put("jobs/18/state", "later")
@@ -98,6 +99,7 @@ def test_a_team_sees_its_own(open_tab: Callable[[str], Tab], store: Store) -> No
     tab.shows("You lack the right")
     tab.go("locks")
     expect(tab.main.locator("tbody strong")).to_have_text(["red/job"])
+    tab.shows("Only those that your token may see")
     assert not [url for url in (*tab.requests, tab.page.url) if store.tokens["red"] in url]
     assert tab.page.context.storage_state() == {"cookies": [], "origins": []}
     tab.press("Sign out")

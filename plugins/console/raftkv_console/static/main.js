@@ -9,6 +9,7 @@ import { currentRoute, href } from "./lib/routes.js";
 import { hasToken, identify, me, signOut } from "./lib/session.js";
 import { clusterPage } from "./pages/cluster.js";
 import { editPage } from "./pages/edit.js";
+import { folderPage } from "./pages/folder.js";
 import { historyPage } from "./pages/history.js";
 import { keyPage } from "./pages/key.js";
 import { keysPage } from "./pages/keys.js";
@@ -24,6 +25,7 @@ const PAGES = new Map([
   ["keys", [keysPage, "keys"]],
   ["key", [keyPage, "keys"]],
   ["edit", [editPage, "keys"]],
+  ["folder", [folderPage, "keys"]],
   ["history", [historyPage, "history"]],
   ["live", [livePage, "live"]],
   ["locks", [locksPage, "locks"]],

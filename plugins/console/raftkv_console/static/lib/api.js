@@ -4,6 +4,7 @@ import { query } from "./routes.js";
 
 const TOKEN = "raftkv-token";
 const TIMEOUT_MS = 65_000;
+const FILE_TIMEOUT_MS = 3_600_000;
 
 /** The node's URL. It is relative to the console, so that a proxy may add a prefix. */
 export const nodeUrl = new URL("..", location.href).href.slice(0, -1);
@@ -26,17 +27,21 @@ export class ApiError extends Error {
   }
 }
 
-function unanswered(method, status, detail) {
+function unanswered(onlyReads, status, detail) {
   return {
     status,
     code: "no_answer",
     detail,
-    outcome: method === "GET" ? "not_applied" : "unknown",
+    outcome: onlyReads ? "not_applied" : "unknown",
     retryable: true,
   };
 }
 
-async function exchange(method, target, { body, headers, signal, timeoutMs = TIMEOUT_MS }) {
+async function exchange(
+  method,
+  target,
+  { body, headers, signal, isFile, timeoutMs = isFile ? FILE_TIMEOUT_MS : TIMEOUT_MS },
+) {
   const bearer = token.get();
   const response = await fetch(nodeUrl + target, {
     method,
@@ -50,20 +55,24 @@ async function exchange(method, target, { body, headers, signal, timeoutMs = TIM
     redirect: "error",
     signal: AbortSignal.any([AbortSignal.timeout(timeoutMs), ...(signal ? [signal] : [])]),
   });
+  if (isFile && response.ok) return { response, answer: await response.blob() };
   const isJson = method !== "HEAD" && response.headers.get("Content-Type")?.includes("json");
   return { response, answer: isJson ? await response.json() : null };
 }
 
-/** Returns `{answer, headers}`. Throws ApiError, or the reason of `options.signal`. */
+/** Returns `{answer, headers}`; with `isFile`, the answer is a Blob. Throws ApiError, or the reason of `options.signal`. */
 export async function request(method, target, options = {}) {
+  const { onlyReads = method === "GET" } = options;
   const { response, answer } = await exchange(method, target, options).catch(() => {
     options.signal?.throwIfAborted();
-    throw new ApiError(unanswered(method, 0, "the node does not answer"));
+    throw new ApiError(unanswered(onlyReads, 0, "the node does not answer"));
   });
   options.signal?.throwIfAborted();
   if (response.ok) return { answer, headers: response.headers };
   const { status } = response;
-  const error = new ApiError(answer?.code ? answer : unanswered(method, status, `the answer has status ${status}`));
+  const error = new ApiError(
+    answer?.code ? answer : unanswered(onlyReads, status, `the answer has status ${status}`),
+  );
   if (status === 401) events.dispatchEvent(new CustomEvent("refused", { detail: error }));
   throw error;
 }
@@ -71,6 +80,10 @@ export async function request(method, target, options = {}) {
 /** The document at `path`. The parameters are byte strings or numbers. */
 export async function get(path, parameters, signal) {
   return (await request("GET", path + query(parameters), { signal })).answer;
+}
+
+export function newIdempotencyKey() {
+  return crypto.getRandomValues(new Uint32Array(4)).join("-");
 }
 
 /** Waits, and then for as long as the tab is hidden: a console that nobody sees asks nothing. */

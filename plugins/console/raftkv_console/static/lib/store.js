@@ -46,22 +46,39 @@ export async function readTimeLeft(key, signal) {
   return headers.has("Raftkv-Left") ? Number(headers.get("Raftkv-Left")) : null;
 }
 
-/**
- * Gives a key the value and content type of `wanted`, or deletes it, if it is still at the version `seen`. The key
- * keeps its lease. Returns null, or the version that is there instead.
- */
-export async function replace(key, seen, wanted) {
-  const name = { key_base64: btoa(key) };
-  const exists = seen.value !== null;
-  const operation =
-    wanted.value === null
-      ? { op: "delete" }
-      : { op: "put", value_base64: btoa(wanted.value), content_type: wanted.contentType, lease: seen.lease };
-  const body = {
-    compare: [{ ...name, target: "mod_revision", operator: "=", value: exists ? seen.revision : 0 }],
-    // biome-ignore lint/suspicious/noThenProperty: the API names this field
-    then: [{ ...name, ...operation }],
+/** Whether writing `wanted` would leave the key as it is. */
+export function isSame(seen, wanted) {
+  const hasSameType = (seen.contentType ?? "") === (wanted.contentType ?? "");
+  return seen.value === wanted.value && (seen.value === null || hasSameType) && wanted.ttlS === undefined;
+}
+
+/** A key keeps its lease, unless `wanted.ttlS` gives it a new one, or with 0 none. */
+function operationOf({ key, seen, wanted }) {
+  if (wanted.value === null) return { op: "delete", key_base64: btoa(key) };
+  const lease = wanted.ttlS === undefined ? { lease: seen.lease } : { ttl_s: wanted.ttlS || undefined };
+  return {
+    op: "put",
+    key_base64: btoa(key),
+    value_base64: btoa(wanted.value),
+    content_type: wanted.contentType,
+    ...lease,
   };
-  const { answer } = await request("POST", "/v1/txn", { body });
+}
+
+/** Gives each key the value and content type of `wanted`, or deletes it, if all are still at the version `seen`. */
+export function transactionOf(writes) {
+  const compare = writes.map(({ key, seen }) => ({
+    key_base64: btoa(key),
+    target: "mod_revision",
+    operator: "=",
+    value: seen.value === null ? 0 : seen.revision,
+  }));
+  // biome-ignore lint/suspicious/noThenProperty: the API names this field
+  return { compare, then: writes.map(operationOf) };
+}
+
+/** Writes one key. Returns null, or the version that is there instead of `seen`. */
+export async function replace(key, seen, wanted) {
+  const { answer } = await request("POST", "/v1/txn", { body: transactionOf([{ key, seen, wanted }]) });
   return answer.succeeded ? null : readKey(key);
 }

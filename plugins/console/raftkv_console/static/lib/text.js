@@ -39,10 +39,20 @@ export function* jsonTokens(text) {
       depth--;
       yield newLine();
     }
-    yield token === ":" ? ": " : token;
+    yield token === ":" ? ": " : /^[[{]\s/.test(token) ? token[0] + token.at(-1) : token;
     if (token === "{" || token === "[") depth++;
     if (token === "{" || token === "[" || token === ",") yield newLine();
   }
+}
+
+/** Valid JSON with a line for each value. */
+export function indented(text) {
+  return [...jsonTokens(text)].join("");
+}
+
+/** Valid JSON without spaces between its tokens. */
+export function compact(text) {
+  return [...jsonTokens(text)].map((token) => token.trim()).join("");
 }
 
 export function hexLines(bytes, width, start, end) {

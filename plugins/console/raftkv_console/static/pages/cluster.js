@@ -23,7 +23,6 @@ import {
 } from "../parts/widgets.js";
 
 const INTERVAL_MS = 2000;
-const MANAGEMENT_PORT = 6000;
 const VERDICTS = {
   ok: "The cluster is well",
   warning: "The cluster needs attention",
@@ -166,18 +165,32 @@ function findingsCard({ findings }) {
   return card("Findings", null, each, !(each.length && me.metrics) && nothing);
 }
 
-/** Backups come from the management listener, whose address the clients' listener does not tell. */
-function backupCard() {
-  const address = input({ class: "key", value: `${location.protocol}//${location.hostname}:${MANAGEMENT_PORT}` });
+/** Backups come from the management listener. `bound` is its URL as the node has bound it, if it has one. */
+function backupCard(bound) {
+  if (!bound)
+    return card("Backup", muted("This node has no management listener. Use raftkv backup --config on its host"));
+  const address = input({
+    class: "key",
+    value: bound.replace(/\/\/(0\.0\.0\.0|\[::\]):/, `//${location.hostname}:`),
+  });
+  const isLocal = (url) => /\/\/(127\.|localhost:|\[::1\])/.test(url);
+  const where =
+    isLocal(bound) && !isLocal(location.href)
+      ? "Run it on this node's host: the listener is on loopback"
+      : "All keys and their history, while the cluster serves";
   const line = el("div", { class: "field wide" });
   const draw = () => {
     const words = ['raftkv backup "$(date +%F).backup" --url', shellWord(fromText(address.value))];
-    fill(line, command([...words, ...(hasToken() ? ["--token-file admin.token"] : [])].join(" ")));
+    const files = [
+      hasToken() && "--token-file admin.token",
+      address.value.startsWith("https:") && "--ca-file ca.pem",
+    ];
+    fill(line, command([...words, ...files].filter(Boolean).join(" ")));
   };
   address.addEventListener("input", draw);
   draw();
   const fields = el("div", { class: "padded fields" }, labelled("Management listener of any node", address), line);
-  return card("Backup", muted("All keys and their history, while the cluster serves"), fields);
+  return card("Backup", muted(where), fields);
 }
 
 export async function clusterPage(root, _parameters, signal) {
@@ -198,6 +211,6 @@ export async function clusterPage(root, _parameters, signal) {
   }
 
   await refresh();
-  if (me.admin) root.append(backupCard());
+  if (me.admin) root.append(backupCard(samples.at(-1).management_url));
   repeat(refresh, INTERVAL_MS, signal, (error) => showFailure(problem, error));
 }

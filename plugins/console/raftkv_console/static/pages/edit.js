@@ -6,12 +6,26 @@ import { size } from "../lib/format.js";
 import { go, href } from "../lib/routes.js";
 import { me } from "../lib/session.js";
 import { MISSING, readKey } from "../lib/store.js";
-import { isDocument, jsonFault, readable } from "../lib/text.js";
+import { compact, indented, isDocument, jsonFault, readable } from "../lib/text.js";
 import { change } from "../parts/change.js";
-import { attempt, button, form, heading, input, labelled, pathHeading, submit } from "../parts/widgets.js";
+import {
+  attempt,
+  button,
+  checkbox,
+  confirm,
+  form,
+  heading,
+  input,
+  labelled,
+  pathHeading,
+  submit,
+} from "../parts/widgets.js";
 
 const TYPED_BYTES_MAX = 262_144;
 const FILE_BYTES_MAX = 2 << 20;
+const JSON_TYPE = /^[^;]*[/+]json\s*(;|$)/i;
+const UNITS_S = { "": 1, s: 1, m: 60, min: 60, h: 3600, d: 86_400 };
+const DURATION = "\\s*([1-9][0-9]*) ?(s|min|m|h|d|)\\s*";
 
 /** Unsaved edits by user and URL, each with the version that it began from. They survive a look at another page. */
 const drafts = new Map();
@@ -25,34 +39,46 @@ function lineEndOf(bytes) {
   return /[\r\n]/.test(bytes.replaceAll("\r\n", "")) ? null : "\r\n";
 }
 
-/** The fields for a value: a text, or a file. `read()` returns its bytes. */
-function valueFields(initial, problem, changed) {
-  let [bytes, lineEnd, wasDocument] = [initial, null, false];
+/** A document on one line is indented for editing. One with lines of its own keeps them. */
+function laidOut(text) {
+  const lines = isDocument(text) && !text.trim().includes("\n") ? indented(text) + text.match(/\s*$/)[0] : text;
+  return lines.length > 2 * TYPED_BYTES_MAX ? text : lines;
+}
+
+/** The fields for a value: a text, or a file. `read()` returns its bytes. `faultOf` says why bytes are broken JSON. */
+function valueFields(initial, { isStored, problem, changed, faultOf }) {
+  let [bytes, lineEnd] = [initial, null];
   const area = el("textarea", {
-    rows: 12,
+    rows: 14,
     spellcheck: "false",
     autocapitalize: "off",
     "aria-describedby": "about-value",
   });
   const about = el("p", { id: "about-value", class: "muted small" });
   const file = el("input", { type: "file" });
+  const layOut = (form) => () => {
+    area.value = form(area.value) + area.value.match(/\s*$/)[0];
+    area.dispatchEvent(new Event("input", { bubbles: true }));
+  };
+  const tools = [button("Format", layOut(indented), "quiet"), button("One line", layOut(compact), "quiet")];
 
   function describe() {
-    const fault = wasDocument && jsonFault(area.value);
+    const fault = faultOf(bytes);
     const why = "This value is too large or not plain text, so it cannot be typed. Replace it with a file.";
     fill(
       about,
       size(bytes.length),
       lineEnd === null && `. ${why}`,
-      fault && el("span", { class: "fault" }, ` No longer JSON: ${fault}`),
+      fault && el("span", { class: "fault" }, ` Not JSON: ${fault}`),
     );
+    const isJson = isDocument(area.value);
+    for (const tool of tools) tool.hidden = !isJson;
   }
 
-  function load(value) {
+  function load(value, layOut = String) {
     [bytes, lineEnd] = [value, lineEndOf(value)];
     area.disabled = lineEnd === null;
-    area.value = area.disabled ? "" : textOf(value);
-    wasDocument = isDocument(area.value);
+    area.value = area.disabled ? "" : layOut(textOf(value));
     describe();
   }
 
@@ -70,8 +96,39 @@ function valueFields(initial, problem, changed) {
       changed();
     }),
   );
-  load(initial);
-  return { area, about, file, read: () => bytes };
+  load(initial, isStored ? laidOut : String);
+  return { area, about: el("div", { class: "about" }, about, tools), file, describe, read: () => bytes };
+}
+
+/** Why a value is not JSON, if its content type, the version `seen` or its beginning says that it should be. */
+function brokenJson(bytes, contentType, seen, wasDocument) {
+  const isMeant =
+    JSON_TYPE.test(contentType) ||
+    (wasDocument && contentType === (seen.contentType ?? "")) ||
+    (!contentType && /^\s*\{\s*"/.test(bytes));
+  if (!isMeant) return "";
+  const text = textOf(bytes);
+  return text === null ? "it is not UTF-8 text" : jsonFault(text);
+}
+
+/** `read()` returns the seconds to live: undefined leaves the lease as it is, and 0 removes it. */
+function lifeFields(seen, draft) {
+  const time = input({
+    value: draft?.ttlS ? `${draft.ttlS} s` : undefined,
+    pattern: DURATION,
+    title: "A number and s, min, h or d, as in 10 min",
+    placeholder: seen.lease ? "as its lease has it" : "for ever; or 10 min, 2 h, 7 d",
+  });
+  const [option, forEver] = checkbox("Remove its lease, and keep the key for ever", { checked: draft?.ttlS === 0 });
+  time.disabled = forEver.checked;
+  forEver.addEventListener("input", () => {
+    time.disabled = forEver.checked;
+  });
+  const read = () => {
+    const [, amount, unit] = time.value.match(`^${DURATION}$`) ?? [];
+    return forEver.checked ? 0 : amount && amount * UNITS_S[unit];
+  };
+  return { time, option: seen.lease && option, read };
 }
 
 export async function editPage(root, { key, prefix = "" }, signal) {
@@ -81,27 +138,53 @@ export async function editPage(root, { key, prefix = "" }, signal) {
   const outcome = el("div");
   const name = input({ required: true, class: "key", value: draft?.name, oninput: () => fill(outcome) });
   const type = input({ value: (draft ?? seen).contentType, placeholder: "none", pattern: "[ -~]*" });
-  const wanted = () => ({ value: value.read(), contentType: type.value.trim() || undefined });
-  const remember = () => drafts.set(place, { ...wanted(), seen, name: name.value });
+  const life = lifeFields(seen, draft);
+  const typed = () => ({ value: value.read(), contentType: type.value.trim() || undefined, ttlS: life.read() });
+  const remember = () => drafts.set(place, { ...typed(), seen, name: name.value });
   const forget = () => drafts.delete(place);
-  const value = valueFields((draft ?? seen).value ?? "", outcome, remember);
+  const wasDocument = isDocument(textOf(seen.value ?? ""));
+  const faultOf = (bytes) => brokenJson(bytes, type.value.trim(), seen, wasDocument);
+  const value = valueFields((draft ?? seen).value ?? "", {
+    isStored: !draft,
+    problem: outcome,
+    changed: remember,
+    faultOf,
+  });
+  type.addEventListener("input", value.describe);
+  const wanted = async () => {
+    if (!editor.reportValidity()) return null;
+    const fault = faultOf(value.read());
+    const text = [
+      el("p", {}, `${fault}.`),
+      el("p", { class: "muted" }, "Programs that read this key as JSON will fail."),
+    ];
+    return !fault || (await confirm("This is not valid JSON", "Save anyway", text)) ? typed() : null;
+  };
   const cancel = () => {
     forget();
     go(key === undefined ? href("keys", { prefix }) : href("key", { key }));
   };
   const promise = "Saving never replaces a version that you have not seen.";
-  const below = [draft && "These are your unsaved changes. ", promise, seen.lease && " The key keeps its lease."];
-  root.append(
-    key === undefined ? heading("New key", { below }) : pathHeading(key, { below }),
-    outcome,
-    form(
-      { class: "card editor", oninput: remember },
-      () => change(outcome, key ?? prefix + fromText(name.value), seen, wanted, forget),
-      key === undefined && labelled(prefix ? `Key, after ${shown(prefix)}` : "Key", name),
-      el("div", {}, labelled("Value", value.area), value.about),
-      el("div", { class: "fields" }, labelled("Content type", type), labelled("Or take a file", value.file)),
-      el("div", { class: "actions" }, submit("Save", "primary"), button("Cancel", cancel)),
+  const below = [
+    draft && "These are your unsaved changes. ",
+    promise,
+    seen.lease && " The key keeps its lease, unless you change that below.",
+  ];
+  const editor = form(
+    { class: "card editor", oninput: remember },
+    () => change(outcome, key ?? prefix + fromText(name.value), seen, wanted, forget),
+    key === undefined && labelled(prefix ? `Key, after ${shown(prefix)}` : "Key", name),
+    el("div", {}, labelled("Value", value.area), value.about),
+    el(
+      "div",
+      { class: "fields" },
+      labelled("Content type", type),
+      labelled("Time to live", life.time),
+      labelled("Or take a file", value.file),
     ),
+    life.option,
+    el("div", { class: "actions" }, submit("Save", "primary"), button("Cancel", cancel)),
   );
+  root.append(key === undefined ? heading("New key", { below }) : pathHeading(key, { below }), outcome, editor);
   (key === undefined ? name : value.area).focus();
 }

@@ -1,4 +1,4 @@
-// The versions of a key, or a folder as it was at a time.
+// The latest changes, the versions of a key, or a folder as it was at a time.
 
 import { get } from "../lib/api.js";
 import { fromText, shown, textOf } from "../lib/bytes.js";
@@ -10,6 +10,7 @@ import { MISSING, readHistory, readKey } from "../lib/store.js";
 import { change } from "../parts/change.js";
 import { difference } from "../parts/difference.js";
 import { folderTable } from "../parts/folder.js";
+import { latestChanges } from "../parts/latest.js";
 import { revertCard } from "../parts/revert.js";
 import { valueView } from "../parts/value.js";
 import {
@@ -105,24 +106,21 @@ function folderForm(prefix, time, revision) {
   const number = input({ inputmode: "numeric", pattern: "[0-9]+", value: revision });
   const show = (at) =>
     go(href("history", { prefix: folder.value === text ? prefix : fromText(folder.value), ...at }));
-  const require = () => {
-    date.required = !number.value;
-  };
   date.addEventListener("input", () => {
     number.value = "";
-    require();
   });
   number.addEventListener("input", () => {
     date.value = "";
-    require();
   });
-  require();
   const shortcuts = Object.entries(SHORTCUTS).map(([name, ms]) =>
     button(name, () => show({ time: new Date(Date.now() - ms).toISOString() }), "chip"),
   );
+  const others = ownFolders().filter((each) => each && each !== prefix);
+  const folders = others.map((each) => link(href("history", { prefix: each }), shown(each), "button chip key"));
   return form(
-    { class: "card padded stack" },
-    () => show(number.value ? { revision: number.value } : { time: new Date(date.value).toISOString() }),
+    { class: "padded stack" },
+    () =>
+      show(number.value ? { revision: number.value } : date.value && { time: new Date(date.value).toISOString() }),
     el(
       "div",
       { class: "fields" },
@@ -131,30 +129,40 @@ function folderForm(prefix, time, revision) {
       labelled("Or at revision", number),
       submit("Show", "primary"),
     ),
-    el("div", { class: "actions" }, shortcuts),
+    el("div", { class: "actions" }, shortcuts, folders),
   );
 }
 
 function keyForm() {
   const field = input({ required: true, class: "key" });
   return form(
-    { class: "card padded fields" },
+    { class: "padded fields" },
     () => go(href("history", { key: fromText(field.value) })),
     labelled("Or the versions of one key", field, "wide"),
     submit("Show versions"),
   );
 }
 
-async function folderHistory(root, { prefix = ownFolders()[0] ?? "", time, revision, after }, signal) {
+async function folderHistory(root, { prefix = ownFolders()[0] ?? "", time, revision, after, before }, signal) {
   const date = time === undefined || Number.isNaN(Date.parse(time)) ? undefined : new Date(time);
-  root.append(
-    heading("History", { below: "See a folder as it was, and bring it back." }),
-    folderForm(prefix, date, revision),
-  );
   if (time === undefined && revision === undefined) {
-    root.append(keyForm());
+    const below = prefix
+      ? ["The latest changes in ", el("span", { class: "key" }, shown(prefix))]
+      : "The latest changes";
+    const summary = el("summary", {}, "Choose a folder, an earlier time, or a key");
+    const mayRead = mayUsePrefix("read", prefix);
+    root.append(
+      heading("History", { below: [below, ", newest first."] }),
+      el("details", { class: "card", open: !mayRead }, summary, folderForm(prefix), keyForm()),
+    );
+    if (mayRead || prefix) root.append(...(await latestChanges(prefix, before, signal)));
     return;
   }
+  const actions = link(href("history", { prefix }), "Latest changes", "button");
+  root.append(
+    heading("History", { below: "See a folder as it was, and bring it back.", actions }),
+    card(null, null, folderForm(prefix, date, revision)),
+  );
   const at = revision ?? (await get("/v1/revision", { time }, signal)).revision;
   const links = {
     folder: (folder) => href("history", { prefix: folder, time, revision }),

@@ -1,10 +1,10 @@
 // One key: its value, and who wrote it when. Editing is a page of its own.
 
-import { shown, textOf } from "../lib/bytes.js";
+import { shown, textOf, toArray } from "../lib/bytes.js";
 import { el, fill } from "../lib/dom.js";
 import { moment, size, span } from "../lib/format.js";
 import { href } from "../lib/routes.js";
-import { mayWrite } from "../lib/session.js";
+import { mayWrite, me } from "../lib/session.js";
 import { MISSING, readKey, readTimeLeft } from "../lib/store.js";
 import { change } from "../parts/change.js";
 import { download, valueView } from "../parts/value.js";
@@ -17,13 +17,14 @@ function absence(version) {
   return empty("history", "This key is deleted", `${text} Its history can bring it back.`);
 }
 
-function leaseOf(key, lease, signal) {
+function leaseOf(key, { lease, writer }, signal) {
   const left = muted("");
   readTimeLeft(key, signal).then(
     (seconds) => fill(left, seconds !== null && `(${span(seconds)} left)`),
     () => fill(left, "(time left unknown)"),
   );
-  return [el("span", { class: "key" }, lease), " ", left];
+  const mayOpen = me.admin || writer === me.name;
+  return [mayOpen ? link(href("locks", { lease }), lease, "key") : el("span", { class: "key" }, lease), " ", left];
 }
 
 function details(key, version, signal) {
@@ -31,14 +32,14 @@ function details(key, version, signal) {
   const text = textOf(version.value);
   const tools = [
     text !== null && button("Copy", () => copy(text), "quiet", "Copy the value"),
-    button("Download", () => download(version.value, shown(key).split("/").at(-1) || "value"), "quiet"),
+    button("Download", () => download(toArray(version.value), shown(key).split("/").at(-1) || "value"), "quiet"),
   ];
   const about = facts([
     ["Changed", version.time ? when(version.time) : muted("time not recorded")],
     ["Writer", version.writer ?? muted("no name")],
     ["Size", size(version.value.length)],
     ["Content type", version.contentType],
-    ["Lease", version.lease ? leaseOf(key, version.lease, signal) : muted("none")],
+    ["Lease", version.lease ? leaseOf(key, version, signal) : muted("none")],
     ["Revision", [String(version.revision), " ", muted(`(created at ${version.created})`)]],
     ["Version", String(version.number)],
   ]);

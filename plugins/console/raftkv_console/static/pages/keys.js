@@ -7,18 +7,29 @@ import { mayUsePrefix, rules } from "../lib/session.js";
 import { folderTable } from "../parts/folder.js";
 import { icon } from "../parts/icons.js";
 import { searchCard } from "../parts/search.js";
-import { card, empty, form, input, link, pathHeading, submit } from "../parts/widgets.js";
+import { card, checkbox, empty, form, input, link, pathHeading, submit } from "../parts/widgets.js";
+import { folderActions } from "./folder.js";
 
-function searchForm(prefix, search) {
+function searchForm(prefix, search, inValues) {
   const label = prefix ? `Search below ${shown(prefix)}` : "Search all keys";
   const field = input({
     type: "search",
     value: textOf(search),
     "aria-label": label,
-    placeholder: `${label} by any part of the name`,
+    placeholder: label,
   });
-  const find = () => go(href("keys", { prefix: prefix || undefined, search: fromText(field.value) || undefined }));
-  return form({ class: "search", role: "search" }, find, el("div", {}, icon("search"), field), submit("Search"));
+  const find = () => {
+    const values = box.checked ? "true" : undefined;
+    go(href("keys", { prefix: prefix || undefined, search: fromText(field.value) || undefined, values }));
+  };
+  const [option, box] = checkbox("Values too", { checked: inValues });
+  return form(
+    { class: "search", role: "search" },
+    find,
+    el("div", {}, icon("search"), field),
+    option,
+    submit("Search"),
+  );
 }
 
 function nothingHere(prefix) {
@@ -29,7 +40,7 @@ function nothingHere(prefix) {
   return empty("keys", "No keys yet", "Create one here, or run ", el("code", {}, "raftkv put hello world"), ".");
 }
 
-export async function keysPage(root, { prefix = "", after, search = "" }, signal) {
+export async function keysPage(root, { prefix = "", after, search = "", values }, signal) {
   const mayCreate = mayUsePrefix("write", prefix) || rules("write").some((rule) => rule.start.startsWith(prefix));
   const actions = [
     mayUsePrefix("read", prefix) && [
@@ -38,9 +49,9 @@ export async function keysPage(root, { prefix = "", after, search = "" }, signal
     ],
     mayCreate && link(href("edit", { prefix }), "New key", "button primary"),
   ];
-  root.append(pathHeading(prefix, { actions }), searchForm(prefix, search));
+  root.append(pathHeading(prefix, { actions }), searchForm(prefix, search, values === "true"));
   if (search) {
-    root.append(...searchCard(prefix, search, signal));
+    root.append(...searchCard(prefix, search, values === "true", signal));
     return;
   }
   const links = {
@@ -48,5 +59,6 @@ export async function keysPage(root, { prefix = "", after, search = "" }, signal
     key: (key) => href("key", { key }),
     page: (last) => href("keys", { prefix, after: last }),
   };
-  root.append(card(null, null, (await folderTable({ prefix, after }, links, signal)) ?? nothingHere(prefix)));
+  const listing = await folderTable({ prefix, after }, links, signal);
+  root.append(card(null, null, folderActions(prefix, listing !== null), listing ?? nothingHere(prefix)));
 }

@@ -2,13 +2,16 @@
 // busy the store is. If it cannot keep up, it skips ahead and says so.
 
 import { get, nodeUrl, repeat } from "../lib/api.js";
-import { field, fromText, shellWord, shown, textOf, visible } from "../lib/bytes.js";
+import { field, fromText, shellWord, shown, textOf } from "../lib/bytes.js";
+import { newestRevision, readVersion } from "../lib/changes.js";
 import { el, fill } from "../lib/dom.js";
-import { clock, count, size } from "../lib/format.js";
+import { clock, count } from "../lib/format.js";
+import { lazily } from "../lib/lazy.js";
 import { go, href } from "../lib/routes.js";
 import { ownFolders } from "../lib/session.js";
+import { kindBadge } from "../parts/plan.js";
+import { excerpt } from "../parts/value.js";
 import {
-  badge,
   button,
   card,
   command,
@@ -29,27 +32,26 @@ const INTERVAL_MS = 400;
 const WAIT_S = 20;
 const PAGE_CHANGES = 100;
 const ROWS_MAX = 200;
-const PREVIEW_CHARACTERS = 120;
 const BEHIND_MS_MAX = 2000;
 const TITLES = ["Seen", "Change", "Key", "Value", "Writer", "Revision"];
 
-function preview(change) {
-  if (change.type === "delete") return null;
-  if (change.value === undefined) return muted(`${size(atob(change.value_base64).length)}, not text`);
-  const start = visible(change.value.slice(0, PREVIEW_CHARACTERS).replace(/\s+/g, " "));
-  return el("span", { class: "key preview" }, start, change.value.length > PREVIEW_CHARACTERS && "…");
-}
-
-function changeRow(change, seen) {
+/** A page of changes does not name who deleted a key, so the key's history is asked. */
+function changeRow(change, seen, whenSeen, signal) {
   const key = field(change, "key");
-  const kind =
-    change.type === "delete"
-      ? ["deleted", "critical"]
-      : change.version === 1
-        ? ["created", "ok"]
-        : ["changed", "note"];
-  const cells = [muted(seen), badge(...kind), link(href("history", { key }), shown(key), "key"), preview(change)];
-  return tableRow(TITLES, [...cells, change.writer, String(change.revision)]);
+  const isDelete = change.type === "delete";
+  const kind = kindBadge(isDelete ? "deleted" : change.version === 1 ? "created" : "changed");
+  const cells = [muted(seen), kind, link(href("history", { key }), shown(key), "key"), !isDelete && excerpt(change)];
+  const row = tableRow(TITLES, [...cells, change.writer, String(change.revision)]);
+  const writer = row.cells[cells.length];
+  if (isDelete) {
+    whenSeen(row, () =>
+      readVersion(key, change.revision, signal).then(
+        (version) => fill(writer, version.writer),
+        (error) => fill(writer, el("span", { class: "muted", title: error.message }, "unknown")),
+      ),
+    );
+  }
+  return row;
 }
 
 class Feed {
@@ -57,8 +59,8 @@ class Feed {
   /** The store's newest `revision` at some `time`. The feed is behind if it takes long to get there. */
   goal = { revision: 0 };
 
-  constructor(prefix, after) {
-    Object.assign(this, { prefix, after });
+  constructor(prefix, after, pageSignal) {
+    Object.assign(this, { prefix, after, pageSignal, whenSeen: lazily(pageSignal) });
   }
 
   add(rows) {
@@ -93,7 +95,9 @@ class Feed {
           el("td", { colspan: TITLES.length }, `${count(hidden, "more change")} not shown.`),
         ),
       ]);
-    this.add(page.changes.slice(1 - ROWS_MAX).map((change) => changeRow(change, seen)));
+    this.add(
+      page.changes.slice(1 - ROWS_MAX).map((change) => changeRow(change, seen, this.whenSeen, this.pageSignal)),
+    );
     this.after = page.revision;
     if (page.changes.length) await this.keepUp(signal);
   }
@@ -105,10 +109,6 @@ class Feed {
       this.skipTo(await newestRevision(this.prefix, signal), "they come faster than this page shows them");
     }
   }
-}
-
-async function newestRevision(prefix, signal) {
-  return (await get("/v1/kv", { prefix, limit: 0 }, signal)).revision;
 }
 
 function prefixForm(prefix) {
@@ -130,7 +130,7 @@ function prefixForm(prefix) {
 
 export async function livePage(root, { prefix = ownFolders()[0] ?? "" }, signal) {
   root.append(heading("Live", { below: "Changes as they come, newest first." }), prefixForm(prefix));
-  const feed = new Feed(prefix, await newestRevision(prefix, signal));
+  const feed = new Feed(prefix, await newestRevision(prefix, signal), signal);
   const [problem, state] = [el("div"), el("span", { class: "live-state", role: "status" })];
   const waiting = empty(
     "live",

@@ -4,8 +4,8 @@ import { get, repeat, request } from "../lib/api.js";
 import { field, percentDecoded, percentEncoded, shown, visible } from "../lib/bytes.js";
 import { el, update } from "../lib/dom.js";
 import { ago, count, moment, span } from "../lib/format.js";
-import { href } from "../lib/routes.js";
-import { me, rules } from "../lib/session.js";
+import { go, href } from "../lib/routes.js";
+import { mayUsePrefix, me, rules } from "../lib/session.js";
 import {
   attempt,
   badge,
@@ -13,6 +13,7 @@ import {
   card,
   confirm,
   empty,
+  facts,
   heading,
   link,
   muted,
@@ -111,7 +112,7 @@ function leasesTable(leases, endButton) {
   const titles = ["Id", "Time left", "Time to live", "Lease"];
   const rows = leases.map(({ lease, left_s: left, ttl_s: ttl }) =>
     tableRow(titles, [
-      el("span", { class: "key" }, lease),
+      link(href("locks", { lease }), lease, "key"),
       [el("progress", { value: left, max: ttl, "aria-hidden": "true" }), span(left)],
       span(ttl),
       endButton(lease, `End lease ${lease}`),
@@ -120,16 +121,12 @@ function leasesTable(leases, endButton) {
   return table(titles, el("tbody", {}, rows), "leases");
 }
 
-/** What the end of a lease does to one of its keys. */
-function loss(key, lease) {
+/** One of a lease's keys, which may be a claim. */
+function leasedKey(key, lease) {
   const [, kind, name, id] = key.match(/^(locks|elections|semaphores)\/([^/]+)\/([0-9a-f]+)$/) ?? [];
-  const text = id === lease ? name.replace(/%2F|%25/g, percentDecoded) : key;
-  return el(
-    "li",
-    {},
-    id === lease ? `its claim on the ${KINDS[kind].one} ` : "the key ",
-    el("span", { class: "key" }, shown(text)),
-  );
+  if (id !== lease) return el("li", {}, "the key ", link(href("key", { key }), shown(key), "key"));
+  const text = shown(name.replace(/%2F|%25/g, percentDecoded));
+  return el("li", {}, `its claim on the ${KINDS[kind].one} `, el("span", { class: "key" }, text));
 }
 
 async function endLease(lease, signal) {
@@ -140,7 +137,7 @@ async function endLease(lease, signal) {
     el(
       "ul",
       {},
-      keys.slice(0, LISTED_MAX).map((row) => loss(field(row, "key"), lease)),
+      keys.slice(0, LISTED_MAX).map((row) => leasedKey(field(row, "key"), lease)),
       more > 0 && el("li", {}, keys.length < LEASE_KEYS_MAX ? "" : "at least ", count(more, "more key")),
     ),
     el("p", { class: "muted" }, "Its owner is not asked, and may still be at work when the next holder begins."),
@@ -151,7 +148,51 @@ async function endLease(lease, signal) {
   return true;
 }
 
-export async function locksPage(root, parameters, signal) {
+async function leasePage(root, lease, signal) {
+  const [problem, outcome, body] = [el("div"), el("div"), el("div", { class: "with-aside ages" })];
+  const end = () => attempt(outcome, async () => (await endLease(lease, signal)) && go(href("locks")));
+  const title = ["Lease ", el("span", { class: "key" }, shown(lease))];
+  const above = el("nav", { class: "path", "aria-label": "Back" }, link(href("locks"), "Locks"));
+  const actions = rules("write").length > 0 && button("End", end, "danger");
+  root.append(
+    heading(title, { above, actions, below: "Its keys are deleted when it ends." }),
+    problem,
+    outcome,
+    body,
+  );
+
+  async function refresh() {
+    const { keys, left_s: left, ttl_s: ttl } = await get(`/v1/leases/${percentEncoded(lease)}`, {}, signal);
+    const total = muted(`${keys.length < LEASE_KEYS_MAX ? "" : "the first "}${count(keys.length, "key")}`);
+    const items = keys.map((row) => leasedKey(field(row, "key"), lease));
+    const list = keys.length
+      ? el("ul", { class: "padded consequences" }, items)
+      : empty("keys", "It has no keys that you can see");
+    const times = facts([
+      ["Time left", span(left)],
+      ["Time to live", span(ttl)],
+    ]);
+    update(body, card("Keys", total, list), card("Details", null, times));
+  }
+
+  await refresh();
+  repeat(refresh, INTERVAL_MS, signal, (error) => {
+    showFailure(problem, error);
+    if (error?.code === "lease_not_found") update(body);
+  });
+}
+
+/** Says that a list is empty only as far as the user can know it. */
+function noneOf(kind) {
+  if (mayUsePrefix("read", `${kind}/`)) return KINDS[kind].none;
+  return sourcesOf(kind).length ? `None among the ${kind} that your token may see` : `Your token may not see ${kind}`;
+}
+
+export function locksPage(root, parameters, signal) {
+  return parameters.lease ? leasePage(root, parameters.lease, signal) : listsPage(root, parameters, signal);
+}
+
+async function listsPage(root, parameters, signal) {
   const [problem, outcome, body] = [el("div"), el("div"), el("div", { class: "stack ages" })];
   root.append(heading("Locks", { below: "Who holds what, and who waits." }), problem, outcome, body);
   const end = (lease) => attempt(outcome, async () => (await endLease(lease, signal)) && refresh());
@@ -165,13 +206,21 @@ export async function locksPage(root, parameters, signal) {
     const endButton = (lease, label) =>
       mayEnd &&
       button("End", () => end(lease), "quiet danger", label.includes(lease) ? label : `${label} (${lease})`);
-    const cards = Object.entries(KINDS).map(([kind, { title, none }], index) => {
+    const cards = Object.entries(KINDS).map(([kind, { title }], index) => {
+      const seesAll = mayUsePrefix("read", `${kind}/`);
       const { names, next } = lists[index];
       if (!names.length && parameters[kind] === undefined && next === undefined) {
         const hint = ["Try ", el("code", {}, "raftkv lock nightly -- sleep 60"), "."];
-        return kind === "locks" ? card(title, null, empty("locks", none, hint)) : card(title, muted(none));
+        return kind === "locks" && seesAll
+          ? card(title, null, empty("locks", noneOf(kind), hint))
+          : card(title, muted(noneOf(kind)));
       }
-      return card(title, null, namesTable(kind, names, endButton), pager(parameters, kind, next));
+      return card(
+        title,
+        !seesAll && muted("Only those that your token may see"),
+        namesTable(kind, names, endButton),
+        pager(parameters, kind, next),
+      );
     });
     const title = me.admin ? "Leases" : "Your leases";
     const pages = pager(parameters, "leases", page.next && page.leases.at(-1).lease);

@@ -2,7 +2,7 @@
 
 import { el } from "../lib/dom.js";
 import { count, moment, size } from "../lib/format.js";
-import { compareLines, hexLines, isDocument, jsonTokens, printable, readable } from "../lib/text.js";
+import { compareLines, hexLines, indented, isDocument, printable, readable } from "../lib/text.js";
 import { bytesPerLine, valueView } from "./value.js";
 import { card, muted, notice } from "./widgets.js";
 
@@ -30,8 +30,8 @@ function linesOf(values) {
     return { lines, isCut: values.some((value) => value?.length > start + COMPARED_BYTES_MAX) };
   }
   if (texts.every((text) => !text || (text.length <= INDENTED_BYTES_MAX && isDocument(text)))) {
-    const indented = texts.map((text) => [...jsonTokens(text)].join(""));
-    if (indented[0] !== indented[1]) return { lines: split(indented) };
+    const laidOut = texts.map(indented);
+    if (laidOut[0] !== laidOut[1]) return { lines: split(laidOut) };
   }
   return { lines: split(texts) };
 }
@@ -82,7 +82,7 @@ function side(title, version, about) {
 
 /** A write keeps the lease of the version that it replaces, which may not be the one that the user began with. */
 function leaseWarning(seen, mine, theirs) {
-  if (mine.value === null || seen.lease === theirs.lease) return null;
+  if (mine.value === null || mine.ttlS !== undefined || seen.lease === theirs.lease) return null;
   if (theirs.lease) return `Your version would end with their lease ${theirs.lease}.`;
   return "The key no longer has a lease, so your version would stay until somebody deletes it.";
 }

@@ -1,26 +1,34 @@
 // Lists one page of a folder, now or at an older revision.
 
-import { get, paced } from "../lib/api.js";
+import { get } from "../lib/api.js";
 import { field, shown } from "../lib/bytes.js";
 import { el, fill } from "../lib/dom.js";
 import { count } from "../lib/format.js";
+import { lazily } from "../lib/lazy.js";
 import { mayUsePrefix, readableParts } from "../lib/session.js";
 import { icon } from "./icons.js";
+import { excerpt } from "./value.js";
 import { badge, link, muted, table, tableRow } from "./widgets.js";
 
 const PAGE_ROWS = 100;
 const COUNT_TIMEOUT_S = 10;
 
-export const TITLES = ["Name", "Holds", "Revision", "Writer"];
+const TITLES = ["Name", "Value", "Writer", "Revision"];
 
 export function entryLink(target, kind, name) {
   return el("a", { href: target, class: `entry ${kind}` }, icon(kind), el("span", { class: "key" }, name));
 }
 
-/** `row` is the key's row in a list, if it is known. */
-export function keyRow(target, name, row = {}) {
-  const holds = [row.content_type && muted(row.content_type), row.lease && badge("leased")];
-  return tableRow(TITLES, [entryLink(target, "file", name), holds, row.mod_revision?.toString(), row.writer]);
+/** `row` is the key's row in a list, if it is known; it may lack the value. `wanted` is a text to highlight in that. */
+export function keyRow(target, name, row = {}, wanted = "") {
+  const value = "value" in row || "value_base64" in row ? excerpt(row, wanted) : null;
+  const holds = value && el("div", { class: "holds" }, value, row.lease && badge("leased"));
+  const revision = row.mod_revision && muted(String(row.mod_revision));
+  return tableRow(TITLES, [entryLink(target, "file", name), holds, row.writer, revision]);
+}
+
+export function entriesTable(rows) {
+  return table(TITLES, el("tbody", {}, rows), "entries");
 }
 
 /** A user who may not read the whole folder sees the parts that their rules name. */
@@ -30,11 +38,7 @@ async function readPage({ prefix, after, revision }, signal) {
     const folders = parts.filter((part) => part.isPrefix).map((part) => part.start);
     return { folders, keys: parts.filter((part) => !part.isPrefix).map((part) => [part.start]) };
   }
-  const page = await get(
-    "/v1/kv",
-    { prefix, after, revision, delimiter: "/", keys_only: true, limit: PAGE_ROWS },
-    signal,
-  );
+  const page = await get("/v1/kv", { prefix, after, revision, delimiter: "/", limit: PAGE_ROWS }, signal);
   return {
     folders: page.folders.map((row) => field(row, "key")),
     keys: page.rows.map((row) => [field(row, "key"), row]),
@@ -47,24 +51,17 @@ export async function countKeys(prefix, revision, signal) {
   return (await get("/v1/kv", parameters, signal)).count;
 }
 
-/** Counts one folder after the other, and only those that are scrolled into view: a count reads every key. */
+/** Counts only the folders that are scrolled into view: a count reads every key. */
 function countWhenSeen(cells, revision, signal) {
-  let queue = Promise.resolve();
-  const countOne = async (cell) => {
-    try {
-      fill(cell, count(await countKeys(cells.get(cell), revision, signal), "key"));
-    } catch (error) {
-      fill(cell, el("span", { title: error.message }, "not counted"));
-    }
-  };
-  const observer = new IntersectionObserver((entries) => {
-    for (const { target } of entries.filter((entry) => entry.isIntersecting)) {
-      observer.unobserve(target);
-      queue = queue.then(() => signal.aborted || paced(() => countOne(target), 0));
-    }
-  });
-  for (const cell of cells.keys()) observer.observe(cell);
-  signal.addEventListener("abort", () => observer.disconnect());
+  const whenSeen = lazily(signal);
+  for (const [cell, folder] of cells) {
+    whenSeen(cell, () =>
+      countKeys(folder, revision, signal).then(
+        (keys) => fill(cell, count(keys, "key")),
+        (error) => fill(cell, el("span", { title: error.message }, "not counted")),
+      ),
+    );
+  }
 }
 
 /** Returns null if the folder is empty. `links` has functions for the URL of a `folder`, a `key` and a `page`. */
@@ -84,8 +81,5 @@ export async function folderTable(place, links, signal) {
     place.after !== undefined && link(links.page(), "First page", "button"),
     after !== undefined && link(links.page(after), "Next page", "button"),
   ];
-  return [
-    table(TITLES, el("tbody", {}, rows), "entries"),
-    pages.some(Boolean) && el("div", { class: "card-foot" }, pages),
-  ];
+  return [entriesTable(rows), pages.some(Boolean) && el("div", { class: "card-foot" }, pages)];
 }

@@ -1,13 +1,14 @@
 // Shows how a folder differs from an older revision, and brings that revision back.
 
-import { get, paced, request } from "../lib/api.js";
+import { get, newIdempotencyKey, paced, request } from "../lib/api.js";
 import { field, shown } from "../lib/bytes.js";
 import { el, fill } from "../lib/dom.js";
 import { count, number } from "../lib/format.js";
 import { go, href, query } from "../lib/routes.js";
 import { mayUsePrefix } from "../lib/session.js";
-import { difference } from "./difference.js";
-import { attempt, badge, button, card, confirm, empty, muted, notice, toast } from "./widgets.js";
+import { MISSING, versionOf } from "../lib/store.js";
+import { kindOf, writeRow } from "./plan.js";
+import { attempt, button, card, confirm, empty, muted, notice, toast } from "./widgets.js";
 
 const SHOWN_MAX = 50;
 
@@ -20,7 +21,7 @@ async function readPlan(prefix, to, report, signal) {
     const part = await paced(() => get(next, {}, signal), 0, signal);
     plan.revision ??= part.revision;
     plan.changes.push(...part.changes.slice(0, SHOWN_MAX - plan.changes.length));
-    for (const change of part.changes) plan[kindOf(change)]++;
+    for (const change of part.changes) plan[kindOf(writeOf(change))]++;
     plan.total += part.changes.length;
     plan.leased += part.leased.length;
     plan.parts++;
@@ -33,23 +34,13 @@ async function readPlan(prefix, to, report, signal) {
 }
 
 /** What happened to the key since the older revision. */
-function kindOf(change) {
-  return change.old ? (change.current ? "changed" : "deleted") : "created";
+function writeOf(change) {
+  const [seen, wanted] = [change.old, change.current].map((row) => (row ? versionOf(row) : MISSING));
+  return { key: field(change, "key"), seen, wanted };
 }
 
 function changeRow(change) {
-  const kind = kindOf(change);
-  const summary = el(
-    "summary",
-    {},
-    badge(kind, { created: "ok", changed: "note", deleted: "critical" }[kind]),
-    el("span", { class: "key" }, shown(field(change, "key"))),
-    change.current?.writer && muted(`by ${change.current.writer}`),
-  );
-  const values = () => [change.old, change.current].map((row) => (row ? field(row, "value") : null));
-  const details = el("details", {}, summary);
-  details.addEventListener("toggle", () => details.append(difference(...values())), { once: true });
-  return details;
+  return writeRow(writeOf(change), change.current?.writer && muted(`by ${change.current.writer}`));
 }
 
 function consequences(plan) {
@@ -69,7 +60,7 @@ function consequences(plan) {
 
 /** Returns a function that writes the plan. After a failure, calling it again continues with the same request. */
 function writerOf(prefix, to, plan, report) {
-  const id = crypto.getRandomValues(new Uint32Array(4)).join("-");
+  const id = newIdempotencyKey();
   let [next, part, written] = [`/v1/revert${query({ prefix, to, revision: plan.revision })}`, 0, 0];
   return async () => {
     while (next && written < plan.total) {

@@ -6,16 +6,10 @@ import { el, fill } from "../lib/dom.js";
 import { count, number } from "../lib/format.js";
 import { href } from "../lib/routes.js";
 import { readableParts } from "../lib/session.js";
-import { countKeys, keyRow, TITLES } from "./folder.js";
-import { attempt, button, card, empty, table } from "./widgets.js";
+import { countKeys, entriesTable, keyRow } from "./folder.js";
+import { attempt, button, card, empty, marked } from "./widgets.js";
 
 const MATCHES_PER_RUN = 200;
-
-function marked(name, wanted) {
-  const at = name.toLowerCase().indexOf(wanted.toLowerCase());
-  if (at < 0) return name;
-  return [name.slice(0, at), el("mark", {}, name.slice(at, at + wanted.length)), name.slice(at + wanted.length)];
-}
 
 class Search {
   searched = 0;
@@ -23,7 +17,7 @@ class Search {
   total = null;
   /** Ends the current run; null between runs. */
   running = null;
-  rows = el("tbody");
+  table = entriesTable([]);
   results = el("div");
   problem = el("div");
   progress = el("progress", { "aria-label": "Keys searched" });
@@ -31,26 +25,31 @@ class Search {
   state = el("span", { role: "status" });
   toggle = button("Stop", () => void (this.running ? this.running.abort() : this.run()));
 
-  constructor(prefix, wanted, signal) {
-    Object.assign(this, { prefix, wanted, signal, parts: readableParts(prefix) });
+  constructor(prefix, wanted, inValues, signal) {
+    Object.assign(this, { prefix, wanted, inValues, signal, parts: readableParts(prefix) });
+    this.table.classList.toggle("names", !inValues);
   }
 
   add(key, row) {
     const name = shown(key.slice(this.prefix.lastIndexOf("/") + 1));
-    if (!this.found++) fill(this.results, table(TITLES, this.rows, "entries"));
-    this.rows.append(keyRow(href("key", { key }), marked(name, shown(this.wanted)), row));
+    if (!this.found++) fill(this.results, this.table);
+    const inValue = this.inValues ? (textOf(this.wanted) ?? "") : "";
+    this.table.tBodies[0].append(keyRow(href("key", { key }), marked(name, shown(this.wanted)), row, inValue));
   }
 
   async step(signal) {
     const [part] = this.parts;
     if (!part.isPrefix) {
-      const name = textOf(part.start.slice(this.prefix.length)) ?? "";
-      if (name.toLowerCase().includes(shown(this.wanted).toLowerCase())) this.add(part.start);
+      const [row] = (await get("/v1/kv", { start: part.start, end: `${part.start}\0` }, signal)).rows;
+      const texts = row ? [part.start.slice(this.prefix.length), this.inValues ? field(row, "value") : ""] : [];
+      const wanted = shown(this.wanted).toLowerCase();
+      if (texts.some((text) => shown(text).toLowerCase().includes(wanted))) this.add(part.start, row);
+      this.searched += Number(row !== undefined);
       this.parts.shift();
       return;
     }
     const parameters = { prefix: part.start, folder: this.prefix, contains: this.wanted, after: part.after };
-    const answer = await get("/v1/search", parameters, signal);
+    const answer = await get("/v1/search", { ...parameters, values: this.inValues }, signal);
     for (const row of answer.rows) this.add(field(row, "key"), row);
     this.searched += answer.searched;
     if (answer.next) part.after = field(answer, "after");
@@ -96,14 +95,18 @@ class Search {
     if (isDone && !this.found) {
       fill(
         this.results,
-        empty("search", "No key matches", "The search looks at the names of keys, not at their values."),
+        empty(
+          "search",
+          "No key matches",
+          !this.inValues && "The search looked at the names of keys, not at their values.",
+        ),
       );
     }
   }
 }
 
-export function searchCard(prefix, wanted, signal) {
-  const search = new Search(prefix, wanted, signal);
+export function searchCard(prefix, wanted, inValues, signal) {
+  const search = new Search(prefix, wanted, inValues, signal);
   search.run();
   const bar = el(
     "div",

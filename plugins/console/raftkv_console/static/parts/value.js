@@ -1,13 +1,16 @@
 // Shows a value as text, JSON or bytes. Only its beginning is laid out at first, so that a large one costs little.
 
-import { toArray } from "../lib/bytes.js";
+import { field, visible } from "../lib/bytes.js";
 import { el, fill } from "../lib/dom.js";
+import { size } from "../lib/format.js";
 import { hexLines, isDocument, jsonTokens, printable, readable } from "../lib/text.js";
-import { button, muted } from "./widgets.js";
+import { button, marked, muted } from "./widgets.js";
 
 const PIECE_CHARACTERS = 32_768;
 const PIECE_TOKENS = 6000;
 const PIECE_BYTES = 4096;
+const EXCERPT_CHARACTERS = 120;
+const EXCERPT_LEAD = 12;
 
 export function bytesPerLine() {
   return matchMedia("(max-width: 760px)").matches ? 8 : 16;
@@ -70,9 +73,20 @@ export function valueView(bytes) {
   return { tabs: el("div", { class: "tabs", role: "group", "aria-label": "Show as" }, buttons), body };
 }
 
-/** Saves the value as a file. It has no type, so the browser never opens it as a page of this origin. */
-export function download(bytes, name) {
-  const url = URL.createObjectURL(new Blob([toArray(bytes)], { type: "application/octet-stream" }));
+/** One line of a row's value: its beginning, or the place that has the text `wanted`. */
+export function excerpt(row, wanted = "") {
+  if (row.value === undefined) return muted(`${size(field(row, "value").length)}, not text`);
+  if (!row.value) return muted("empty");
+  const at = wanted ? row.value.toLowerCase().indexOf(wanted.toLowerCase()) : 0;
+  const start = at > 2 * EXCERPT_LEAD ? at - EXCERPT_LEAD : 0;
+  const part = visible(row.value.slice(start, start + EXCERPT_CHARACTERS).replace(/\s+/g, " "));
+  const isCut = row.value.length > start + EXCERPT_CHARACTERS;
+  return el("span", { class: "key preview" }, start > 0 && "…", marked(part, wanted), isCut && "…");
+}
+
+/** Saves an array of bytes or a Blob as a file. It has no type, so the browser never opens it as a page of this origin. */
+export function download(content, name) {
+  const url = URL.createObjectURL(new Blob([content], { type: "application/octet-stream" }));
   el("a", { href: url, download: name }).click();
   URL.revokeObjectURL(url);
 }

@@ -11,6 +11,7 @@ const TITLES = {
   forbidden: "You lack the right for this",
   compacted: "The history does not reach back so far",
   precondition_failed: "Somebody changed these keys meanwhile",
+  check_refused: "The store refuses this value",
   no_answer: "No answer",
 };
 
@@ -26,13 +27,14 @@ export function heading(title, { above, below, actions } = {}) {
 }
 
 /** The heading of a key or folder: its last part, below links to the folders that contain it. */
-export function pathHeading(path, options) {
+export function pathHeading(path, { verb, ...options }) {
   const parts = path.match(/[^/]*\/|[^/]+/g) ?? [];
   const links = ["", ...parts.slice(0, -1)].map((part, index) =>
     link(href("keys", { prefix: parts.slice(0, index).join("") || undefined }), index ? shown(part) : "Keys"),
   );
   const above = path && el("nav", { class: "path", "aria-label": "Folders" }, links);
-  return heading(path ? el("span", { class: "key" }, shown(parts.at(-1))) : "Keys", { above, ...options });
+  const name = path ? el("span", { class: "key" }, shown(parts.at(-1))) : verb ? "the store" : "Keys";
+  return heading([verb && `${verb} `, name], { above, ...options });
 }
 
 export function link(target, text, kind) {
@@ -87,6 +89,12 @@ export function labelled(text, control, kind = "") {
   return el("label", { class: `field ${kind}` }, el("span", {}, text), control);
 }
 
+/** Returns the label and the box in it. */
+export function checkbox(text, attributes = {}) {
+  const box = el("input", { type: "checkbox", ...attributes });
+  return [el("label", { class: "check" }, box, text), box];
+}
+
 export function card(title, extra, ...children) {
   const head = title && el("div", { class: "card-head" }, el("h2", {}, title), extra);
   return el("section", { class: "card" }, head, children);
@@ -98,6 +106,13 @@ export function badge(text, kind = "") {
 
 export function muted(text) {
   return el("span", { class: "muted" }, text);
+}
+
+/** Highlights the first occurrence of `wanted`, in any case. */
+export function marked(text, wanted) {
+  const at = wanted ? text.toLowerCase().indexOf(wanted.toLowerCase()) : -1;
+  if (at < 0) return text;
+  return [text.slice(0, at), el("mark", {}, text.slice(at, at + wanted.length)), text.slice(at + wanted.length)];
 }
 
 export function loading() {

@@ -1,0 +1,65 @@
+// Finds the latest changes of a folder. The API reads the history forwards, so this reads ever earlier stretches.
+
+import { get, paced } from "./api.js";
+import { field } from "./bytes.js";
+import { MISSING, readHistory, versionOf } from "./store.js";
+
+const PAGE_CHANGES = 100;
+
+/** The changes after `from` and up to `to`, oldest first. With too many to keep, it ends at the revision `reached`. */
+async function readStretch(prefix, from, to, signal) {
+  const changes = [];
+  let reached = from;
+  while (reached < to && changes.length < PAGE_CHANGES) {
+    const parameters = { prefix, after: reached, limit: PAGE_CHANGES, previous: true };
+    const page = await paced(() => get("/v1/changes", parameters, signal), 0, signal);
+    changes.push(...page.changes.filter((change) => change.revision <= to));
+    reached = page.revision;
+  }
+  return { changes, reached };
+}
+
+/** A change as the write that made it. */
+function writeOf(change) {
+  const seen = change.previous ? versionOf(change.previous) : MISSING;
+  return { key: field(change, "key"), seen, wanted: versionOf(change) };
+}
+
+export async function newestRevision(prefix, signal) {
+  return (await get("/v1/kv", { prefix, limit: 0 }, signal)).revision;
+}
+
+/** Up to `limit` revisions below `before`, newest first, as `[revision, writes]`; and whether older ones may exist. */
+export async function readLatest(prefix, { before = Number.POSITIVE_INFINITY, limit }, signal) {
+  let to = Math.min(before - 1, await newestRevision(prefix, signal));
+  let oldest = (await readHistory(prefix.replace(/^\.{0,2}$/, "$&/"), { limit: 1 }, signal)).compacted;
+  const found = [];
+  for (let length = limit; found.length <= limit && to > oldest; ) {
+    const from = Math.max(oldest, to - length);
+    try {
+      const { changes, reached } = await readStretch(prefix, from, to, signal);
+      if (reached < to) {
+        length = Math.ceil((to - reached) / 2);
+        continue;
+      }
+      found.push(...[...Map.groupBy(changes.map(writeOf), ({ wanted }) => wanted.revision)].reverse());
+      [to, length] = [from, 2 * length];
+    } catch (error) {
+      if (error.code !== "compacted") throw error;
+      oldest = from + Math.ceil((to - from) / 8); // a busy store drops its oldest revisions all the time
+    }
+  }
+  return { revisions: found.slice(0, limit), more: found.length > limit };
+}
+
+/** The writes of one revision in these folders. */
+export async function readRevision(revision, prefixes, signal) {
+  const stretches = prefixes.map((prefix) => readStretch(prefix, revision - 1, revision, signal));
+  return (await Promise.all(stretches)).flatMap(({ changes }) => changes.map(writeOf));
+}
+
+/** The version that a revision gave a key. Only this has the time, and the writer of a delete. */
+export async function readVersion(key, revision, signal) {
+  const [version] = (await readHistory(key, { before: revision + 1, limit: 1 }, signal)).versions;
+  return version?.revision === revision ? version : MISSING;
+}

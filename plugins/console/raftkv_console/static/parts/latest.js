@@ -1,0 +1,72 @@
+// The latest changes of a folder, one card for each revision, with who made it and an undo.
+
+import { readLatest, readRevision, readVersion } from "../lib/changes.js";
+import { el, fill } from "../lib/dom.js";
+import { count } from "../lib/format.js";
+import { lazily } from "../lib/lazy.js";
+import { go, href } from "../lib/routes.js";
+import { mayWrite, rules } from "../lib/session.js";
+import { kindOf, TONES, undo, writeRows } from "./plan.js";
+import { badge, button, card, empty, link, muted, when } from "./widgets.js";
+
+const PAGE_REVISIONS = 20;
+const SHOWN_KEYS_MAX = 5;
+
+/** A rename also changes keys outside the folder in view. Undoing only one half would lose the keys. */
+async function wholeChange(revision, signal) {
+  const starts = rules().map((rule) => rule.isPrefix && rule.start);
+  const prefixes = starts.filter((start) => start !== false);
+  return (await readRevision(revision, prefixes, signal)).filter(({ key }) => mayWrite(key));
+}
+
+function origin({ writer, time }) {
+  return [writer && el("span", {}, "by ", el("strong", {}, writer)), time && when(time)];
+}
+
+function revisionCard([revision, writes], prefix, whenSeen, signal) {
+  const [about, outcome] = [
+    el("span", { class: "actions" }, origin(writes[0].wanted)),
+    el("div", { class: "outcome" }),
+  ];
+  const free = writes.filter(({ seen, wanted }) => !seen.lease && !wanted.lease);
+  const takeBack = () => undo(outcome, wholeChange(revision, signal), () => go(href("history", { prefix })));
+  const head = el(
+    "div",
+    { class: "card-head" },
+    el("h2", {}, `Revision ${revision}`),
+    about,
+    el(
+      "span",
+      { class: "end" },
+      writes.length > 1
+        ? muted(count(writes.length, "key"))
+        : link(href("history", { key: writes[0].key }), "Versions"),
+      !free.length && badge("leased"),
+      free.some(({ key }) => mayWrite(key)) && button("Undo", takeBack, "", `Undo revision ${revision}`),
+    ),
+  );
+  whenSeen(head, () =>
+    readVersion(writes[0].key, revision, signal).then(
+      (version) => version.revision && fill(about, origin(version)),
+      (error) => about.append(el("span", { class: "muted", title: error.message }, "time unknown")),
+    ),
+  );
+  const kinds = new Set(writes.map(kindOf));
+  const tone = TONES[kinds.size > 1 ? "changed" : kindOf(writes[0])];
+  return el("li", { class: tone }, card(null, null, head, outcome, writeRows(writes, SHOWN_KEYS_MAX)));
+}
+
+export async function latestChanges(prefix, before, signal) {
+  const { revisions, more } = await readLatest(
+    prefix,
+    { before: Number(before) || undefined, limit: PAGE_REVISIONS },
+    signal,
+  );
+  if (!revisions.length) {
+    return [card(null, null, empty("history", "No changes", "The kept history has no change of these keys."))];
+  }
+  const whenSeen = lazily(signal);
+  const cards = revisions.map((each) => revisionCard(each, prefix, whenSeen, signal));
+  const older = more && link(href("history", { prefix, before: revisions.at(-1)[0] }), "Older changes", "button");
+  return [el("ol", { class: "timeline" }, cards), el("p", {}, older)];
+}

@@ -1,0 +1,106 @@
+// Shows what a change of many keys will do, makes it, and offers to undo it.
+
+import { shown } from "../lib/bytes.js";
+import { el, fill } from "../lib/dom.js";
+import { count, number } from "../lib/format.js";
+import { fitsOneTransaction, planUndo, Writer } from "../lib/plans.js";
+import { difference } from "./difference.js";
+import { badge, button, confirm, failure, muted, toast } from "./widgets.js";
+
+const SHOWN_MAX = 50;
+export const TONES = { created: "ok", changed: "note", deleted: "critical" };
+
+export function kindOf({ seen, wanted }) {
+  return wanted.value === null ? "deleted" : seen.value === null ? "created" : "changed";
+}
+
+export function kindBadge(kind) {
+  return badge(kind, TONES[kind]);
+}
+
+/** One key, which opens to show its difference. `more` follows its name. */
+export function writeRow(write, ...more) {
+  const { key, seen, wanted } = write;
+  const summary = el("summary", {}, kindBadge(kindOf(write)), el("span", { class: "key" }, shown(key)), more);
+  const details = el("details", {}, summary);
+  details.addEventListener("toggle", () => details.append(difference(seen.value, wanted.value)), { once: true });
+  return details;
+}
+
+export function writeRows(writes, limit = SHOWN_MAX) {
+  const hidden = writes.length - limit;
+  const rows = writes.slice(0, limit).map((write) => writeRow(write));
+  if (writes.length === 1) rows[0].open = true;
+  return [rows, hidden > 0 && el("div", { class: "card-foot" }, muted(`And ${count(hidden, "more key")}.`))];
+}
+
+export function consequences(plan) {
+  const writes = plan.steps.flat();
+  const { created, changed, deleted } = Object.groupBy(writes, kindOf);
+  const lost = writes.filter(({ seen }) => seen.lease).length;
+  const lines = [
+    created && `Creates ${count(created.length, "key")}.`,
+    changed && `Changes ${count(changed.length, "key")}.`,
+    deleted && `Deletes ${count(deleted.length, "key")}.`,
+    plan.newer &&
+      el("strong", { class: "fault" }, `This also takes back later changes of ${count(plan.newer, "key")}.`),
+    lost && el("strong", { class: "fault" }, `No undo brings back the ${count(lost, "key")} with a lease.`),
+    plan.unchanged && `Leaves ${count(plan.unchanged, "key")} alone, already as wanted.`,
+    plan.leased && `Leaves ${count(plan.leased, "key")} with a lease alone.`,
+    !fitsOneTransaction(plan) && "Takes several transactions, so readers may see it half done.",
+  ];
+  return el(
+    "ul",
+    { class: "consequences" },
+    lines.map((line) => line && el("li", {}, line)),
+  );
+}
+
+/** Writes a plan, with its progress or failure in `place`. Calls `finish` once all is written. */
+export function carryOut(place, plan, finish) {
+  const writer = new Writer(plan);
+  const progress = () => `${number(writer.done)} of ${count(plan.steps.length, "key")} done.`;
+  const stay = (event) => event.preventDefault();
+  const run = async () => {
+    const status = el("p", { class: "muted", role: "status" }, "Writing…");
+    fill(place, status);
+    addEventListener("beforeunload", stay);
+    try {
+      await writer.run(() => fill(status, progress()));
+    } catch (error) {
+      const undoPart = () => undo(place, plan.steps.slice(0, writer.done).flat(), () => fill(place));
+      const part = writer.done > 0 && el("p", { class: "actions" }, progress(), button("Undo that part", undoPart));
+      fill(place, el("div", { class: "stack" }, failure(error, (error.retryable || error.isUnknown) && run), part));
+      if (place.isConnected) place.scrollIntoView({ block: "nearest" });
+      else toast(`The change has stopped: ${error.message}. ${progress()}`);
+      return;
+    } finally {
+      removeEventListener("beforeunload", stay);
+    }
+    fill(place);
+    await finish();
+  };
+  return run();
+}
+
+/** Shows what it takes to undo `writes`, and asks. `writes` may be a promise. */
+export async function undo(place, writes, finish) {
+  let plan;
+  try {
+    plan = await planUndo(await writes);
+  } catch (error) {
+    fill(place, failure(error));
+    return;
+  }
+  if (!place.isConnected) return;
+  if (!plan.steps.length) {
+    toast(plan.leased ? "Keys with a lease are left alone." : "The keys are already as they were before.");
+    return;
+  }
+  const preview = el("div", { class: "card" }, writeRows(plan.steps.flat(), 5));
+  if (!(await confirm("Undo this change?", "Undo", consequences(plan), preview))) return;
+  await carryOut(place, plan, () => {
+    toast("Undone.");
+    if (place.isConnected) finish();
+  });
+}
