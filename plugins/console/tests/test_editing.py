@@ -14,6 +14,7 @@ from plugins.console.tests.driving import IN_A_BROWSER, Store, Tab, expect
 pytestmark = IN_A_BROWSER
 
 JSON = {"Content_Type": "application/json"}
+SECOND_OF_A_DOUBLE_CLICK = "(button) => button.dispatchEvent(new MouseEvent('click', {detail: 2, bubbles: true}))"
 
 
 def folder(store: Store, prefix: str) -> dict[str, tuple[str, str | None]]:
@@ -87,6 +88,8 @@ def test_broken_json_needs_a_second_click(tab: Tab, store: Store) -> None:
     tab.main.get_by_role("button", name="Save").dblclick()
     expect(question).to_contain_text("This is not valid JSON")
     tab.inspect("broken-json")
+    question.get_by_role("button", name="Save anyway").evaluate(SECOND_OF_A_DOUBLE_CLICK)
+    expect(question).to_be_visible()
     tab.page.keyboard.press("Escape")
     assert store.get("json/b") == b'{"max": 5}'
     store.put("json/b", '{"max": 6}', **JSON)

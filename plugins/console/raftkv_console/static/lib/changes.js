@@ -7,11 +7,11 @@ import { MISSING, readHistory, versionOf } from "./store.js";
 const PAGE_CHANGES = 100;
 
 /** The changes after `from` and up to `to`, oldest first. With too many to keep, it ends at the revision `reached`. */
-async function readStretch(prefix, from, to, signal) {
+async function readStretch(range, from, to, signal) {
   const changes = [];
   let reached = from;
   while (reached < to && changes.length < PAGE_CHANGES) {
-    const parameters = { prefix, after: reached, limit: PAGE_CHANGES, previous: true };
+    const parameters = { ...range, after: reached, limit: PAGE_CHANGES, previous: true };
     const page = await paced(() => get("/v1/changes", parameters, signal), 0, signal);
     changes.push(...page.changes.filter((change) => change.revision <= to));
     reached = page.revision;
@@ -37,7 +37,7 @@ export async function readLatest(prefix, { before = Number.POSITIVE_INFINITY, li
   for (let length = limit; found.length <= limit && to > oldest; ) {
     const from = Math.max(oldest, to - length);
     try {
-      const { changes, reached } = await readStretch(prefix, from, to, signal);
+      const { changes, reached } = await readStretch({ prefix }, from, to, signal);
       if (reached < to) {
         length = Math.ceil((to - reached) / 2);
         continue;
@@ -52,9 +52,9 @@ export async function readLatest(prefix, { before = Number.POSITIVE_INFINITY, li
   return { revisions: found.slice(0, limit), more: found.length > limit };
 }
 
-/** The writes of one revision in these folders. */
-export async function readRevision(revision, prefixes, signal) {
-  const stretches = prefixes.map((prefix) => readStretch(prefix, revision - 1, revision, signal));
+/** The writes of one revision in these ranges of keys. */
+export async function readRevision(revision, ranges, signal) {
+  const stretches = ranges.map((range) => readStretch(range, revision - 1, revision, signal));
   return (await Promise.all(stretches)).flatMap(({ changes }) => changes.map(writeOf));
 }
 

@@ -71,7 +71,7 @@ async function changePage(root, prefix, [verb, done], fields, prepare) {
       if (forbidden) throw new Error(`Your token may not write ${shown(forbidden.key)}`);
       const finish = async () => {
         const summary = result(done, plan, changed, outcome, prefix);
-        Object.assign(summary, { tabIndex: -1 });
+        summary.tabIndex = -1;
         settings.replaceWith(summary);
         summary.focus();
         if (!summary.isConnected) toast(`${done} ${count(plan.steps.length, "key")}.`);
@@ -83,7 +83,7 @@ async function changePage(root, prefix, [verb, done], fields, prepare) {
         await carryOut(outcome, plan, finish);
         settings.inert = false;
       };
-      const go = button(
+      const start = button(
         `${verb} ${count(plan.steps.length, "key")}`,
         write,
         verb === "Delete" ? "danger solid" : "primary",
@@ -91,7 +91,7 @@ async function changePage(root, prefix, [verb, done], fields, prepare) {
       fill(
         preview,
         plan.steps.length
-          ? card("Preview", go, el("div", { class: "padded" }, consequences(plan)), writeRows(plan.steps.flat()))
+          ? card("Preview", start, el("div", { class: "padded" }, consequences(plan)), writeRows(plan.steps.flat()))
           : card(
               "Preview",
               null,

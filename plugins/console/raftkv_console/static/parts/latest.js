@@ -13,10 +13,11 @@ const PAGE_REVISIONS = 20;
 const SHOWN_KEYS_MAX = 5;
 
 /** A rename also changes keys outside the folder in view. Undoing only one half would lose the keys. */
-async function wholeChange(revision, signal) {
-  const starts = rules().map((rule) => rule.isPrefix && rule.start);
-  const prefixes = starts.filter((start) => start !== false);
-  return (await readRevision(revision, prefixes, signal)).filter(({ key }) => mayWrite(key));
+function wholeChange(revision, signal) {
+  const ranges = rules("write").map(({ start, isPrefix }) =>
+    isPrefix ? { prefix: start } : { start, end: `${start}\0` },
+  );
+  return readRevision(revision, ranges, signal);
 }
 
 function origin({ writer, time }) {

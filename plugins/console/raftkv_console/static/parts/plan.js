@@ -69,8 +69,11 @@ export function carryOut(place, plan, finish) {
       await writer.run(() => fill(status, progress()));
     } catch (error) {
       const undoPart = () => undo(place, plan.steps.slice(0, writer.done).flat(), () => fill(place));
-      const part = writer.done > 0 && el("p", { class: "actions" }, progress(), button("Undo that part", undoPart));
-      fill(place, el("div", { class: "stack" }, failure(error, (error.retryable || error.isUnknown) && run), part));
+      const mayContinue = error.retryable || error.isUnknown; // the last part may then be written too
+      const part =
+        writer.done > 0 &&
+        el("p", { class: "actions" }, progress(), !mayContinue && button("Undo that part", undoPart));
+      fill(place, el("div", { class: "stack" }, failure(error, mayContinue && run), part));
       if (place.isConnected) place.scrollIntoView({ block: "nearest" });
       else toast(`The change has stopped: ${error.message}. ${progress()}`);
       return;

@@ -208,6 +208,8 @@ export function confirm(title, verb, ...children) {
   const dialog = el("dialog", { "aria-labelledby": "question", "aria-describedby": "consequence" });
   const cancel = button("Cancel", () => dialog.close());
   cancel.autofocus = true;
+  // The second half of a double click may land on a button that has only just appeared.
+  dialog.addEventListener("click", (event) => event.detail > 1 && event.stopPropagation(), { capture: true });
   dialog.append(
     el("h2", { id: "question" }, title),
     el("div", { id: "consequence" }, children),
