@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import errno
 import os
+import re
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
-__all__ = ["free_bytes", "saving", "sync", "used_bytes", "write_file"]
+__all__ = ["UNFINISHED", "free_bytes", "saving", "sync", "used_bytes", "write_file"]
 
 FREE_INODES_MIN: Final = 32
 """Number of free inodes below which a disk counts as full: a node needs a few new files, and so do other programs."""
+UNFINISHED: Final = re.compile(r"\.raftkv-[0-9a-f]{8}\.new$")
+"""The end of the name of a file that is being saved."""
+ABANDONED_S: Final = 3_600.0
+"""An unfinished file that was not written to for so long belongs to a killed process. A lock would tell sooner, but
+backups often go to shares whose locks other hosts do not see."""
 _UNSUPPORTED: Final = (errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP, errno.ENOSYS)
 """Not every file system has hard links or syncs folders, and a user who may write into a folder need not read it."""
 
@@ -50,8 +57,11 @@ def write_file(path: Path, data: bytes) -> None:
 @contextmanager
 def saving(path: Path, *, replace: bool = True, mode: int = 0o600) -> Iterator[BinaryIO]:
     """Open a new file that becomes `path` once it is synced, unless the block raises. Each writer has its own, so
-    `path` is always one writer's whole file. Without `replace`, raises FileExistsError if `path` exists by then."""
-    unfinished = path.parent / f"{path.name[:56]}.{os.urandom(4).hex()}.new"  # within 255 bytes
+    `path` is always one writer's whole file. Without `replace`, raises FileExistsError if `path` exists by then.
+
+    It first removes the files that killed writers have left in the folder, whatever their names were to be."""
+    _remove_abandoned(path.parent)
+    unfinished = path.parent / f"{path.name[:56]}.raftkv-{os.urandom(4).hex()}.new"  # within 255 bytes
     try:
         with open(unfinished, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             yield file
@@ -71,6 +81,14 @@ def saving(path: Path, *, replace: bool = True, mode: int = 0o600) -> Iterator[B
     except OSError as error:
         if error.errno not in _UNSUPPORTED:
             raise
+
+
+def _remove_abandoned(folder: Path) -> None:
+    with suppress(OSError):  # a user who may write into a folder need not read it
+        for path in folder.iterdir():
+            with suppress(OSError):  # it is another user's, or gone
+                if UNFINISHED.search(path.name) and path.lstat().st_mtime < time.time() - ABANDONED_S:
+                    path.unlink()
 
 
 def _link(source: Path, path: Path) -> bool:

@@ -20,6 +20,7 @@ from raftkv_server.node.storage.backup import Backup, read_backup, read_members
 from raftkv_server.node.storage.backup import backup as make_backup
 from raftkv_server.node.storage.backup import restore as make_restore
 from raftkv_server.node.storage.revisions import moment
+from raftkv_server.process.signals import exiting_on_sigterm
 
 __all__ = ["MinRevision", "ShortRevisions", "backup", "restore"]
 
@@ -104,7 +105,7 @@ def backup(
         raise exists
     if not (config or url):
         raise ConfigError("Missing option '--config', or '--url' for a node on another machine")
-    with TemporaryDirectory() if to_output else nullcontext() as folder:
+    with exiting_on_sigterm(), TemporaryDirectory() if to_output else nullcontext() as folder:
         path = file if folder is None else Path(folder, "backup")
         try:
             with progress_bar("backup") as progress:

@@ -13,13 +13,14 @@ from __future__ import annotations
 import os
 import select
 import signal
+import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 from typing import Final
 
-__all__ = ["Signals", "surviving_sighup"]
+__all__ = ["Signals", "exiting_on_sigterm", "surviving_sighup"]
 
 _READ_BYTES: Final = 4096
 
@@ -94,6 +95,16 @@ def surviving_sighup() -> Iterator[None]:
         yield
     finally:
         signal.signal(signal.SIGHUP, old)
+
+
+@contextmanager
+def exiting_on_sigterm() -> Iterator[None]:
+    """Turn SIGTERM into SystemExit, so that the block cleans up as after Ctrl-C. Main thread only."""
+    old = signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, old)
 
 
 def _terminals() -> set[int]:

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from raftkv_core._util.files import write_file
+from raftkv_core._util.files import UNFINISHED, write_file
 from raftkv_core._util.schema import leaves
 from raftkv_core.addresses import Address
 from raftkv_core.config import Config, NodeSettings, load_config
@@ -152,7 +152,7 @@ def _check_ours(path: Path) -> None:
 
 def _names(folder: Path) -> set[str]:
     """Return the names in a folder. A temporary file left by a crash counts as the file it was to replace."""
-    return {re.sub(r"(\.[0-9a-f]{8})?\.new$", "", each.name) for each in folder.iterdir()}
+    return {UNFINISHED.sub("", each.name).removesuffix(".new") for each in folder.iterdir()}
 
 
 def _node_directories(root: Path) -> list[Path]:

@@ -25,6 +25,20 @@ def test_writers_of_one_name_do_not_mix(tmp_path: Path) -> None:
     assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"slow, whole"]
 
 
+def test_the_next_writer_removes_what_a_killed_one_left(tmp_path: Path) -> None:
+    """Whatever its name was to be. A file that is being written stays, and so does a user's with a similar name."""
+    users = tmp_path / "report.20240506.new"
+    users.touch()
+    with saving(tmp_path / "monday") as file:
+        killed = Path(file.name)
+    killed.touch()
+    for old in (users, killed):
+        os.utime(old, (0, 0))
+    with saving(tmp_path / "slow"), saving(tmp_path / "tuesday"):
+        pass
+    assert {each.name for each in tmp_path.iterdir()} == {users.name, "monday", "slow", "tuesday"}
+
+
 def test_a_file_that_appeared_meanwhile_stays(tmp_path: Path) -> None:
     """Without `replace`, the second writer fails and leaves nothing."""
     path = tmp_path / "file"

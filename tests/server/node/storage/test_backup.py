@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import time
 from pathlib import Path
 from unittest.mock import ANY
@@ -11,6 +12,7 @@ import pytest
 from raftkv_storage_memory.memory_storage import MemoryStorage
 
 from raftkv_core import commands
+from raftkv_core._util.files import saving
 from raftkv_core.config import Config
 from raftkv_core.errors import ConfigError, Unavailable
 from raftkv_core.interfaces.consensus import Member
@@ -25,6 +27,7 @@ from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.node.storage import revisions
 from raftkv_server.node.storage.backup import backup, restore
 from tests.integration.recovering import add, do_recover, make_config, running
+from tests.support.commands import said_here
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -53,6 +56,20 @@ def saved(folder: Path) -> Path:
 
     asyncio.run(save())
     return file
+
+
+def test_a_backup_that_is_terminated_leaves_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That is how `timeout` and systemd end it."""
+
+    def download(_url: str, _token: None, _ca: None, to: Path, *_more: object, **_options: bool) -> None:
+        with saving(to):
+            assert signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
+            signal.raise_signal(signal.SIGTERM)
+
+    monkeypatch.setattr("raftkv_server.cli.download.download", download)
+    with pytest.raises(SystemExit, match="143"):
+        said_here("backup", tmp_path / "night", "--url", "http://127.0.0.1:1")
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize("replace", [True, False])
