@@ -557,7 +557,8 @@ class Applier:
         if self.history_id:
             raise CommandRefused(Status.NO_GENESIS, "the store has a history; a second genesis is refused")
         self._check_base(Base(*base))
-        self.new_cluster_format = NEWEST_FORMAT if state.base == NO_BASE and not self._is_format_1 else 0
+        is_new = state.base == NO_BASE and state.form < TIMES_FORM  # a backup keeps its format, even an empty one
+        self.new_cluster_format = NEWEST_FORMAT if is_new and not self._is_format_1 else 0
         self.identity = EpochIdentity(cluster_id, history_id, base_revision)
         self._buffer.put("meta", IDENTITY_KEY, self.identity.encode())
         self._change_settings(settings)

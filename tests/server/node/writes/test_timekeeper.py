@@ -136,6 +136,24 @@ def test_a_new_cluster_with_a_member_of_the_last_release_stays_at_format_5(new: 
     assert (new.proposed, new.node.machine.state.form) == ([Op.FORMAT_5, Op.TIME], 5)
 
 
+@pytest.mark.parametrize("keys", [0, 1])
+def test_a_restored_store_keeps_format_5(new: Leader, keys: int) -> None:
+    """Although all members read format 6. That holds for a store without keys too, and for `recover`."""
+    node = new.node
+    node.do(c.format_5(), *[c.put(b"k", b"")] * keys)
+    node.install(node.stream())
+    with node.storage.write() as txn:
+        begin_new_epoch(txn)
+        txn.commit()
+    node.machine.reload()
+    node.do(genesis(base_revision=100 * keys, base=node.machine.state.base))
+    new.start()
+    new.report("a", OURS)
+    new.report("b", OURS)
+    new.put()
+    assert ({*new.proposed}, node.machine.state.form) == ({Op.TIME}, 5)
+
+
 def test_a_cluster_that_had_an_older_member_waits_for_the_admin(new: Leader) -> None:
     """The upgrade of its last member changes nothing, and older changes get no time afterwards."""
     new.report("a", OURS)
