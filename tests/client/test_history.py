@@ -496,3 +496,12 @@ def test_an_admin_finishes_an_upgrade(served: Any, run: Any) -> None:
     url = f"--url=http://127.0.0.1:{served.management.port}"
     assert (run("finish-upgrade", url).returncode, served.store.commands) == (2, [])
     assert (run("finish-upgrade", url, "--yes").returncode, served.store.commands) == (0, [c.format_6()])
+
+
+def test_a_node_of_the_last_release_does_not_finish_an_upgrade(
+    served: Any, run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It answers 204 for format 5, which is the newest that it knows."""
+    monkeypatch.setattr("falcon.asgi.Response.set_header", lambda *_header: None)
+    done = run("finish-upgrade", f"--url=http://127.0.0.1:{served.management.port}", "--yes")
+    assert (done.returncode, done.stdout, b"upgrade and restart every node" in done.stderr) == (1, b"", True)

@@ -19,7 +19,7 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import NODE_ID_PATTERN
 from raftkv_transport_http_falcon.api import schemas
 from raftkv_transport_http_falcon.api.answers import JSON, MSGPACK, respond
-from raftkv_transport_http_falcon.api.description import NO_CONTENT, document, manages, reports, writes
+from raftkv_transport_http_falcon.api.description import NO_CONTENT, Answer, document, manages, reports, writes
 from raftkv_transport_http_falcon.api.documents import read_document
 from raftkv_transport_http_falcon.api.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
@@ -144,11 +144,17 @@ class SettingsResource(Resource):
 class UpgradeResource(Resource):
     """POST `/v1/upgrade`: raise the store to the newest format, if all members read it."""
 
-    @writes("[finish an upgrade](clustering.md#restart-upgrade)", NO_CONTENT, "timeout_s", right="admin")
+    @writes(
+        "[finish an upgrade](clustering.md#restart-upgrade)",
+        Answer(204, {}, ("Raftkv-Format",)),
+        "timeout_s",
+        right="admin",
+    )
     async def on_post(self, req: Request, resp: Response) -> None:
         timeout_s = req.timeout_s
         await req.store.audit({"event": "upgrade_request"})
         await req.propose(commands.format_6(), timeout_s=timeout_s)
+        resp.set_header("raftkv-format", "6")
         resp.status = 204
 
 
