@@ -1,6 +1,7 @@
 """The Lock and Election services, and how they meet RaftKV's own locks."""
 
 import pytest
+from raftkv_transport_etcd.services import locks
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
@@ -41,6 +42,16 @@ def test_a_free_lock_is_one_write_and_no_read(server, etcd):
     etcd("Lock/Lock", name=b"locks/x", lease=1)
     asked = [method for method, _options in server.store.asked]
     assert (asked.count("propose"), asked.count("range")) == (1, 0)
+
+
+def test_the_claims_of_a_name_are_read_up_to_a_size(server, etcd, monkeypatch):
+    """Large claims need a second page. Beyond the limit the call fails, as the oldest claim may be missing."""
+    for lease in (3, 2, 1):
+        server.apply(commands.txn([], [commands.op_put(b"x/%d" % lease, bytes(600_000), lease=lease)]))
+    assert etcd("Election/Leader", name=b"x").kv.key == b"x/3"
+    monkeypatch.setattr(locks, "WIDE_BYTES_MAX", 1 << 20)
+    with pytest.raises(Failed, match="too many requests"):
+        etcd("Election/Leader", name=b"x")
 
 
 def test_etcds_locks_and_ours_exclude_each_other(server, etcd):
