@@ -84,8 +84,10 @@ class StateMachine(Applier):
         self._is_aborted = False
         """A fault interrupted an entry."""
         self.on_executed: Callable[[int, DecodedEntry, Sequence[Outcome], int], Steps[None]] | None = None
-        """Called after the commands of each entry, with its index, their outcomes and the revision before them. Its
+        """Called after the commands of an entry, with its index, their outcomes and the revision before them. Its
         steps are part of the entry."""
+        self.is_reported: Callable[[Sequence[bytes]], bool] = lambda _commands: True
+        """Whether `on_executed` needs an entry with these commands. It gets each that raises the format."""
         self.on_format_raised: Callable[[FormatRaise, str], None] = lambda _raised, _via: None
         """Called with each raise of the store's format, and the id of the node that proposed it."""
         self._buffer = WriteBuffer(storage)
@@ -258,12 +260,9 @@ class StateMachine(Applier):
                 form, history_id, proposal, commands = decoded = decode_entry(entry.data)
                 if history_id != self.history_id:
                     self._check_epoch(history_id, commands)
-                if (
-                    self.on_executed is not None
-                    or form > self.state.form
-                    or not _PUTS.issuperset(map(_KIND, commands))
-                ):
-                    self.steps = self._in_steps(decoded, at)
+                is_reported = form > self.state.form or (self.on_executed is not None and self.is_reported(commands))
+                if is_reported or not _PUTS.issuperset(map(_KIND, commands)):
+                    self.steps = self._in_steps(decoded, at, is_reported)
                     while (applied := self.resume()) is None:
                         if may_pause:
                             return results
@@ -294,7 +293,7 @@ class StateMachine(Applier):
             return applied
         return None
 
-    def _in_steps(self, entry: DecodedEntry, at: Position) -> Steps[AppliedEntry]:
+    def _in_steps(self, entry: DecodedEntry, at: Position, is_reported: bool) -> Steps[AppliedEntry]:
         form, _history_id, proposal, commands = entry
         self.idempotency.write_sequences()
         self._whole = self.state.copy()
@@ -305,7 +304,8 @@ class StateMachine(Applier):
                 outcomes.append(outcome)
             if self.state.form > self._whole.form:
                 self._report_raises(at, proposal)
-            if self.on_executed is not None:
+                is_reported = True
+            if is_reported and self.on_executed is not None:
                 yield from self.on_executed(at.index, entry, outcomes, self._whole.revision)
         except Exception as error:  # noqa: BLE001 - raised again
             self._abort_entry(at, error)

@@ -17,18 +17,20 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from raftkv_core.commands.entries import DecodedEntry
+from raftkv_core.commands.entries import DecodedEntry, operation_of
 from raftkv_core.commands.operations import Op
 from raftkv_core.commands.principal import split_principal, user_of
-from raftkv_core.commands.rules import TOKEN_ID_BYTES, Rules, check_rules
+from raftkv_core.commands.rules import TOKEN_ID_BYTES, Rules
 from raftkv_core.config import SecuritySettings
-from raftkv_core.errors import ConfigError, InvalidRequest
+from raftkv_core.errors import ConfigError
 from raftkv_core.values import Finding, Outcome
+from raftkv_server.auth.required_rights import key_of_put
 from raftkv_server.fsm.apply import FormatRaise
 from raftkv_server.fsm.keys.wide import Steps
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.process.log_format import timestamp
 from raftkv_server.process.owners import other_owner
+from raftkv_server.process.preflight import audit_rules
 
 __all__ = ["AuditLog"]
 
@@ -36,6 +38,8 @@ TAIL_BYTES: Final = 1 << 20
 """How much of the file's end is searched for the last entry that was logged."""
 PART_EVENTS: Final = 1_100
 """Changes logged between two pauses, which takes about ten milliseconds. An ordinary transaction has fewer."""
+UNLABELLED_MAX: Final = 100_000
+"""Commands whose label is remembered until they are applied. Those that failed are never applied."""
 
 _RIGHTS: Final = ("target", "read", "write", "admin", "metrics", "subject", "token_id")
 _FIELDS: Final[dict[int, tuple[str, ...]]] = {
@@ -77,22 +81,21 @@ class AuditLog:
         self._machine = machine
         self._node_id = node_id
         self._logger = logger
+        self._admin_name = settings.audit_admin_name
+        self._unlabelled: dict[int, int] = {}
+        """How many of the admin's commands are on their way without their label, by their hash."""
         self._failure = ""
         """Why the last write failed."""
         self.lines_lost = self._lines_admitted = 0
         """Lines that could not be written, and how many of them the file mentions."""
-        rules = [prefix.removesuffix("*") + "*" for prefix in settings.audit_prefixes]
+        self._keys = Rules(audit_rules(settings))
         try:
-            check_rules(rules)
             self._logged = _last_entry(self._path) if self._path else _Logged()
-        except InvalidRequest as error:
-            raise ConfigError(f"security.audit_prefixes: {error}") from error
         except OSError as error:
             raise ConfigError(f"security.audit_file: {error}; choose a file that this user may write") from error
-        self._keys = Rules(rules)
         machine.on_format_raised = self._log_raise
         if self._path:
-            machine.on_executed = self.executed
+            machine.on_executed, machine.is_reported = self.executed, self._may_log
 
     def metrics(self) -> dict[str, int]:
         return {"lines_lost": self.lines_lost}
@@ -108,6 +111,27 @@ class AuditLog:
         lines = self.lines_lost - self._lines_admitted
         if lines and self._append([{"event": "lines_lost", "lines": lines}]):
             self._lines_admitted = self.lines_lost
+
+    def note_unlabelled(self, command: bytes) -> None:
+        """Implement `Admission.on_unlabelled`, so that this node's lines name the admin in every format."""
+        if self._path and self._may_log([command]):
+            if len(self._unlabelled) >= UNLABELLED_MAX:
+                self._unlabelled.clear()
+            self._unlabelled[hash(command)] = self._unlabelled.get(hash(command), 0) + 1
+
+    def _label_of(self, command: bytes) -> str:
+        """Return the name that was taken off a command, and forget it."""
+        count = self._unlabelled.pop(hash(command), 0)
+        if count > 1:
+            self._unlabelled[hash(command)] = count - 1
+        return self._admin_name if count else ""
+
+    def _may_log(self, commands: Sequence[bytes]) -> bool:
+        """Implement `StateMachine.is_reported`."""
+        if not self._keys.bounds:
+            return not _FIELDS.keys().isdisjoint(map(operation_of, commands))
+        keys = (key_of_put(split_principal(data)[1]) for data in commands)
+        return any(not key or key in self._keys for key in keys)
 
     def findings(self) -> Iterator[Finding]:
         if self._failure:
@@ -170,10 +194,11 @@ class AuditLog:
     def _events(self, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Iterator[Event]:
         """Describe an entry. A change that is not logged gives an empty event, so that the caller can pause."""
         for data, outcome in zip(entry.commands, outcomes, strict=True):
+            label = self._label_of(data) if self._unlabelled and entry.proposal.node_id == self._node_id else ""
             if outcome.status or outcome.replayed:
                 continue
             principal_id, command = split_principal(data)
-            op, name = command[1], user_of(principal_id)
+            op, name = command[1], user_of(principal_id) or label
             if outcome.revision > revision and self._keys.bounds:
                 revision = outcome.revision
                 for key, is_put in self._machine.changes_at(revision):

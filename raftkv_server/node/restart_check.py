@@ -75,6 +75,8 @@ class RestartCheck:
         self._unreached: Mapping[str, str] = {}
         self._gap: Finding | None = None
         """What could not be checked."""
+        self._filled: list[Path] = []
+        """The folders of the data directory in which the engines keep files."""
         self._was_waiting = False
         self._valid_until = -inf
         self._is_due = asyncio.Event()
@@ -91,6 +93,11 @@ class RestartCheck:
             time.monotonic() >= self._valid_until or self._was_waiting != self._is_waiting() or self._have_changed()
         ):
             self._is_due.set()
+
+    def note_data(self) -> None:
+        """Call this once the engines have started. They go on with open files that somebody deletes."""
+        layout = Layout(self._running.node.data_dir)
+        self._filled = [*filter(_has_files, (layout.log, layout.storage, layout.consensus))]
 
     async def run(self, on_waiting: Callable[[], None]) -> None:
         """Check until cancelled. Call `on_waiting` whenever the node is found to wait for other members."""
@@ -150,7 +157,7 @@ class RestartCheck:
         refusal, unreached = self._files_refusal, None
         if not refusal:
             try:
-                await asyncio.to_thread(_check_directory, self._config, self._running)
+                await asyncio.to_thread(_check_directory, self._config, self._running, self._filled)
                 unreached = await self._try_connections()
             except RaftkvError as error:
                 refusal = str(error)
@@ -160,10 +167,11 @@ class RestartCheck:
     async def _check_files(self) -> None:
         """Run `preflight`. A file that changes meanwhile counts as changed afterwards."""
         file = self.origin.file
-        while True:
+        for _ in range(2):  # the first run may learn of other files
             before = fingerprint(self._config, file)
             verdict = await _run_preflight(self.origin, self._running)
-            self._config = verdict.config or self._config
+            with suppress(msgspec.ValidationError):  # none, or with the keys of a newer release
+                self._config = msgspec.convert(verdict.config, Config)
             if fingerprint(self._config, file) == before or verdict.refusal:
                 break
         self._fingerprint, self._files_refusal = before, verdict.refusal
@@ -174,7 +182,8 @@ class RestartCheck:
             return None
         chosen = self._config.consensus
         settings = self._registry.settings(self._registry.consensus(chosen.name), chosen.settings)
-        unreached = await self._engine.try_connections(self._context_for(self._config), settings)
+        context = await asyncio.to_thread(self._context_for, self._config)  # it reads the secrets
+        unreached = await self._engine.try_connections(context, settings)
         if unreached is None:
             summary = f"consensus {chosen.name!r} cannot try new connections to the other members"
             self._gap = Finding(
@@ -215,7 +224,11 @@ async def _run_preflight(origin: Origin, config: Config) -> Verdict:
     return Verdict(None, f"`raftkv config check` fails with status {process.returncode}: {last_line}")
 
 
-def _check_directory(config: Config, running: Config) -> None:
+def _has_files(folder: Path) -> bool:
+    return any(Path(parent, name).is_file() for parent, _folders, names in os.walk(folder) for name in names)
+
+
+def _check_directory(config: Config, running: Config, filled: list[Path]) -> None:
     """Raise what a start would for the data directory and the audit log, or if it would leave the data behind."""
     layout = Layout(config.node.data_dir)
     if config.node.data_dir != running.node.data_dir and not layout.holds_data():
@@ -228,6 +241,11 @@ def _check_directory(config: Config, running: Config) -> None:
         raise ConfigError(f"{error}; make it readable for the node's user") from error
     if not layout.holds_data():
         raise ConfigError(f"its data directory {layout.path} is gone; make a backup now, and replace the node")
+    for folder in filled:
+        if not _has_files(folder):
+            raise ConfigError(f"its files in {folder} are gone; make a backup now, and replace the node")
+    if (audit_file := config.security.audit_file) and Path(audit_file).is_dir():
+        raise ConfigError(f"security.audit_file {audit_file} is a folder; name a file")
     for key, name in (("node.data_dir", config.node.data_dir), ("security.audit_file", config.security.audit_file)):
         path = Path(name)
         if name and not os.access(path if path.exists() else path.parent, os.W_OK):

@@ -167,6 +167,7 @@ class NodeRuntime:
         socket = self._env.data.prepare_socket()
         parts = self._parts = Assembly(self._env, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine)
         parts.status.tls.poll(self._logger)  # now, as a bootstrap waits for members that may refuse the certificate
+        parts.admission.on_unlabelled = parts.audit.note_unlabelled
         await self._listen(parts, socket)
         parts.status.findings.watch(parts.audit.findings)
         self._spawn(parts.status.restart_check.run(self._on_waiting), "check for a restart")
@@ -181,6 +182,7 @@ class NodeRuntime:
         if make_engine is None:
             self._join_if_configured(parts)
         parts.space.measure()
+        parts.status.restart_check.note_data()
         parts.started = True
         self._logger.info("started", index=parts.machine.applied.index, revision=parts.machine.revision)
 

@@ -19,7 +19,7 @@ from raftkv_core.registry import Registry
 from raftkv_server.process.launch import LogFunction
 from raftkv_server.process.signals import Signals
 
-__all__ = ["Bound", "bind_error", "bound", "wait_for_addresses"]
+__all__ = ["Bound", "bind_error", "bound", "missing_addresses", "wait_for_addresses"]
 
 CHECK_INTERVAL_S: Final = 0.5
 LOG_INTERVAL_S: Final = 10.0
@@ -62,7 +62,7 @@ def wait_for_addresses(config: Config, registry: Registry, log: LogFunction) -> 
     """Wait until this machine has all addresses. Return False if a signal asked to stop first."""
     log_at = 0.0
     with Signals(reloads=True) as signals:
-        while (missing := next(_missing(config, registry), None)) and not signals.stops:
+        while (missing := next(missing_addresses(config, registry), None)) and not signals.stops:
             now = time.monotonic()
             if now >= log_at:
                 log("warning", "waiting for an address that this machine does not have", address=missing)
@@ -71,7 +71,7 @@ def wait_for_addresses(config: Config, registry: Registry, log: LogFunction) -> 
         return not signals.stops
 
 
-def _missing(config: Config, registry: Registry) -> Iterator[str]:
+def missing_addresses(config: Config, registry: Registry) -> Iterator[str]:
     """Yield the addresses that this machine does not have. Other problems are reported when the address is bound."""
     for transport, what, bind in bound(config, registry):
         address = Address.parse(bind)

@@ -8,6 +8,7 @@ node first compares `fingerprint` with that of the last check, or of its start.
 from __future__ import annotations
 
 import os
+import site
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -16,15 +17,17 @@ from typing import Any, Final
 import msgspec
 
 import raftkv_core
-from raftkv_core.config import Config, load_config
+from raftkv_core.commands.rules import check_rules
+from raftkv_core.config import Config, SecuritySettings, load_config
 from raftkv_core.config.checks import check_machine, load_selected
-from raftkv_core.errors import RaftkvError
+from raftkv_core.errors import ConfigError, InvalidRequest, RaftkvError
 from raftkv_core.registry import Registry
 from raftkv_core.registry.files import FILES
+from raftkv_server.process.addresses import missing_addresses
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.join_credentials import check_join_files
 
-__all__ = ["ORIGIN", "Origin", "Verdict", "check_start", "fingerprint"]
+__all__ = ["ORIGIN", "Origin", "Verdict", "audit_rules", "check_start", "fingerprint"]
 
 ORIGIN: Final = "RAFTKV_ORIGIN"
 """Environment variable of the node: its `Origin`, as JSON."""
@@ -57,8 +60,8 @@ class Origin(msgspec.Struct, frozen=True):
 class Verdict(msgspec.Struct, frozen=True):
     """The result of a check."""
 
-    config: Config | None
-    """None if the file is unusable."""
+    config: Any
+    """The `Config`; None if the file is unusable. After an upgrade, it is one of a newer release than its reader."""
     refusal: str = ""
     """Why the node would not start."""
 
@@ -68,12 +71,23 @@ def check_start(config: Config, registry: Registry) -> None:
     load_selected(config, registry)
     check_join_files(config.node, Layout(config.node.data_dir))
     check_machine(config, registry, prepare=False)
+    audit_rules(config.security)
+
+
+def audit_rules(settings: SecuritySettings) -> list[str]:
+    """Return `audit_prefixes` as rules. Raises ConfigError."""
+    rules = [prefix.removesuffix("*") + "*" for prefix in settings.audit_prefixes]
+    try:
+        check_rules(rules)
+    except InvalidRequest as error:
+        raise ConfigError(f"security.audit_prefixes: {error}") from error
+    return rules
 
 
 def fingerprint(config: Config, file: str) -> str:
     """Return a text that changes with the configuration's file, the files that it names, and the installation."""
     paths = [file, sys.executable, raftkv_core.__file__, *config.plugin_files, *_named(msgspec.to_builtins(config))]
-    return " ".join(_stamp(path) for path in sorted(set(paths)) if path)
+    return " ".join(_stamp(path) for path in sorted({*paths, *site.getsitepackages()}) if path)
 
 
 def _named(value: Any) -> Iterator[str]:
@@ -104,6 +118,8 @@ def _check(file: str) -> Verdict:
             config = Config.from_json(sys.stdin.buffer.read())
             registry = Registry.discover(config.disabled)
         check_start(config, registry)
+        if address := next(missing_addresses(config, registry), None):
+            raise ConfigError(f"it would wait for an address that this machine does not have: {address}")
     except RaftkvError as error:
         return Verdict(config, str(error))
     return Verdict(config)

@@ -18,7 +18,7 @@ from raftkv_core import limits
 from raftkv_core.commands.decode import BadCommand, decode_sequenced
 from raftkv_core.commands.entries import command_weight, operation_of
 from raftkv_core.commands.operations import Op, count_parts, format_of
-from raftkv_core.commands.principal import LABELS_FORMAT, as_principal, split_user
+from raftkv_core.commands.principal import LABELS_FORMAT, is_label, split_principal, split_user
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import InvalidRequest, NoSpace, Refused, RequestError
 from raftkv_server.fsm.apply import SEALED
@@ -92,6 +92,8 @@ class Admission:
         """`value_bytes` is this node's limit for values. `check_format` is that of `formats.py`, for this
         node's machine and members."""
         self.recall = partial(recall, machine)
+        self.on_unlabelled: Callable[[bytes], None] = lambda _command: None
+        """Called with each command whose label was taken off, because the store's format has none."""
         self._proposer = proposer
         self._machine = machine
         self._space = space
@@ -112,7 +114,7 @@ class Admission:
         try:
             operations = [command[1] for command in commands]
             if self._machine.state.form < LABELS_FORMAT and _AS_USER in operations:  # older members refuse labels
-                commands = [as_principal(*split_user(command)) for command in commands]
+                commands = [*map(self._without_label, commands)]
                 operations = [command[1] for command in commands]
             if _AS_USER in operations and self._machine.state.form >= _USERS_FORMAT:
                 operations = [*map(operation_of, commands)]
@@ -134,6 +136,13 @@ class Admission:
         """Raise Refused if the store is sealed."""
         if self._machine.is_sealed:
             raise Refused(SEALED, code="sealed")
+
+    def _without_label(self, data: bytes) -> bytes:
+        principal_id, command = split_principal(data)
+        if not is_label(principal_id):
+            return data
+        self.on_unlabelled(command)
+        return command
 
     def _are_within_limits(self, puts: Sequence[bytes]) -> bool:
         """Return whether the store certainly takes the keys and values of these puts."""

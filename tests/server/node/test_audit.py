@@ -93,6 +93,21 @@ def test_every_raise_of_the_format_is_logged_and_audited(tape: Any, tmp_path: Pa
     assert [call.method_name for call in logger.calls] == ["warning", "warning", "info"]
 
 
+@pytest.mark.parametrize("prefixes", [[], ["red/"]])
+def test_puts_that_give_no_line_are_not_looked_at(
+    tape: Any, tmp_path: Path, logger: Any, prefixes: list[str]
+) -> None:
+    """That would add half to their time in apply."""
+    machine, seen = StateMachine(MemoryStorage(tmp_path, None)), []
+    AuditLog(SecuritySettings(audit_file=str(tmp_path / "audit"), audit_prefixes=prefixes), machine, "node1", logger)
+    machine.apply(0, [tape.genesis(), tape.entry(commands.format_6())])
+    machine.on_executed = lambda index, *_rest: iter(seen.append(index) or ())
+    admin, put = principal_head(encode_principal("admin", 0)), commands.put(b"blue/a", b"")
+    said = [[put, admin + put], [put, admin + commands.settings({"tick_ms": 500})], [commands.put(b"red/a", b"")]]
+    machine.apply(2, [tape.entry(*each) for each in said])
+    assert seen == ([4, 5] if prefixes else [4])
+
+
 def test_a_full_disk_leaves_no_half_line(tmp_path: Path) -> None:
     """The lines after the loss can be read."""
     file = tmp_path / "audit"

@@ -75,6 +75,9 @@ def test_a_changed_file_counts_at_once(on_a_node: Any, tmp_path: Path) -> None:
         ('node.id = "node9"', "belongs to node 'node1', not to 'node9'"),
         ('node.data_dir = "elsewhere"', "elsewhere, which is empty"),
         ('cluster.secret_file = "secret"', "secret cannot be read"),
+        ('security = { audit_file = "log", audit_prefixes = ["a*b"] }', "audit_prefixes: a rule is"),
+        ('security.audit_file = "audit"', "is a folder"),
+        ('transport.http.bind = "192.0.2.1:8080"', "does not have: 192.0.2.1:8080"),
     ],
 )
 def test_the_configuration_is_read_again(on_a_node: Any, tmp_path: Path, line: str, summary: str) -> None:
@@ -89,12 +92,29 @@ def test_the_configuration_is_read_again(on_a_node: Any, tmp_path: Path, line: s
     on_a_node(test)
 
 
+def test_a_newer_installation_is_no_fault(on_a_node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Between an upgrade and the restart, the check answers with options that the running node does not know."""
+    answer = '{"config": {"a_new_section": {}}, "refusal": ""}'
+    monkeypatch.setattr(restart_check, "without_current_folder", lambda _command: ["printf", answer])
+
+    async def test(look: Look) -> None:
+        (tmp_path / "tokens").write_text("another-token\n")
+        assert await look() == ""
+
+    on_a_node(test)
+
+
 def test_unchanged_files_cost_no_process(on_a_node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each check still looks at the data directory and the audit log."""
     monkeypatch.delattr(restart_check, "_run_preflight")
 
     async def test(look: Look) -> None:
-        for path, summary in (("audit", "security.audit_file"), ("data/identity.json", "no identity.json")):
+        faults = {
+            "audit": "security.audit_file",
+            "data/identity.json": "no identity.json",
+            "data/log": "log are gone",
+        }
+        for path, summary in faults.items():
             (tmp_path / path).rename(tmp_path / "away")
             monkeypatch.setattr(restart_check, "REMEMBERED_S", 0.5)
             while summary not in (found := await look()):

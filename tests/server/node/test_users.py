@@ -245,7 +245,7 @@ def test_the_audit_log_says_who_changed_what(run, start_node, tmp_path):
 def test_the_admin_of_a_token_file_can_have_a_name_in_the_audit_log(
     run, start_node, eventually, tmp_path, monkeypatch
 ):
-    """It is still no user. Before format 6 it works too, but only its requests carry the name."""
+    """It is still no user. Before format 6, the node that was asked knows the name."""
     file, tokens = tmp_path / "audit", tmp_path / "tokens"
     tokens.write_text("secret")
     security = SecuritySettings(audit_file=str(file), audit_prefixes=["a"], audit_admin_name="admin")
@@ -261,12 +261,13 @@ def test_the_admin_of_a_token_file_can_have_a_name_in_the_audit_log(
                 for command in (commands.put(b"a", b""), commands.settings({"tick_ms": 500})):
                     assert not (await admin.propose(command)).status
                 await admin.audit({"event": "upgrade_request"})
+                await node.store.propose(commands.put(b"a", b""))
             assert admin.whoami()["name"] == (await admin.get(b"a"))[0].writer == ""
             await access.close()
 
     run(work())
     events = [json.loads(line) for line in file.read_text().splitlines()]
-    assert [each["name"] for each in events if each["event"] != "format_raise"] == ["", ""] + ["admin"] * 4
+    assert [each["name"] for each in events if each["event"] != "format_raise"] == ["admin", "admin", "admin", ""] * 2
 
 
 def test_an_audit_log_that_cannot_be_written(run, start_node, tmp_path, logger):
