@@ -17,7 +17,7 @@ from raftkv_core.errors import ConfigError
 __all__ = ["check_files", "try_members"]
 
 TIMEOUT_S: Final = 60.0
-"""The program gives up on a member after three seconds."""
+"""The program gives up on a member after `peer_timeout_ms`, and 30 seconds at most."""
 
 
 class _Verdict(msgspec.Struct):
@@ -45,11 +45,15 @@ def try_members(program: Path, line: bytes, members: Mapping[str, str]) -> dict[
 
 
 def _ask(program: Path, question: Mapping[str, Any]) -> _Verdict | None:
-    """Return None for a `program_file` of an older release, which lacks the command and prints no verdict."""
+    """Return None for a `program_file` of an older release, which lacks the command and prints its usage."""
     try:
         ended = subprocess.run(  # noqa: S603 - the configured program
             [program, "try"], input=msgspec.json.encode(question), capture_output=True, timeout=TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ConfigError(f"the sidecar's program cannot be run: {error}") from error
-    return msgspec.json.decode(ended.stdout, type=_Verdict) if ended.stdout.startswith(b"{") else None
+    if ended.stdout.startswith(b"{"):
+        return msgspec.json.decode(ended.stdout, type=_Verdict)
+    if ended.stderr.startswith(b"usage: "):
+        return None
+    raise ConfigError(f"the sidecar's program {program} ends with status {ended.returncode}; install it again")

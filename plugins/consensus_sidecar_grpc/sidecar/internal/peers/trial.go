@@ -19,7 +19,7 @@ import (
 )
 
 // trialTimeMax limits a trial however patient the sidecar is, because an operator waits for it.
-const trialTimeMax = 3 * time.Second
+const trialTimeMax = 30 * time.Second
 
 // CheckFiles returns why a sidecar could not work with these files. OpenSSL knows more kinds of keys than Go, so the
 // node cannot tell.
