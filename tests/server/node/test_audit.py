@@ -98,7 +98,8 @@ def test_puts_that_give_no_line_are_not_looked_at(
     tape: Any, tmp_path: Path, logger: Any, prefixes: list[str]
 ) -> None:
     """That would add half to their time in apply."""
-    machine, seen = StateMachine(MemoryStorage(tmp_path, None)), []
+    machine = StateMachine(MemoryStorage(tmp_path, None))
+    seen: list[int] = []
     AuditLog(SecuritySettings(audit_file=str(tmp_path / "audit"), audit_prefixes=prefixes), machine, "node1", logger)
     machine.apply(0, [tape.genesis(), tape.entry(commands.format_6())])
     machine.on_executed = lambda index, *_rest: iter(seen.append(index) or ())

@@ -20,6 +20,7 @@ from raftkv_server.process.preflight import ORIGIN, Origin
 pytestmark = [pytest.mark.http, pytest.mark.lmdb]
 
 COMMON = 'node.bootstrap = true\nlog.segment_bytes = "16MiB"\ntransport.http.token_file = "tokens"\n'
+ENGINE_FILE = "data/consensus/state"
 Look = Callable[[], Awaitable[str]]
 """Returns the summaries of the node's findings, once its check is done."""
 
@@ -42,6 +43,7 @@ def on_a_node(tmp_path: Path, logger: Any, run: Any, monkeypatch: pytest.MonkeyP
             return "\n".join(each["summary"] for each in status["findings"])
 
         with DataDirectory.open(config, environ={}) as data:
+            (tmp_path / ENGINE_FILE).touch()  # as the sidecar keeps its log there
             node = NodeRuntime(config, Registry.discover(), data, logger=logger)
             await node.start()
             try:
@@ -112,7 +114,7 @@ def test_unchanged_files_cost_no_process(on_a_node: Any, tmp_path: Path, monkeyp
         faults = {
             "audit": "security.audit_file",
             "data/identity.json": "no identity.json",
-            "data/log": "log are gone",
+            ENGINE_FILE: "are gone",
         }
         for path, summary in faults.items():
             (tmp_path / path).rename(tmp_path / "away")
