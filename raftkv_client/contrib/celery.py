@@ -90,7 +90,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                     log.error("%s%s is no record of a run (%r); it begins anew", self._prefix, name, error)
                     entry.last_run_at = entry.default_now()
                 else:
-                    entry.last_run_at, entry.total_run_count = last.astimezone(self.app.timezone), count
+                    zone = entry.default_now().tzinfo  # a crontab reads the hour in it; `nowfun` may choose another
+                    entry.last_run_at, entry.total_run_count = last.astimezone(zone) if zone else last, count
                     continue
             self._record(entry)
         self._heap = None  # Celery sorts the entries again

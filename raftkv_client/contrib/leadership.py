@@ -42,13 +42,17 @@ class Leadership:
         if self.term is not None and self.term.lost:
             log.warning("lost the election %r", self._name)
             self.resign()
-        if self.term is None and self._client.leader(self._name) is None:
+        if self.term is None and self.is_vacant():
             term = self._client.elect(self._name, f"{gethostname()}:{os.getpid()}", ttl=self._ttl)
             if term.acquire(blocking=False):
                 self.term = term
                 atexit.register(self.resign)
                 log.info("won the election %r", self._name)
         return self.term
+
+    def is_vacant(self) -> bool:
+        """Ask the store whether nobody leads. Raises RequestError."""
+        return self._client.leader(self._name) is None
 
     def write(self, changes: Iterable[Operation], when: Iterable[Compare] = ()) -> bool:
         """Apply the changes if this process still leads and the conditions hold. Returns whether it did."""

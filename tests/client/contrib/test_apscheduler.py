@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import Callable, Iterator
-from datetime import datetime, timedelta, timezone
+from contextlib import suppress
+from datetime import date, datetime, timedelta, timezone
 from queue import Queue
 from typing import Any
 
 import pytest
 from apscheduler.events import EVENT_JOB_EXECUTED
 from apscheduler.jobstores.base import ConflictingIdError, JobLookupError
+from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
-from apscheduler.schedulers.base import BaseScheduler
+from apscheduler.schedulers.base import STATE_RUNNING, STATE_STOPPED, BaseScheduler
+from apscheduler.triggers.cron import CronTrigger
 
 from raftkv_client import Client
 from raftkv_client.contrib.apscheduler import JobStore
@@ -162,3 +167,89 @@ def test_a_job_that_cannot_be_loaded_stays(
         ["jobs/broken", "jobs/foreign"],
     )
     assert "cannot load the job 'jobs/broken'" in caplog.text
+
+
+def test_a_calendar_interval_does_not_begin_anew_each_day(start: Start) -> None:
+    """Its `start_date` is by default the day on which the process started."""
+    due = start().add_job(JOB, "calendarinterval", weeks=1, start_date=date(2100, 1, 1), id="job").next_run_time
+    later = start()
+    later.add_job(JOB, "calendarinterval", weeks=1, id="job", replace_existing=True)
+    assert later.get_job("job").next_run_time == due
+
+
+def test_a_stop_amid_many_due_jobs_loses_none(
+    start: Start, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`shutdown` sets the state at once, and then waits for the turn, in which APScheduler may raise."""
+    first, second = start(), start()
+    for name in "abc":
+        first.add_job(JOB, id=name)
+    first.add_listener(lambda _event: monkeypatch.setattr(first, "state", STATE_STOPPED), EVENT_JOB_EXECUTED)
+    with suppress(JobLookupError):
+        first.turn()
+    first.state = STATE_RUNNING
+    first.shutdown()
+    second.turn()
+    second.turn()
+    assert [*runs.queue] == [(first, "a"), (second, "b"), (second, "c")]
+
+
+def test_a_large_job_runs(start: Start, runs: Queue[Any]) -> None:
+    """Its old and its new value would not fit into one transaction."""
+    scheduler = start()
+    scheduler.add_job("builtins:len", "interval", args=[bytes(1_200_000)], hours=1, id="job", next_run_time=now())
+    scheduler.turn()
+    assert [*runs.queue] == [(scheduler, "job")]
+
+
+def test_a_refused_record_stops_no_other_job(
+    start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A write check may refuse one, for example."""
+    scheduler, txn = start(), db.txn
+    for name in "ab":
+        scheduler.add_job(JOB, id=name)
+    monkeypatch.setattr(
+        db, "txn", lambda when, then: txn(when, [{"op": "?"}] if then[0]["key"] == "jobs/a" else then)
+    )
+    scheduler.turn()
+    scheduler.turn()
+    assert ([*runs.queue], "'jobs/a'" in caplog.text) == ([(scheduler, "b")], True)
+
+
+def test_the_runs_that_start_are_those_recorded(
+    start: Start, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With jitter, a trigger may put a run into the future when it is asked first, and into the past after that."""
+    scheduler, late = start(), now() - HOUR
+    scheduler.add_job(JOB, "cron", hour=1, id="job", next_run_time=late, coalesce=False)
+    times = iter([late + 2 * HOUR, late + HOUR / 2])
+    monkeypatch.setattr(CronTrigger, "get_next_fire_time", lambda *_: next(times, late + 9 * HOUR))
+    scheduler.turn()
+    assert ([*runs.queue], scheduler.get_job("job").next_run_time) == ([(scheduler, "job")], late + 2 * HOUR)
+
+
+def test_an_event_loop_does_not_wait_for_the_election(
+    start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """During an outage, every worker would otherwise stop serving."""
+    asked, is_back, leader = Queue(), threading.Event(), db.leader
+
+    def ask(name: str) -> str | None:
+        asked.put(threading.current_thread())
+        assert threading.current_thread() is threading.main_thread() or is_back.wait(DEADLINE_S)
+        return leader(name)
+
+    async def serve() -> None:
+        scheduler = start(AsyncIOScheduler)
+        try:
+            scheduler.add_job(JOB, id="job")
+            assert await asyncio.to_thread(asked.get, timeout=DEADLINE_S) is not threading.current_thread()
+            is_back.set()
+            assert await asyncio.to_thread(runs.get, timeout=DEADLINE_S) == (scheduler, "job")
+        finally:
+            scheduler.shutdown()
+            await asyncio.sleep(0)
+
+    monkeypatch.setattr(db, "leader", ask)
+    asyncio.run(serve())

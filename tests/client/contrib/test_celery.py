@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta, timezone
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 from celery import Celery
@@ -65,6 +66,20 @@ def test_a_takeover_neither_postpones_nor_repeats_a_run(hosts: Hosts, schedule: 
     hosts.tick(62, third)
     assert hosts.sent == [second]
     assert hosts.db.get(RECORD).json() == {"last_run_at": "2030-01-01T22:01:00+09:00", "total_run_count": 1}
+
+
+def test_a_takeover_keeps_the_zone_of_an_entry(hosts: Hosts) -> None:
+    """`nowfun` gives it another than the app's. Celery 5.4 reads the hour in that zone, later ones in the app's."""
+
+    def schedule() -> Any:
+        return crontab(0, 23, nowfun=lambda: hosts.now.astimezone(ZoneInfo("Australia/Brisbane")))
+
+    first, second = hosts.start(schedule()), hosts.start(schedule())
+    hosts.tick(0, first)
+    hosts.tick(61, first)
+    first.close()
+    hosts.tick(121, second)
+    assert len(hosts.sent) == 1
 
 
 def test_a_former_leader_sends_nothing(hosts: Hosts) -> None:

@@ -58,6 +58,46 @@ scheduler.start()
 def app(environ, start_response):
     raise NotImplementedError
 """
+PRELOADED = """
+import threading
+from apscheduler.schedulers.background import BackgroundScheduler
+from raftkv_client import Client
+from raftkv_client.contrib.apscheduler import JobStore
+
+asks, has_forked = threading.Event(), threading.Event()
+
+class Slow(Client):
+    def leader(self, name):
+        asks.set()
+        has_forked.wait()
+        return super().leader(name)
+
+scheduler = BackgroundScheduler(jobstores={"default": JobStore("jobs/", Slow())})
+scheduler.start()
+asks.wait()
+if not os.fork():
+    scheduler.add_job(note, args=[os.getppid()], misfire_grace_time=None)
+    raise SystemExit
+has_forked.set()
+threading.Event().wait()
+"""
+EXITING = """
+import threading, time
+from apscheduler.schedulers.background import BackgroundScheduler
+from raftkv_client.contrib.apscheduler import JobStore
+
+runs = threading.Event()
+
+def work():
+    runs.set()
+    time.sleep(600)
+
+scheduler = BackgroundScheduler(jobstores={"default": JobStore("jobs/", ttl=600)})
+scheduler.add_job(work, misfire_grace_time=None)
+scheduler.start()
+runs.wait()
+note(1)
+"""
 SETTINGS = """
 import threading
 from pydantic_settings import BaseSettings
@@ -176,6 +216,20 @@ def test_workers_of_gunicorn_run_each_job_once(store: LocalCluster, tmp_path: Pa
             options = ("--workers", "2", "--timeout", "0", "--bind", f"unix:{host}.sock", "--no-control-socket")
             stack.enter_context(program(store, tmp_path, APSCHEDULER, "-m", "gunicorn", *options, "shop:app"))
         assert gaps(disturb(store, tmp_path)) <= 1
+
+
+def test_a_worker_that_was_forked_during_a_request_adds_jobs(store: LocalCluster, tmp_path: Path) -> None:
+    """As with `gunicorn --preload`: the scheduler's thread stays in the parent, which runs the job."""
+    with program(store, tmp_path, PRELOADED, "shop.py") as parent:
+        assert wait_for(lambda: runs_in(tmp_path), "a run") == [(parent.pid, parent.pid)]
+
+
+def test_a_process_that_waits_for_a_job_to_exit_hands_over(store: LocalCluster, tmp_path: Path) -> None:
+    """Its executor takes no more jobs, so each run that it recorded would be lost."""
+    with program(store, tmp_path, EXITING, "shop.py") as process:
+        wait_for(lambda: runs_in(tmp_path), "a run")
+        wait_for(lambda: store.client.leader("jobs") is None, "the end of its term")
+        assert process.poll() is None
 
 
 def test_live_settings_follow_through_a_pause_and_a_lost_leader(store: LocalCluster, tmp_path: Path) -> None:
