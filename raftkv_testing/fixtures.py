@@ -75,6 +75,7 @@ def _handed_out(store: LocalCluster) -> Iterator[LocalCluster]:
         store.reset()
         with _redirection().to(store.url):
             patch.setenv("RAFTKV_URL", store.url)
+            patch.setenv("RAFTKV_MANAGEMENT_URL", store.url)  # which refuses commands such as `raftkv compact`
             yield store
 
 

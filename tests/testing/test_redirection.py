@@ -34,6 +34,7 @@ def test_with_the_fixture(outside, raftkv):
             await awaited.put("b", "1")
 
     assert flags == {}
+    assert os.environ["RAFTKV_MANAGEMENT_URL"] == raftkv.url
     db.put("a", "1")
     asyncio.run(put())
     named.put("c", "1")
