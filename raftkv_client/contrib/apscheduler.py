@@ -259,7 +259,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
     def remove_all_jobs(self) -> None:
         self._client.delete_range(self._prefix)
 
-    def _load(self, key: str, value: bytes, kind: type[Job] = Job) -> Job | None:
+    def _load(self, key: str, value: bytes, kind: Any = Job) -> Job | None:
         """Return the job, or log why that fails. It stays in the store: a newer program may know it."""
         job = kind.__new__(kind)
         try:
