@@ -77,6 +77,8 @@ class RestartCheck:
         """What could not be checked."""
         self._filled: list[Path] = []
         """The folders of the data directory in which the engines keep files."""
+        self._engine_folders: list[Path] = []
+        """Those inside the consensus engine's folder. They may become empty, but must keep their names."""
         self._was_waiting = False
         self._valid_until = -inf
         self._is_due = asyncio.Event()
@@ -98,6 +100,7 @@ class RestartCheck:
         """Call this once the engines have started. They go on with open files that somebody deletes."""
         layout = Layout(self._running.node.data_dir)
         self._filled = [*filter(_has_files, (layout.log, layout.storage, layout.consensus))]
+        self._engine_folders = [*filter(_has_files, layout.consensus.glob("*"))]
 
     async def run(self, on_waiting: Callable[[], None]) -> None:
         """Check until cancelled. Call `on_waiting` whenever the node is found to wait for other members."""
@@ -157,7 +160,9 @@ class RestartCheck:
         refusal, unreached = self._files_refusal, None
         if not refusal:
             try:
-                await asyncio.to_thread(_check_directory, self._config, self._running, self._filled)
+                await asyncio.to_thread(
+                    _check_directory, self._config, self._running, self._filled, self._engine_folders
+                )
                 unreached = await self._try_connections()
             except RaftkvError as error:
                 refusal = str(error)
@@ -228,7 +233,7 @@ def _has_files(folder: Path) -> bool:
     return any(Path(parent, name).is_file() for parent, _folders, names in os.walk(folder) for name in names)
 
 
-def _check_directory(config: Config, running: Config, filled: list[Path]) -> None:
+def _check_directory(config: Config, running: Config, filled: list[Path], engine_folders: list[Path]) -> None:
     """Raise what a start would for the data directory and the audit log, or if it would leave the data behind."""
     layout = Layout(config.node.data_dir)
     if config.node.data_dir != running.node.data_dir and not layout.holds_data():
@@ -241,8 +246,8 @@ def _check_directory(config: Config, running: Config, filled: list[Path]) -> Non
         raise ConfigError(f"{error}; make it readable for the node's user") from error
     if not layout.holds_data():
         raise ConfigError(f"its data directory {layout.path} is gone; make a backup now, and replace the node")
-    for folder in filled:
-        if not _has_files(folder):
+    for folder in (*filled, *engine_folders):
+        if not (_has_files(folder) if folder in filled else folder.is_dir()):
             raise ConfigError(f"its files in {folder} are gone; make a backup now, and replace the node")
     if (audit_file := config.security.audit_file) and Path(audit_file).is_dir():
         raise ConfigError(f"security.audit_file {audit_file} is a folder; name a file")

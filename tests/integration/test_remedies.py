@@ -4,6 +4,7 @@ content, and every acknowledged write must be there."""
 from __future__ import annotations
 
 import itertools
+import os
 import re
 import shlex
 import shutil
@@ -16,6 +17,7 @@ from typing import Any
 import pytest
 
 from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for
+from raftkv_testing.mounts import Mounts
 from raftkv_testing.namespaces import Network
 from tests.integration.test_doctor import PLANTED
 from tests.robustness.cluster import NAMES, Cluster
@@ -278,3 +280,59 @@ def test_a_single_node(tmp_path: Path) -> None:
             authority.issue(tmp_path / "tls", hosts)
             assert findings_of(["spare_members"], *local, environ={})["spare_members"]["severity"] == "note"
             assert '"keys": 1' in said_here("doctor", "--json", *local).stdout
+
+
+@pytest.mark.sidecar
+def test_a_log_that_was_moved_away(tmp_path: Path) -> None:
+    """The running program goes on with its open files."""
+    node = Deployment(tmp_path, storage="lmdb", consensus="sidecar", environ=ENVIRON)
+    with node.started():
+        assert node.served("PUT", "/v1/kv/key", b"kept").status == 204
+        log = node.data / "consensus/raft"
+        moved = log.rename(log.with_name("moved"))
+        assert f"its files in {log} are gone" in doctor(node, "restart")["restart"]["summary"]
+        moved.rename(log)
+        doctor(node)
+        node.stop()
+        node.start()
+        assert node.served("GET", "/v1/kv/key").body == b"kept"
+
+
+@pytest.mark.needs("root", "loop_devices", "mount")
+def test_a_full_disk(tmp_path: Path, engine: str) -> None:
+    """Another program fills a follower's disk, and gives the space back."""
+    with Mounts() as mounts:
+        cluster = Cluster(tmp_path, engine=engine, mounts=mounts, environ=ENVIRON)
+        with cluster.started(), losing_no_write(cluster):
+            leader, (full, _other) = cluster.leader(), cluster.followers()
+            outside = {"RAFTKV_URL": f"http://127.0.0.1:{leader.port}"}
+            filler = cluster.disks[cluster.machine(full)].seen / "others"
+            with filler.open("wb") as file:
+                os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(filler).free - (8 << 20))
+            found = findings_of(["disk_space"], environ=outside, with_notes=False)["disk_space"]
+            assert (found["node_id"], found["remedy"]) == (full.node_id, "Give it more space, or delete keys")
+            filler.unlink()
+            findings_of([], environ=outside, with_notes=False)
+
+
+def test_a_majority_that_never_returns(tmp_path: Path, engine: str) -> None:
+    """The survivor goes on alone, with what it had."""
+    with Cluster(tmp_path, engine=engine, environ=ENVIRON).started() as cluster:
+        survivor, gone = cluster.leader(), cluster.followers()
+        assert survivor.served("PUT", "/v1/kv/key", b"kept").status == 204
+        for node in gone:
+            node.kill_all()
+        assert (
+            "run `raftkv recover` there" in doctor(survivor, "quorum", "member_away", "not_ready")["quorum"]["remedy"]
+        )
+        survivor.stop()
+        assert said_here("recover", "--config", survivor.config, "--force-new-cluster", "--yes").returncode == 0
+        survivor.start()
+        (line,) = re.findall(
+            r"`(members = .*)`", doctor(survivor, "configured_members")["configured_members"]["remedy"]
+        )
+        edit(survivor, r"^\[cluster.members\](\n.+ = .+)+", line)
+        survivor.stop()
+        survivor.start()
+        doctor(survivor)
+        assert survivor.served("GET", "/v1/kv/key").body == b"kept"
