@@ -179,7 +179,7 @@ def test_members_that_wait_fail_and_differ(tmp_path: Path, engine: str) -> None:
 
         (second.data / "run/damaged").touch()
         assert first.served("PUT", "/v1/kv/damaged", b"value").status == 204
-        command = doctor(first, "digests")["digests"]["command"]
+        command = wait_for(lambda: doctor(first, "digests")["digests"]["command"], "a majority at the same entry")
         second.stop()
         new = cluster.renew("node2")
         new.start(wait=False)
