@@ -55,7 +55,7 @@ class LeasesResource(Resource):
     """GET: list leases. POST: create one."""
 
     @reads(
-        "[list leases](#leases)",
+        "[list leases](coordination.md#leases)",
         document(schemas.Leases, *READ_HEADERS),
         "after.lease",
         "limit.some",
