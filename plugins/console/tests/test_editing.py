@@ -163,7 +163,11 @@ def test_a_folder_is_renamed_and_brought_back(tab: Tab, store: Store) -> None:
     tab.shows("Renamed 2 keys", "raftkv revert --to")
     tab.inspect("renamed")
     assert (folder(store, "old/"), folder(store, "new/")) == ({}, before)
+    lease = store.ask("PUT", "/v1/kv/old/limits?ttl_s=900", b"").headers["raftkv-lease"]
     tab.go("history?prefix=new/")
+    tab.main.get_by_role("button", name="Undo revision").click()
+    tab.shows("old/limits has a lease now")  # undoing the other half would delete the only copy
+    store.ask("DELETE", f"/v1/leases/{lease}")
     tab.main.get_by_role("button", name="Undo revision").click()
     agree_to_undo(tab, "Creates 2 keys.", "Deletes 2 keys.")
     assert (folder(store, "old/"), folder(store, "new/")) == (before, {})

@@ -132,6 +132,11 @@ export async function planUndo(writes, signal) {
   // If it takes several transactions, a renamed key must be back before its copy goes.
   inverse.sort((one, other) => (one.wanted.value === null) - (other.wanted.value === null));
   const plan = planOf(inverse, stored.revision);
+  if (plan.steps.some(([{ wanted }]) => wanted.value === null)) {
+    const taken = inverse.filter(({ seen, wanted, made }) => seen.lease && !wanted.lease && made.value === null);
+    const names = taken.map(({ key }) => key);
+    refuse(names, "a lease now, so its old value cannot come back. Wait until it ends, or delete the key");
+  }
   return { ...plan, newer: plan.steps.filter(([{ seen, made }]) => !isSame(seen, made)).length };
 }
 
